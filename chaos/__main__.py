@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from chaos import etcd_caller
 from chaos.catalogue import TARGETS, Target, all_faults_of, describe, faults_of, missing_for, misuse
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import check
@@ -51,6 +52,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     runs = commands.add_parser("run", help="break a cluster under load")
     runs.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed")
+    runs.add_argument("--port", choices=("http", "etcd"), default="http", help="that the clients use")
     runs.add_argument("--nemesis", default="kill-leader,pause", help="separated by commas, or all, or none")
     runs.add_argument("--minutes", type=float, default=1.0, help="of faults")
     runs.add_argument("--target", type=_targets, default=("local",), help="separated by commas, or all")
@@ -94,7 +96,7 @@ def _span(text: str) -> tuple[float, float]:
 def _run(options: argparse.Namespace) -> int:
     (target_name,) = options.target
     names = _names(options.nemesis, target_name)
-    if complaint := misuse(names, target_name):
+    if complaint := misuse(names, target_name) or _misuse_of_port(options):
         print(complaint, file=sys.stderr)
         return USAGE
     if missing := missing_for(names, target_name):
@@ -107,6 +109,7 @@ def _run(options: argparse.Namespace) -> int:
         faults_s=options.minutes * 60,
         seed=seed,
         clients=options.clients,
+        port=options.port,
         fault_s=options.fault,
         pause_s=options.pause,
         at_once_max=options.at_once,
@@ -127,10 +130,23 @@ def _run(options: argparse.Namespace) -> int:
     return outcome.exit_code
 
 
+def _misuse_of_port(options: argparse.Namespace) -> str | None:
+    if options.port == "etcd" and options.workload not in etcd_caller.WORKLOADS:
+        return (
+            f"--port etcd cannot run {options.workload}; use --workload {' or '.join(etcd_caller.WORKLOADS)}"
+        )
+    if options.port == "etcd" and "compose" in options.target:
+        return "the target compose has no etcd ports; use --target local or hosts"
+    return None
+
+
 def _carry_out(
     options: argparse.Namespace, target_name: str, names: tuple[str, ...], plan: Plan, directory: Path
 ) -> Outcome:
-    with Target(target_name, directory, names, options.nodes, options.shards, options.mutant) as target:
+    has_etcd = plan.port == "etcd"
+    with Target(
+        target_name, directory, names, options.nodes, options.shards, options.mutant, has_etcd
+    ) as target:
         target.cluster.start()
         target.cluster.wait_until_served(START_S)
         nemeses = target.nemeses(names, random.Random(plan.seed))

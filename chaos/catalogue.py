@@ -39,16 +39,23 @@ class Target:
     """The cluster of a run, with the disks that its nemeses need. Use as a context manager."""
 
     def __init__(
-        self, kind: str, directory: Path, names: Sequence[str], nodes: int, shards: int, mutant: str = ""
+        self,
+        kind: str,
+        directory: Path,
+        names: Sequence[str],
+        nodes: int,
+        shards: int,
+        mutant: str = "",
+        etcd: bool = False,
     ) -> None:
         self.cluster: Cluster
         if kind == "compose":
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
         elif kind in NETWORKS:
             spare = max(0, Grow.NODES - nodes) if Grow.kind in names else 0
-            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, shards=shards)
+            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, shards=shards, etcd=etcd)
         else:
-            self.cluster = LocalCluster(directory, nodes=nodes, shards=shards)
+            self.cluster = LocalCluster(directory, nodes=nodes, shards=shards, etcd=etcd)
         if mutant and isinstance(self.cluster, LocalCluster):
             plant(self.cluster, mutant)
         self._disks: PoweredCluster | None = None

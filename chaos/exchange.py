@@ -60,10 +60,13 @@ class Connection:
             if not is_over:
                 self.close()
 
-    async def lines(self, target: str, open_s: float, idle_s: float) -> AsyncIterator[bytes | None]:
+    async def lines(
+        self, target: str, open_s: float, idle_s: float, body: str = ""
+    ) -> AsyncIterator[bytes | None]:
         """Yield the lines of a chunked answer as they arrive, and None after each `idle_s` without a line.
-        Raises NotSent or Lost; a status other than 200 counts as Lost."""
-        request = f"GET {target} HTTP/1.1\r\nHost: {self._host}:{self._port}\r\n\r\n"
+        Raises NotSent or Lost; a status other than 200 counts as Lost. With a `body`, the method is POST."""
+        head_lines = f"Host: {self._host}:{self._port}\r\nContent-Length: {len(body.encode())}"
+        request = f"{'POST' if body else 'GET'} {target} HTTP/1.1\r\n{head_lines}\r\n\r\n{body}"
         try:
             async with asyncio.timeout(open_s):
                 reader, writer = await self._open()

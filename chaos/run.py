@@ -17,6 +17,7 @@ import msgspec
 from chaos.callers import Caller
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import Verdict, Violation, check
+from chaos.etcd_caller import EtcdCaller
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.faults.processes import heal
 from chaos.history import History, Operation
@@ -41,6 +42,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     faults_s: float
     seed: int
     clients: int = 16
+    port: str = "http"
+    """`http`, or `etcd` for a cluster with etcd ports."""
     quiet_s: float = 5.0
     """Length of the phases before and after the faults. It grows up to tenfold if the machine is too busy to
     complete enough operations."""
@@ -115,11 +118,14 @@ class _Run:
         self._workload = WORKLOADS[plan.workload]()
         self._rng = random.Random(plan.seed)
         self._nemeses = list(nemeses)
+        self._kind, self._addresses = (
+            (EtcdCaller, cluster.etcd) if plan.port == "etcd" else (Caller, cluster.client)
+        )
         self._callers = [self._caller(number) for number in range(plan.clients)]
         # Clients that also write get stuck at a node that cannot commit. To catch stale reads there, each
         # node also gets a read-only client with a short timeout.
         self._readers = [
-            Caller(plan.clients + number, cluster.client, history, pin=name, timeout_s=READER_TIMEOUT_S)
+            self._kind(plan.clients + number, self._addresses, history, pin=name, timeout_s=READER_TIMEOUT_S)
             for number, name in enumerate(cluster.names)
         ]
         self._phases: list[tuple[str, float, float]] = []
@@ -130,9 +136,9 @@ class _Run:
     def _caller(self, number: int) -> Caller:
         # Half of the clients have no request identity, and a quarter are pinned to one node.
         pins = self._cluster.names
-        return Caller(
+        return self._kind(
             number,
-            self._cluster.client,
+            self._addresses,
             self._history,
             is_identified=number % 2 == 0,
             pin=pins[number % len(pins)] if number % 4 == 3 else None,

@@ -2,8 +2,8 @@
 
 Each stream that a watcher read is one operation of kind `watch`, and resumes where the previous stream ended.
 The result is `{"events": [[type, key, value, revision, version, create revision], ...]}`; an event of type
-`gap` marks compacted history. The last operation has `"is_final": true` in its argument and lasts until the
-watcher has caught up with the shards.
+`gap` marks compacted history, and may name the revision that follows it. The last operation has `"is_final":
+true` in its argument and lasts until the watcher has caught up with the shards.
 
 The checks for each key are: revisions only rise (no repeats or reordering); versions are consecutive and
 restart only after a deletion (no gaps); all watchers get the same event for a revision; every write
@@ -96,6 +96,8 @@ def _complete(
         return []
     faults = []
     prefix = streams[0].key
+    gaps = [event for each in streams for event in (each.result or {}).get("events", ()) if event[0] == GAP]
+    lost_below = max((gap[1] for gap in gaps if len(gap) > 1), default=0)
     for operation in operations:
         if operation.invoked < begun or operation.outcome != "ok" or not operation.key.startswith(prefix):
             continue
@@ -103,7 +105,8 @@ def _complete(
             continue
         revision = operation.result["revision"]
         own = events.get(operation.key, [])
-        if not any(event[0] == GAP for event in own) and all(event[3] != revision for event in own):
+        is_excused = revision < lost_below or any(list(event) == [GAP] for event in own)
+        if not is_excused and all(event[0] == GAP or event[3] != revision for event in own):
             what = f"{operation.kind} of {operation.key} at revision {revision}"
             faults.append(f"watcher {process}: {what} was never told")
     held = final[-1].result["held"]

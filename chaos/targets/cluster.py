@@ -30,6 +30,8 @@ class Cluster:
         self.directory = directory
         self.names = list(names)
         self.client = client
+        self.etcd: dict[str, str] = {}
+        """The address of each node's etcd port, if the nodes have one."""
         self.shards = shards
         """The number of shards at the founding. Splits may add more."""
         self.paused: set[str] = set()

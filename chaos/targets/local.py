@@ -57,7 +57,6 @@ class LocalCluster(Cluster):
         super().__init__(directory, names, client, shards)
         self.peer = {name: f"{addresses[i]}:{ports[2 * i + 1]}" for i, name in enumerate(names)}
         self.etcd = {name: f"{addresses[i]}:{ports[2 * nodes + i]}" for i, name in enumerate(names) if etcd}
-        """The address of each node's etcd port."""
         self.environment = dict(environment or {})
         self.python_path = [PROJECT]
         self.node_environment: dict[str, dict[str, str]] = {name: {} for name in self.names}

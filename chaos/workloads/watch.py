@@ -8,6 +8,8 @@ from urllib.parse import quote
 
 from chaos.callers import Caller
 from chaos.checkers.watches import GAP, check_watches
+from chaos.etcd_caller import EtcdCaller
+from chaos.etcd_requests import Follower
 from chaos.exchange import Lost, NotSent
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, IsOver, Workload
@@ -34,7 +36,8 @@ class Watch(Workload):
         if caller.number % WATCHERS_EVERY:
             await super().client(caller, is_over, think_s)
             return
-        watcher = self._watchers[caller.number] = _Watcher(f"{self.name}-")
+        kind = _EtcdWatcher if isinstance(caller, EtcdCaller) else _Watcher
+        watcher = self._watchers[caller.number] = kind(f"{self.name}-")
         while not is_over():
             await watcher.read(caller, caller.rng.uniform(0.0, 8.0), is_over)
             await asyncio.sleep(caller.rng.uniform(0.0, 0.3))
@@ -62,7 +65,8 @@ class Watch(Workload):
         return read
 
     def check(self, history: Sequence[Operation]) -> list[str]:
-        return check_watches(history)
+        streams = [each for each in history if each.kind == "watch" and each.result]
+        return check_watches(history) + [wrong for each in streams for wrong in each.result.get("wrong", ())]
 
 
 class _Watcher:
@@ -104,16 +108,16 @@ class _Watcher:
     async def _stream(self, caller: Caller, result: dict[str, Any], is_over: IsOver) -> None:
         node = caller.choose_node()
         connection = caller.connect(node)
-        target = f"/v1/watch?prefix={quote(self.prefix)}"
-        if self.position is not None:
-            target += f"&from={self.position}"
+        target, body = self._request()
         heard_at = asyncio.get_running_loop().time()
         self._is_live = False
         try:
-            async for line in connection.lines(target, OPEN_S, 0.5):
+            async for line in connection.lines(target, OPEN_S, 0.5, body):
                 if line is not None:
-                    heard_at = asyncio.get_running_loop().time()
-                    self._take(json.loads(line), result)
+                    heard_at = self._last_event_at = asyncio.get_running_loop().time()
+                    self._is_live = True
+                    if not self._take(json.loads(line), result):
+                        return
                 if is_over() or asyncio.get_running_loop().time() - heard_at > SILENCE_S:
                     return
         except (NotSent, Lost):
@@ -121,9 +125,14 @@ class _Watcher:
         finally:
             connection.close()
 
-    def _take(self, line: dict[str, Any], result: dict[str, Any]) -> None:
+    def _request(self) -> tuple[str, str]:
+        """The target and the body."""
+        target = f"/v1/watch?prefix={quote(self.prefix)}"
+        return target if self.position is None else f"{target}&from={self.position}", ""
+
+    def _take(self, line: dict[str, Any], result: dict[str, Any]) -> bool:
+        """Returns whether the stream goes on."""
         kind = line["type"]
-        self._is_live, self._last_event_at = True, asyncio.get_running_loop().time()
         if kind == "start" and self.position is None:
             result["begun"] = asyncio.get_running_loop().time()
         elif kind == "compacted":
@@ -133,3 +142,28 @@ class _Watcher:
             result["events"].append([kind, *fields])
             self._last[line["key"]] = line["revision"]
         self.position = line.get("pos", self.position)
+        return True
+
+
+class _EtcdWatcher(_Watcher):
+    def __init__(self, prefix: str) -> None:
+        super().__init__(prefix)
+        self._follower = Follower(prefix)
+
+    def _request(self) -> tuple[str, str]:
+        return "/v3/watch", json.dumps(self._follower.request())
+
+    def _take(self, line: dict[str, Any], result: dict[str, Any]) -> bool:
+        if "result" not in line:
+            return False
+        follower = self._follower
+        events = follower.take(line["result"])
+        result["events"] += events
+        self._last |= {event[1]: event[3] for event in events if event[0] != GAP}
+        if follower.wrong:
+            result.setdefault("wrong", []).append(follower.wrong.pop())
+        if follower.next_revision:
+            if self.position is None:
+                result["begun"] = asyncio.get_running_loop().time()
+            self.position = str(follower.next_revision)
+        return not line["result"].get("canceled")

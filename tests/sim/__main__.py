@@ -21,6 +21,7 @@ from tests.sim.cluster_changes import splits_shards
 from tests.sim.coverage import Coverage
 from tests.sim.from_one_node import FromOneNode
 from tests.sim.scenario import FAULT_PHASE_S, Outcome, Scenario
+from tests.sim.through_etcd import ThroughEtcd
 from tests.sim.world import World
 
 
@@ -40,9 +41,11 @@ def main() -> int:
         help="tablets on RocksDB in a temporary directory, see real_tablets.py",
     )
     parser.add_argument("--only-splits", action="store_true", help="skip the seeds in which no shard splits")
-    parser.add_argument(
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument(
         "--from-one-node", action="store_true", help="one node grows to five, see from_one_node.py"
     )
+    kinds.add_argument("--etcd", action="store_true", help="clients of the etcd port, see through_etcd.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -50,8 +53,10 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
-    kind = FromOneNode if options.from_one_node else Scenario
-    flags = " --rocksdb" * options.rocksdb + " --from-one-node" * options.from_one_node
+    kind = FromOneNode if options.from_one_node else ThroughEtcd if options.etcd else Scenario
+    flags = (
+        " --rocksdb" * options.rocksdb + " --from-one-node" * options.from_one_node + " --etcd" * options.etcd
+    )
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:
             parser.error("--seed runs one seed in this process: --aside, --jobs and --minutes are for many")

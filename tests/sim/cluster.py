@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import count
 from random import Random
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -118,6 +119,8 @@ class Process:
         self.api = build_api(
             self.node.router, view, control, config, self.runtime, self.node.watches, self.node.access
         )
+        self.etcd_port: Any = None
+        """Made by the first call to it (`etcd_clients.py`)."""
 
     def _note_touched(self) -> None:
         """Hook the three ways in which a replica changes: it is marked dirty, advanced, or changes role."""

@@ -29,6 +29,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
 from tests.sim.backup_clients import SHORT_PIN_MS
 from tests.sim.births import watch_births
+from tests.sim.caller import Caller
 from tests.sim.cluster import Machine, Process, SimCluster
 from tests.sim.cluster_changes import ClusterChanges, debris, draw_changes, splits_shards
 from tests.sim.coverage import States
@@ -124,7 +125,7 @@ class Scenario:
         self._set_clocks(Random(f"{seed}/clocks"))
         self.history = History()
         stage = self._make_stage()
-        self.clients = gather(stage)
+        self.clients = self._make_clients(stage)
         self.failures: list[str] = []
         self.faults = Faults(self.cluster, Random(f"{seed}/faults"), self._start)
         self.faults.favourite = FAVOURITE
@@ -159,6 +160,9 @@ class Scenario:
 
     def _make_stage(self) -> Stage:
         return Stage(self.cluster, self.history, splits=splits_shards(self.seed))
+
+    def _make_clients(self, stage: Stage) -> list[Caller]:
+        return gather(stage)
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
         return ClusterChanges(self.faults, rng, draw_changes(self.faults, rng))

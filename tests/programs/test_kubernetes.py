@@ -1,0 +1,107 @@
+"""Kubernetes' API server, with kubectl."""
+
+import json
+import re
+from functools import partial
+from urllib.parse import quote
+
+import pytest
+import trustme
+
+from chaos.targets.local import free_ports
+from tests.programs import installed
+from tests.programs.clients import Etcdctl
+from tests.programs.running import Failed, Program, eventually, output_of
+
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(900)]
+
+MAPS = "/api/v1/namespaces/default/configmaps"
+NAMES = [f"map-{number:02}" for number in range(25)]
+
+
+@pytest.fixture
+def kubectl(store, tmp_path):
+    """The start of a kubectl command for an API server that is ready."""
+    programs, [port], key = installed.kubernetes(), free_ports(1), tmp_path / "accounts.key"
+    trustme.CA().private_key_pem.write_to_path(key)
+    (tmp_path / "tokens").write_text("secret,admin,1,system:masters\n")
+    server = [
+        programs / "kube-apiserver",
+        f"--etcd-servers={','.join(f'http://{address}' for address in store.addresses)}",
+        "--etcd-compaction-interval=10s", "--endpoint-reconciler-type=none",
+        "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", f"--secure-port={port}",
+        f"--cert-dir={tmp_path}", f"--token-auth-file={tmp_path}/tokens", "--authorization-mode=RBAC",
+        f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
+        "--service-account-issuer=test", "--service-cluster-ip-range=10.0.0.0/24",
+    ]  # fmt: skip
+    command = [
+        programs / "kubectl", f"--server=https://127.0.0.1:{port}", "--token=secret",
+        "--kubeconfig=/dev/null",
+        f"--certificate-authority={tmp_path}/apiserver.crt", f"--cache-dir={tmp_path}/cache",
+    ]  # fmt: skip
+    with Program(server, log=tmp_path / "kube-apiserver.log") as running:
+        eventually(lambda: output_of(*command, "get", "--raw", "/readyz") == "ok")
+        eventually(lambda: output_of(*command, "get", "namespace", "default"))
+        yield command
+        assert running.is_silent(), "the API server has ended"
+
+
+def test_kubectl_creates_watches_pages_and_deletes(store, kubectl):
+    run = partial(output_of, *kubectl)
+
+    def listed(query):
+        return json.loads(run("get", "--raw", f"{MAPS}?{query}"))
+
+    def create(names, text):
+        items = [
+            {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": text}}
+            for name in names
+        ]
+        run("create", "--validate=false", "-f", "-", given="".join(map(json.dumps, items)))
+
+    def events(count):
+        return [
+            (each["type"], each["object"]["metadata"]["name"]) for each in map(json.loads, watch.lines(count))
+        ]
+
+    version = listed("")["metadata"]["resourceVersion"]
+    with Program([*kubectl, "get", "--raw", f"{MAPS}?watch=1&resourceVersion={version}"]) as watch:
+        create(NAMES, "small")
+        assert events(len(NAMES)) == [("ADDED", name) for name in NAMES]
+        page = listed("limit=10")
+
+        store.disturb()
+
+        large = "x" * (2**20 - len("text"))
+        create(["zz-large"], large)
+        names = [item["metadata"]["name"] for item in page["items"]]
+        while token := page["metadata"].get("continue"):
+            page = listed(f"limit=10&continue={quote(token)}")
+            names += [item["metadata"]["name"] for item in page["items"]]
+        assert names == NAMES, "all pages show the state of the first"
+        assert run("get", "configmap", "zz-large", "-o", "jsonpath={.data.text}") == large
+        assert len(run("get", "configmaps", "--chunk-size=7", "-o", "name").split()) == len(NAMES) + 1
+
+        old = run("get", "configmap", NAMES[0], "-o", "json")
+        run("label", "configmap", NAMES[0], "colour=red")
+        with pytest.raises(Failed, match="the object has been modified"):
+            run("replace", "--validate=false", "-f", "-", given=old)
+        run("delete", "configmap", "--all", "--wait=false")
+        assert events(2) == [("ADDED", "zz-large"), ("MODIFIED", NAMES[0])]
+        assert events(len(NAMES) + 1) == [("DELETED", name) for name in [*NAMES, "zz-large"]]
+    assert listed("")["items"] == []
+
+    def is_compacted():
+        try:
+            Etcdctl(store.addresses)("get", "any", f"--rev={version}")
+        except Failed as error:
+            return "has been compacted" in str(error)
+        return False
+
+    eventually(is_compacted)
+    assert run("get", "--raw", "/readyz") == "ok"
+    # The server answers lists from its cache only if its watches get progress notices when it asks.
+    reads = re.findall(
+        r"^apiserver_watch_cache_consistent_read_total\{(.*)\}", run("get", "--raw", "/metrics"), re.M
+    )
+    assert store.is_real or any('"configmaps"' in each and 'success="true"' in each for each in reads)
