@@ -130,6 +130,18 @@ def states_differ() -> None:
     replace(WriteBatch, "finish_entry", finish_with_pid)
 
 
+def etcd_watches_begin_late() -> None:
+    """A watch of the etcd port skips its start revision."""
+    from kvstore.service.etcd.watches import Watch
+
+    begin = Watch.begin
+
+    def begin_late(watch: Any, backend: Any, revision: int, newest: int) -> None:
+        begin(watch, backend, revision + 1, newest)
+
+    replace(Watch, "begin", begin_late)
+
+
 MUTANTS: dict[str, Callable[[], None]] = {
     "reads-without-quorum": reads_without_quorum,
     "reads-anywhere": reads_anywhere,
@@ -138,6 +150,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "retries-run-again": retries_run_again,
     "acknowledged-before-sync": acknowledged_before_sync,
     "entries-survive-the-term": entries_survive_the_term,
+    "etcd-watches-begin-late": etcd_watches_begin_late,
     "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,
 }

@@ -33,11 +33,17 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
 def run(
-    target: str, nemesis: str, workload: str, fault: str, directory: Path, mutant: str = ""
+    target: str,
+    nemesis: str,
+    workload: str,
+    fault: str,
+    directory: Path,
+    mutant: str = "",
+    port: str = "http",
 ) -> tuple[int, str]:
     command = [sys.executable, "-m", "chaos", "run", "--target", target, "--nemesis", nemesis]
     command += ["--workload", workload, "--fault", fault, "--minutes", "0.5", "--directory", str(directory)]
-    command += ["--think", "10", "--mutant", mutant]
+    command += ["--think", "10", "--mutant", mutant, "--port", port]
     done = subprocess.run(command, cwd=PROJECT, check=False, stdout=subprocess.PIPE, text=True)
     print(done.stdout)
     return done.returncode, done.stdout
@@ -58,6 +64,22 @@ def test_a_planted_bug_is_found(
         if code == VIOLATION and "not linearizable" in output:
             return
     pytest.fail(f"{mutant} was not found; the runs ended with {codes}")
+
+
+@pytest.mark.parametrize(
+    ("mutant", "workload", "sign"),
+    [
+        ("reads-anywhere", "register", "not linearizable"),
+        ("etcd-watches-begin-late", "watch", "watcher "),
+        *(("", workload, "ok: ") for workload in ("register", "counter", "watch")),
+    ],
+)
+def test_runs_through_the_etcd_port_find_the_planted_bugs_and_nothing_else(
+    mutant: str, workload: str, sign: str, tmp_path: Path
+) -> None:
+    code, output = run("local", "kill-leader,pause", workload, "2-5", tmp_path, mutant, port="etcd")
+    assert code == (VIOLATION if mutant else OK)
+    assert sign in output
 
 
 def test_replicas_that_differ_are_found_although_all_answers_are_right(tmp_path: Path) -> None:

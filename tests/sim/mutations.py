@@ -7,6 +7,7 @@ Each mutation removes one guard or gets one step wrong, by patching the producti
 from tests.sim import (
     mutations_access,
     mutations_caches,
+    mutations_etcd_port,
     mutations_etcd_writes,
     mutations_levels,
     mutations_limits,
@@ -29,6 +30,7 @@ __all__ = [
     "Mutation",
     "mutations_access",
     "mutations_caches",
+    "mutations_etcd_port",
     "mutations_etcd_writes",
     "mutations_levels",
     "mutations_limits",

@@ -16,7 +16,9 @@ from tests.sim.plant import planted
 @planted(0, "any replica answers a Range from its own state", shows_through_etcd=True)
 def etcd_ranges_are_stale() -> Iterator[None]:
     read = Space.read
-    with patch.object(Space, "read", lambda space, query, deadline, *_: read(space, query, deadline, "stale")):
+    with patch.object(
+        Space, "read", lambda space, query, deadline, *_: read(space, query, deadline, "stale")
+    ):
         yield
 
 

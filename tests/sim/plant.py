@@ -18,16 +18,25 @@ class Mutation(NamedTuple):
     shown_by: str = ""
     """`FILE::NAME` of a test without arguments that fails with the bug, for a schedule that seeds rarely
     reach."""
+    shows_through_etcd: bool = False
+    """The bug is in the etcd port, so it is hunted with `through_etcd.py`."""
 
 
 MUTATIONS: dict[str, Mutation] = {}
 
 
 def planted(
-    pitfall: int, claim: str, *, shows_in_growth: bool = False, shown_by: str = ""
+    pitfall: int,
+    claim: str,
+    *,
+    shows_in_growth: bool = False,
+    shown_by: str = "",
+    shows_through_etcd: bool = False,
 ) -> Callable[[Callable[[], Iterator[None]]], None]:
     def register(plant: Callable[[], Iterator[None]]) -> None:
         name = plant.__name__
-        MUTATIONS[name] = Mutation(name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by)
+        MUTATIONS[name] = Mutation(
+            name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by, shows_through_etcd
+        )
 
     return register

@@ -24,7 +24,8 @@ import pytest
 from tests.sim import growth
 from tests.sim.__main__ import run_seed
 from tests.sim.mutations import MUTATIONS, Mutation
-from tests.sim.scenario import FAULT_PHASE_S
+from tests.sim.scenario import FAULT_PHASE_S, Scenario
+from tests.sim.through_etcd import ThroughEtcd
 
 SEEN_FROM_OUTSIDE = (
     "not linearizable",
@@ -72,7 +73,8 @@ def hunt(
             if mutation.shows_in_growth:
                 failures = growth.run_seed(seed).failures
             else:
-                failures = run_seed(seed, fault_s, check_invariants=check_invariants).failures
+                kind = ThroughEtcd if mutation.shows_through_etcd else Scenario
+                failures = run_seed(seed, fault_s, check_invariants=check_invariants, kind=kind).failures
         outside = [failure for failure in failures if failure.startswith(SEEN_FROM_OUTSIDE)]
         signs = failures if check_invariants else outside
         if signs and found.seed is None:
