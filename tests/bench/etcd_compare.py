@@ -3,15 +3,16 @@
     python -m tests.bench.etcd_compare
     python -m tests.bench.etcd_compare --revision HEAD~10 --shards 16 --cases put get put-1 get-1 batch
 
-Needs Go. etcd is driven by its own Go client over gRPC, and this store by Go's net/http (`load.go`). Each
-system is three processes with default settings, on the disk of `--directory` (refused if that is in memory).
-Values have 64 bytes, and keys are random and all exist. In each round every system is started on an empty
-directory, filled, measured and stopped, so that no two run at the same time. A call that fails ends the
-comparison. A revision is taken from git, runs in this Python, and is compared at the same number of shards.
+Needs Go. etcd and this store's etcd port are driven by etcd's Go client over gRPC, and this store's HTTP API
+by Go's net/http (`load.go`). `--shards` without a number leaves the HTTP API out. Each system is three
+processes with default settings, on the disk of `--directory` (refused if that is in memory). Values have 64
+bytes, and keys are random and all exist. In each round every system is started on an empty directory, filled,
+measured and stopped, so that no two run at the same time. A call that fails ends the comparison. A revision
+is taken from git, runs in this Python, and is compared at the same number of shards.
 
 Cases: `put`, `get` (linearizable) and `batch` (100 puts; for etcd a transaction) with 64 callers, `put-1` and
 `get-1` with one. Requests to etcd go to its leader. Requests to this store go to the leader if there is one
-shard, and otherwise all to the same node.
+shard, and otherwise all to the same node. The etcd port is measured at the leader of a single shard.
 """
 
 import argparse
@@ -133,15 +134,16 @@ def _post(url: str, document: Any) -> Any:
 
 
 @contextmanager
-def our_cluster(shards: int, source: Path, directory: Path) -> Iterator[Running]:
+def our_cluster(shards: int, source: Path, directory: Path, etcd: bool = False) -> Iterator[Running]:
     """Three nodes with default settings. Requests go to the leader; with many shards, to any node."""
-    with LocalCluster(directory, shards=shards) as cluster:
+    with LocalCluster(directory, shards=shards, etcd=etcd) as cluster:
         cluster.python_path = [source]
         cluster.start()
         cluster.wait_until_served(60)
         leader = cluster.leader_of(0) if shards == 1 else cluster.names[0]
         assert leader is not None, "served clusters have leaders"
-        yield Running(cluster.client[leader], tuple(map(cluster.pid, cluster.names)))
+        addresses = cluster.etcd if etcd else cluster.client
+        yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)))
 
 
 def measure(load: Load, system: System, running: Running, cases: Sequence[str], seconds: float) -> None:
@@ -214,7 +216,7 @@ def main() -> None:
     load = Load(options.directory / "kvstore-bench", options.keys)
     binary = options.etcd or str(load.etcd)
     etcd = System(_version(binary), "etcd", partial(etcd_cluster, binary))
-    systems = [etcd]
+    systems = [etcd, System("etcd port", "etcd", partial(our_cluster, 1, PROJECT, etcd=True), (etcd,))]
     with tempfile.TemporaryDirectory(dir=options.directory, prefix="compare-") as name:
         scratch = Path(name)
         sources = {revision: checked_out(revision, scratch) for revision in options.revision}
