@@ -92,8 +92,10 @@ def test_a_flood_is_told_why_it_is_closed(cluster):
 def test_answers_larger_than_the_sockets_buffers_arrive(cluster):
     put, streams = pb.PutRequest(key=b"large", value=bytes(1_000_000)), range(3, 23, 2)
     with connect(cluster.etcd["n1"]) as connection:
-        connection.sendall(wire.opening() + wire.unary(1, "Put", put))
-        received = read_until(connection, lambda received: received.status(1))
+        connection.sendall(wire.opening())
+        received = read_until(connection, lambda received: received.of_kind(wire.WINDOW_UPDATE))
+        connection.sendall(wire.unary(1, "Put", put))
+        read_until(connection, lambda received: received.status(1), received)
         connection.sendall(
             b"".join(wire.unary(each, "Range", pb.RangeRequest(key=b"large")) for each in streams)
         )
