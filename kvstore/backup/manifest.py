@@ -9,7 +9,8 @@ import msgspec
 
 from kvstore.errors import Corrupt, Unsupported
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""The newest format. It adds etcd's keys and leases; a backup that can have none keeps format 1."""
 MANIFEST: Final = "manifest.json"
 UNFINISHED: Final = "unfinished.json"
 """The manifest of a backup in progress. Its files have no sizes or checksums yet."""
@@ -76,8 +77,8 @@ def decode(content: bytes, name: str) -> Manifest:
         raise Corrupt(f"{name}: damaged: its last line is not the SHA-256 of the others")
     try:
         written = msgspec.json.decode(text, type=_Format).format
-        if written != FORMAT:
-            raise Unsupported(f"{name}: has format {written}; this release reads {FORMAT}")
+        if not 1 <= written <= FORMAT:
+            raise Unsupported(f"{name}: has format {written}; this release reads 1 to {FORMAT}")
         return msgspec.json.decode(text, type=Manifest)
     except RecursionError:
         raise Corrupt(f"{name}: nested too deeply") from None

@@ -13,19 +13,21 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Compacted, RevisionInFuture, ShardSealed
+from kvstore.errors import Compacted, RevisionInFuture, ShardSealed, Unsupported
 from kvstore.node.backup.cut import CutPoint, cut
 from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
-from kvstore.reserved import ELECTIONS, LOCKS
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, RESERVED
 from kvstore.runtime.promises import Promise
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
 from kvstore.store import commands
+from kvstore.store.etcd.queries import State
+from kvstore.store.etcd.space import PREFIX, PREFIX_END
 from kvstore.store.kv.queries import Row, ScanPage
 from kvstore.store.restore.ops import PinHistory, PinResult
 from kvstore.store.results import require_ok
@@ -45,16 +47,18 @@ class CutShard(msgspec.Struct, frozen=True):
     clock_ms: int
 
 
-class Cut(msgspec.Struct, frozen=True):
+class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
     """The revision at which to back up each shard. At these revisions every transaction is visible in all of
     its shards or in none."""
 
     shards: list[CutShard]
+    format: int = 1
+    """2 if the etcd port is in use. Ask for the pages in this format."""
 
 
 class BackupPage(msgspec.Struct, frozen=True):
     """One page of a shard's keys. An item is `[key, value, content_type, lease, deadline_ms]`, or `[key,
-    value]` in the meta shard."""
+    value]` in the meta shard. Format 2 appends `revision, create_revision, version` for etcd's keys."""
 
     items: list[tuple[Any, ...]]
     next: bytes | None
@@ -66,12 +70,30 @@ class Backups:
         self._backend = backend
         self._router = backend.router
 
-    async def begin(self, context: Context) -> Cut:
+    async def begin(self, context: Context, format_max: int = 1) -> Cut:
+        """Raises: Unsupported, if the store has keys that the caller's newest format cannot hold."""
         context.caller.use(ADMIN)
         points = await self._pinned_cut(context.deadline)
-        return Cut(
-            [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
-        )
+        shards = [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
+        if self._backend.view.feature_level() < RESERVED[ETCD].level:
+            return Cut(shards)
+        return Cut(shards, await self._format_for(shards, format_max, context.deadline))
+
+    async def _format_for(self, shards: list[CutShard], format_max: int, deadline: float) -> int:
+        router = self._router
+        home = router.shard_of(PREFIX)
+        [shard] = (each for each in shards if home in router.shard_map.descendants_of(each.id))
+        first = ("scan", PREFIX, PREFIX_END, {"revision": shard.revision, "limit": 1, "keys_only": True})
+        with _unless_split(shard.id):
+            has_keys = ScanPage(*(await router.read(shard.id, first, "linearizable", deadline)).value).rows
+            state = State(*(await router.read(shard.id, ("etcd_state",), "linearizable", deadline)).value)
+        if has_keys and format_max < 2:
+            raise Unsupported(
+                "the store has keys of the etcd port, which need backup format 2: take the backup with the "
+                "kvctl of release 0.3.0 or later"
+            )
+        # An open key space may have leases even if it has no keys.
+        return min(format_max, 2) if has_keys or state.history_limits is not None else 1
 
     async def _pinned_cut(self, deadline: float) -> dict[ShardId, CutPoint]:
         router = self._router
@@ -96,7 +118,9 @@ class Backups:
         if revision > readable.newest:
             raise RevisionInFuture(f"revision {revision} is beyond the shard's, {readable.newest}")
 
-    async def keys(self, context: Context, shard: ShardId, revision: int, after: bytes | None) -> BackupPage:
+    async def keys(
+        self, context: Context, shard: ShardId, revision: int, after: bytes | None, backup_format: int = 1
+    ) -> BackupPage:
         """Return a shard's keys in order, without the keys that show the holders of locks and elections."""
         await self._authorize(context, shard)
         check_revision(revision, "the revision")
@@ -110,11 +134,7 @@ class Backups:
             rows += read
             bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
             has_more, after = page.has_more, page.last_key
-        items = [
-            (row.key, row.value, row.content_type, row.lease, row.deadline_ms)
-            for row in rows
-            if not row.key.startswith((LOCKS, ELECTIONS))
-        ]
+        items = [_item(row, backup_format) for row in rows if not row.key.startswith((LOCKS, ELECTIONS))]
         return BackupPage(items, after if has_more else None)
 
     async def records(self, context: Context, after: bytes) -> BackupPage:
@@ -142,6 +162,13 @@ class Backups:
         with _unless_split(shard):
             answer = await self._router.read(shard, query, "linearizable", context.deadline)
         return ScanPage(*answer.value)
+
+
+def _item(row: Row, backup_format: int) -> tuple[Any, ...]:
+    item = (row.key, row.value, row.content_type, row.lease, row.deadline_ms)
+    if backup_format >= 2 and row.key.startswith(PREFIX):
+        return (*item, row.revision, row.create_revision, row.version)
+    return item
 
 
 @contextmanager

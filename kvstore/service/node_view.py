@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from kvstore.node.features import LEVELS
@@ -10,6 +10,7 @@ from kvstore.node.health import Check
 from kvstore.node.meta.cluster_map import (
     JOINING,
     MEMBER,
+    NodeRecord,
 )
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.node import Node
@@ -85,6 +86,19 @@ class NodeView:
 
     def client_address(self, node: NodeId) -> str | None:
         return self._node.client_address(node)
+
+    def node_records(self) -> Mapping[NodeId, NodeRecord]:
+        return self._map.nodes
+
+    async def extent_of(self, shard: ShardId) -> tuple[int, int]:
+        """The applied index and the bytes of the shard's replica here, or else of its leader's. Both are 0 if
+        neither is there."""
+        if (replica := self._host.replicas.get(shard)) is not None:
+            return replica.machine.applied, replica.machine.byte_count()
+        statuses = await self._node.status.ask_all()
+        if (led := newest_leaders(statuses).get(shard)) is None:
+            return 0, 0
+        return led.applied, dict(statuses[node_of(led.leader)].sizes).get(shard, 0)
 
     def nodes_of(self, shard: ShardId) -> list[NodeId]:
         """The nodes with a replica of the shard, according to the local replica. Without a usable local

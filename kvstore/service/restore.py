@@ -10,6 +10,7 @@ learn of an earlier split only during a step.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
@@ -23,11 +24,14 @@ from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unav
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.node.replication.parts import ask_shards
+from kvstore.reserved import ETCD
 from kvstore.runtime.promises import gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_lease_id
 from kvstore.store import commands
+from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
+from kvstore.store.etcd.space import PREFIX, TAG
 from kvstore.store.kv.ops import Put
 from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import Key
@@ -42,6 +46,7 @@ _Row = TypeVar("_Row")
 _TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
 """A TTL in a backup. Its upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
 _CLOSED: Final = (FILLING, EMPTYING)
+_ETCD_LEASE_ID: Final = re.compile(re.escape(TAG) + rb"[0-9a-f]{16}")
 
 
 class KeyRow(NamedTuple):
@@ -96,6 +101,8 @@ class Restores:
                 await shards.grant_leases(step.id, _rows(step, list[LeaseRow]))
             case "keys":
                 await shards.put_keys(step.id, _rows(step, list[KeyRow]))
+            case "etcd":
+                await shards.put_etcd_keys(step.id, _rows(step, list[EtcdRow]))
             case "end":
                 await shards.end(step.id, _rows(step, list[RecordRow]))
             case "abort":
@@ -147,7 +154,10 @@ class _AllShards:
         grants: dict[ShardId, list[Any]] = {}
         owners: dict[ShardId, list[Own]] = {}
         for index, (lease_id, ttl_ms, owner) in enumerate(rows):
-            check_lease_id(lease_id, f"$.rows[{index}][0]")
+            if _ETCD_LEASE_ID.fullmatch(lease_id):
+                self._backend.guard.check_reserved(ETCD, "the backup's leases of etcd")
+            else:
+                check_lease_id(lease_id, f"$.rows[{index}][0]")
             home = self._backend.leases.home_of(lease_id)
             grants.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
             if owner is not None:
@@ -179,6 +189,13 @@ class _AllShards:
             if not puts:
                 return
         raise Unavailable("a lease or the shard's clock changes too fast", retry_after=1)
+
+    async def put_etcd_keys(self, restore_id: bytes, rows: list[EtcdRow]) -> None:
+        self._backend.guard.check_reserved(ETCD, "the backup's keys of etcd")
+        op = EtcdRestore(restore_id, rows)
+        if problem := op.problem():
+            raise InvalidArgument(f"$.rows: {problem}")
+        await self._write(self._router.shard_of(PREFIX), op)
 
     async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:
         """Open all shards. The caller must have received the answers to all earlier steps.

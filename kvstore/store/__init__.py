@@ -31,7 +31,7 @@ for _module in (
     *("leases.apply", "leases.ends", "leases.queries", "locks.queue", "locks.queries"),
     *("counters.apply", "counters.queries", "restore.apply", "restore.queries"),
     *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
-    *("etcd.apply", "etcd.leases", "etcd.queries"),
+    *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
 ):
     import_module(f"{__name__}.{_module}")
 

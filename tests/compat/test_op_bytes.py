@@ -14,6 +14,7 @@ from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdRenew, EtcdRevoke, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
 from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
@@ -141,6 +142,17 @@ OPS = {
     "etcd-revoke": EtcdRevoke(-2),
     "etcd-renew-ended": EtcdRenew(-2),
     "etcd-revoke-ended": EtcdRevoke(-2),
+    "etcd-restore-not-begun": EtcdRestore(b"id", [EtcdRow(b"_etcd/{etcd}/a", b"1", None, 5, 4, 2)]),
+    "etcd-empty": DeleteRange(b"", None),
+    "etcd-restore-begin": backup_commands.BeginRestore(b"etcd", 2_000),
+    "etcd-restore-lease": backup_commands.Restore(
+        b"etcd", [lease_commands.Grant(b"{etcd}0000000000000007", 2_000)]
+    ),
+    "etcd-restore": EtcdRestore(
+        b"etcd", [EtcdRow(b"_etcd/{etcd}/a", b"1", b"{etcd}0000000000000007", 5, 4, 2)]
+    ),
+    "etcd-restore-future": EtcdRestore(b"etcd", [EtcdRow(b"_etcd/{etcd}/b", b"", None, 2_001, 4, 2)]),
+    "etcd-restore-end": backup_commands.EndRestore(b"etcd", True),
 }
 
 

@@ -23,7 +23,7 @@ from kvstore.http.messages import Headers, Request, Response
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
-from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings
+from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
 from kvstore.node.watch import Watches
@@ -376,6 +376,7 @@ class StubCluster:
         self.moves: list[tuple[ShardId, NodeId, NodeId]] = []
         self.level = SUPPORTED
         self.recoveries: list[Recover] = []
+        self.records: dict[NodeId, NodeRecord] = {}
 
     def on_split(self, shard_map: ShardMap) -> None:
         self.shard_map = shard_map
@@ -398,6 +399,12 @@ class StubCluster:
 
     def client_address(self, node: NodeId) -> str | None:
         return self.addresses.get(node)
+
+    def node_records(self) -> dict[NodeId, NodeRecord]:
+        return self.records
+
+    def extent_of(self, shard: ShardId) -> Promise[tuple[int, int]]:
+        return _known((9, 4096))
 
     def routes(self) -> Routes:
         rows = [
@@ -490,7 +497,8 @@ def _is_repeatable(op: commands.Op) -> bool:
         return all(each[0] == txn_commands.GET for branch in op[2:] for each in branch)
     if subject == "kvstore.store.leases.ops":
         return op[0] not in (lease_commands.GRANT, lease_commands.GRANT_TO)
-    return subject in ("kvstore.store.locks.ops", "kvstore.store.restore.ops") or op[0] in REPEATABLE_TXN_OPS
+    repeatable = ("kvstore.store.locks.ops", "kvstore.store.restore.ops", "kvstore.store.etcd.restore")
+    return subject in repeatable or op[0] in REPEATABLE_TXN_OPS
 
 
 class StubRuntime:

@@ -29,7 +29,7 @@ from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.files import PartFile
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, page, records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, page, records, restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
@@ -41,6 +41,7 @@ from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import Compacted, Corrupt, OutcomeUnknown, Unsupported
+from kvstore.reserved import ETCD
 
 REQUEST_S = 30.0
 """Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
@@ -139,7 +140,8 @@ class _Copier:
 
     def begin(self, cluster: dict[str, Any]) -> Manifest:
         """Asks the cluster for a consistent revision of every shard, and writes the unfinished manifest."""
-        cut = self._driver.call(api_calls.fetch("POST", "/v1/backup"), None)
+        target = codec.query("/v1/backup", format=FORMAT if has_etcd(cluster) else None)
+        cut = self._driver.call(api_calls.fetch("POST", target), None)
         shards = [
             ShardFile(
                 f"shard-{row['id']}", shard=row["id"], revision=row["revision"], clock_ms=row["clock_ms"]
@@ -148,7 +150,7 @@ class _Copier:
         ]
         now = datetime.now(UTC).isoformat(timespec="seconds")
         unfinished = Manifest(
-            FORMAT,
+            cut.get("format", 1),
             __version__,
             cluster["name"],
             cluster["id"],
@@ -166,11 +168,11 @@ class _Copier:
         manifest. Raises Compacted if a shard no longer has the revision that is being backed up."""
         self._unread = deque(unfinished.shards)
         self._sleep(0.0)
-        leases = self._copy_current(unfinished.leases, self._leases())
+        leases = self._copy_current(unfinished.leases, self._leases(unfinished.format))
         kept = self._copy_current(unfinished.records, records(self._driver))
         shards = []
         while self._unread:
-            shards.append(self._copy_shard(self._unread[0]))
+            shards.append(self._copy_shard(self._unread[0], unfinished.format))
             self._unread.popleft()
         return replace(unfinished, leases=leases, records=kept, shards=shards)
 
@@ -211,23 +213,25 @@ class _Copier:
                 file.finish()
             return _summed(part, file)
 
-    def _leases(self) -> Iterator[list[Any]]:
+    def _leases(self, backup_format: int) -> Iterator[list[Any]]:
         """Yields pages of the current leases. A restore skips the keys of leases that are not among them."""
         cursor: str | None = None
         while True:
             found = self._driver.call(api_calls.fetch("GET", codec.query("/v1/leases", cursor=cursor)), None)
-            yield [_lease_row(each) for each in found["leases"]]
+            # Format 1 has no place for a lease that an etcd client has taken since the backup began.
+            listed = (each for each in found["leases"] if backup_format > 1 or each["lease"][0] != "{")
+            yield [_lease_row(each) for each in listed]
             cursor = found.get("next")
             if cursor is None:
                 return
 
-    def _copy_shard(self, part: ShardFile) -> ShardFile:
+    def _copy_shard(self, part: ShardFile, backup_format: int) -> ShardFile:
         with closing(PartFile(self._directory / part.file)) as file:
             self._progress.add(file.sum.rows, file.sum.bytes)
             after = None if file.last is None else file.last[0]
             while not file.is_finished:
                 asked_at = time.monotonic()
-                rows, after = self._driver.call(page(part.shard, after, part.revision), None)
+                rows, after = self._driver.call(page(part.shard, after, part.revision, backup_format), None)
                 took_s = time.monotonic() - asked_at
                 size = file.add(rows) if rows else 0
                 self._progress.add(len(rows), size)
@@ -256,7 +260,8 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
     Until the restore is complete, the cluster refuses other requests, even after restarts.
 
     If the command is interrupted, run it again to resume, or use --abort. Times to live count from the
-    restore, leases get their full TTL, and locks are free. Users and roles are added to the cluster's own.
+    restore, leases get their full TTL, and locks are free, except those of etcd's clients. Users and roles
+    are added to the cluster's own.
 
     \b
     Examples:
@@ -281,7 +286,10 @@ def restore(settings: Settings, directory: Path | None, abort: bool, rate: float
 
 def _stored(settings: Settings) -> Iterator[Item]:
     with settings.client(is_long=True) as client:
-        yield from client.scan(timeout=settings.timeout(REQUEST_S))
+        timeout_s = settings.timeout(REQUEST_S)
+        # Whether the first scan includes this prefix depends on the feature level.
+        yield from (item for item in client.scan(timeout=timeout_s) if not item.key.startswith(ETCD))
+        yield from client.scan(prefix=ETCD, timeout=timeout_s)
 
 
 @backup.command("verify")

@@ -8,9 +8,15 @@ from typing import Any
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.reserved import ETCD, RESERVED
 
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
+
+
+def has_etcd(cluster: dict[str, Any]) -> bool:
+    """Whether the feature level in this answer of `/v1/cluster` has etcd's keys and backup format 2."""
+    return bool(cluster.get("feature_level", 0) >= RESERVED[ETCD].level)
 
 
 def records(driver: Driver) -> Iterator[list[Any]]:
@@ -25,13 +31,15 @@ def records(driver: Driver) -> Iterator[list[Any]]:
 
 
 def page(
-    shard: int | str, after: bytes | None, revision: int | None = None
+    shard: int | str, after: bytes | None, revision: int | None = None, backup_format: int = 1
 ) -> ApiCall[tuple[list[Any], bytes | None]]:
     def decode(reply: Any) -> tuple[list[Any], bytes | None]:
         fields = codec.document(reply)
         return fields["items"], fields["next"]
 
-    target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after)
+    # Older nodes do not know the parameter.
+    named_format = None if backup_format == 1 else backup_format
+    target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after, format=named_format)
     return ApiCall(Kind.READ, "GET", target, decode, headers=(api_calls.ACCEPT_MSGPACK,), is_anywhere=True)
 
 

@@ -19,10 +19,11 @@ from kvstore.access.directory import EMPTY, Directory
 from kvstore.backup.manifest import BackupFile, Manifest, encode
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files as backup_files
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, records, restore_step
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.reserved import ELECTIONS, LOCKS
@@ -31,6 +32,8 @@ CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
 start the restored shards' clocks beyond any value that the old cluster can have reached."""
 LARGE_BYTES = 1 << 20
+PLAIN_ROW_FIELDS = 5
+"""The row of one of etcd's keys is longer."""
 USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
 
@@ -47,6 +50,7 @@ class Restorer:
         checks that `stored`, the cluster's current keys, still match it.
 
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
+        self._check_format()
         backup_records = list(self._rows(self._manifest.records))
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
@@ -78,6 +82,16 @@ class Restorer:
         kept += [f"role {name}" for name in own.roles if name not in in_backup.roles]
         if kept:
             self._progress.say(f"kvctl: this cluster also keeps its own {', '.join(kept)}")
+
+    def _check_format(self) -> None:
+        if self._manifest.format > 1 and not has_etcd(
+            self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        ):
+            raise Failure(
+                "the backup is of a cluster that uses the etcd port, which needs feature level 2",
+                exit_codes.CHECK_FAILED,
+                "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
+            )
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)
@@ -112,11 +126,10 @@ class Restorer:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
                 for block in backup_files.rows_of(self._directory, part, on_block):
-                    for rows in _slices(block):
+                    for step, rows in _steps(block, part.clock_ms):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
-                        filled = [_with_ttl(row, part.clock_ms) for row in rows]
-                        sent.append(threads.submit(send, "keys", filled))
+                        sent.append(threads.submit(send, step, rows))
             for each in sent:
                 each.result()
         # Send the leases again, so that their TTLs count from the end of the restore.
@@ -156,6 +169,14 @@ def _users(rows: Iterable[list[Any]]) -> Directory:
 def _digest(rows: Iterable[list[Any]]) -> int:
     """Hashes the rows regardless of their order: a backup is sorted by shard, and a scan by key."""
     return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row)).digest(), "big") for row in rows)
+
+
+def _steps(block: list[Any], clock_ms: int) -> Iterator[tuple[str, list[Any]]]:
+    """Yields the name and the rows of each request that restores the block."""
+    for rows in _slices([row for row in block if len(row) <= PLAIN_ROW_FIELDS]):
+        yield "keys", [_with_ttl(row, clock_ms) for row in rows]
+    for rows in _slices([row for row in block if len(row) > PLAIN_ROW_FIELDS]):
+        yield "etcd", [[key, value, lease, *numbers] for key, value, _, lease, _, *numbers in rows]
 
 
 def _slices(rows: list[Any]) -> Iterator[list[Any]]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import cached_property, lru_cache
+from io import BytesIO
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -14,7 +15,7 @@ from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys import item_lines
+from kvstore.cli.keys import etcd_dump, etcd_import, item_lines
 from kvstore.cli.keys.item_lines import Line
 from kvstore.cli.keys.kv import key_of
 from kvstore.cli.progress import Progress
@@ -44,7 +45,7 @@ def export(settings: Settings, prefix: str) -> None:
     """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
     are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
     time to live. A key attached to a lease also has lease and lease_ttl_ms. Locks and elections are not
-    exported.
+    exported, and the keys of the etcd port only if PREFIX begins with _etcd/.
 
     Different shards may be read at different times. The export is complete only if the exit code is 0.
 
@@ -120,11 +121,20 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     A time to live counts from the import. A missing lease is granted with its full TTL; unless it is renewed,
     it expires and its keys are deleted.
 
+    FILE may also be the output of `etcdctl get --prefix '' -w json`. Its keys are stored for the etcd port,
+    with new revisions. Keys that have a lease are left out.
+
     \b
     Examples:
       kvctl import all.jsonl
       echo '{"key": "user/1", "value": "ann", "ttl_ms": 60000}' | kvctl import
     """
+    start = etcd_dump.start_of(file, LINE_BYTES_MAX)
+    if etcd_dump.is_dump(start):
+        if from_line > 1:
+            raise click.UsageError("--from-line does not apply to the output of etcdctl: import it again")
+        _import_dump(settings, start, file)
+        return
     timeout_s = settings.timeout(REQUEST_S)
     with (
         settings.client(is_long=True) as client,
@@ -132,7 +142,7 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     ):
         writer = _Writer(client, timeout_s, progress)
         try:
-            writer.run(file, from_line)
+            writer.run(_lines(start, file), from_line)
         except KvError as error:
             failure = failures.of_error(error)
             failure.next_step = writer.next_step()
@@ -144,6 +154,23 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     settings.hint(progress.text())
     if writer.refused:
         raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE)
+
+
+def _import_dump(settings: Settings, start: bytes, rest: IO[bytes]) -> None:
+    try:
+        dump = etcd_dump.read(start, rest)
+    except InvalidArgument as error:
+        raise Failure(f"cannot read the output of etcdctl: {error.detail}", exit_codes.FAILURE) from error
+    with (
+        closing(settings.driver(REQUEST_S, is_long=True)) as driver,
+        Progress("imported", is_quiet=settings.is_quiet) as progress,
+    ):
+        refused = etcd_import.store(dump, driver, progress)
+    leased = sum(bool(each.lease) for each in dump.keys)
+    settings.show_on_request({"imported": progress.keys, "refused": refused, "leased": leased})
+    settings.hint(progress.text())
+    if refused:
+        raise Failure(f"{refused} key(s) were refused", exit_codes.FAILURE)
 
 
 class _Writer:
@@ -165,9 +192,9 @@ class _Writer:
     def next_step(self) -> str:
         return f"resume with the same input: kvctl import --from-line {self.next_line}"
 
-    def run(self, file: IO[bytes], from_line: int) -> None:
+    def run(self, lines: Iterator[tuple[int, bytes]], from_line: int) -> None:
         self.next_line, number = from_line, 0
-        for number, text in _lines(file):
+        for number, text in lines:
             if number < from_line or not text.strip():
                 continue
             try:
@@ -249,11 +276,12 @@ class _Writer:
         self._progress.say(f"line {number}: {error.detail}")
 
 
-def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Yields numbered lines. An overlong line is truncated, so that it then fails to parse as JSON."""
-    number = 0
-    while text := file.readline(LINE_BYTES_MAX):
+def _lines(start: bytes, file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yields numbered lines, from `start`, which was read from the file already. An overlong line is
+    truncated, so that it then fails to parse as JSON."""
+    number, first = 0, BytesIO(start)
+    while text := first.readline(LINE_BYTES_MAX) or file.readline(LINE_BYTES_MAX):
         number += 1
         yield number, text
         while len(text) == LINE_BYTES_MAX and not text.endswith(b"\n"):
-            text = file.readline(LINE_BYTES_MAX)
+            text = first.readline(LINE_BYTES_MAX) or file.readline(LINE_BYTES_MAX)

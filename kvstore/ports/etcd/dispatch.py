@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import Overloaded
-from kvstore.ports.etcd import health, kv, leases, queues, watch
+from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.messages import Message
@@ -17,7 +17,7 @@ from kvstore.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.runtime.promises import then
 from kvstore.service.service import Service
 
-_SUBJECTS: Final = (health, kv, leases, queues, watch)
+_SUBJECTS: Final = (auth, cluster, health, kv, leases, queues, watch)
 OPEN_ENDED_MAX: Final = 32_768
 """Streams and waiting calls of one node."""
 

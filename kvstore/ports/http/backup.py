@@ -6,6 +6,7 @@ from typing import Final, TypedDict
 
 import msgspec
 
+from kvstore.backup.manifest import FORMAT
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
@@ -22,21 +23,26 @@ class Pinned(TypedDict):
 
 
 _REVISION: Final = Parameter("revision", "integer", "The shard's revision in the answer to POST /v1/backup.")
+_FORMAT: Final = Parameter(
+    "format", "integer", "The newest backup format that the caller writes; 1 by default."
+)
 _RESTORE_DECODER: Final = msgspec.msgpack.Decoder(Restore)
 
 routes = Routes()
 
 
-@routes.add("POST", "/v1/backup", answers={200: ("", Cut)})
+@routes.add(
+    "POST", "/v1/backup", parameters=(_FORMAT,), answers={200: ("", Cut)}, errors=(410, 501, 503, 504)
+)
 async def backup(exchange: Exchange) -> None:
     """Start a backup: choose a revision for each shard, such that no transaction is split."""
-    exchange.reply(await exchange.service.backups.begin(exchange))
+    exchange.reply(await exchange.service.backups.begin(exchange, _format(exchange.query)))
 
 
 @routes.add(
     "GET",
     "/v1/backup/{shard}",
-    parameters=(_REVISION, Parameter("after", "bytes", "The `next` of the previous page.")),
+    parameters=(_REVISION, _FORMAT, Parameter("after", "bytes", "The `next` of the previous page.")),
     answers={200: ("", BackupPage)},
     errors=(404, 410, 503, 504),
 )
@@ -47,7 +53,9 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     if shard == META_SHARD:
         exchange.reply(await backups.records(exchange, query.get("after", b"")))
     else:
-        exchange.reply(await backups.keys(exchange, shard, _revision(query), query.get("after")))
+        exchange.reply(
+            await backups.keys(exchange, shard, _revision(query), query.get("after"), _format(query))
+        )
 
 
 @routes.add(
@@ -73,9 +81,13 @@ async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     errors=(404, 413, 501, 503, 504, 507),
 )
 async def restore(exchange: Exchange) -> None:
-    """Run one step of filling an empty store: begin, leases, keys, end or abort. MessagePack only."""
+    """Run one step of filling an empty store: begin, leases, keys, etcd, end or abort. MessagePack only."""
     step = bodies.decoded(_RESTORE_DECODER, exchange.request.body, 'an object with a "step", in MessagePack')
     exchange.reply(await exchange.service.restores.run(exchange, step))
+
+
+def _format(query: api.Query) -> int:
+    return min(api.integer_of(query, "format", 1, api.INT64_MAX) or 1, FORMAT)
 
 
 def _revision(query: api.Query) -> int:

@@ -17,6 +17,7 @@ from kvstore.ports.http import (
     backup,
     batch,
     cluster,
+    etcd_import,
     kv,
     leases,
     locks,
@@ -46,6 +47,7 @@ _SUBJECTS: Final = (
     cluster,
     shards,
     backup,
+    etcd_import,
     users,
     monitoring,
 )

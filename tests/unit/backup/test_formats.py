@@ -58,8 +58,8 @@ def test_every_changed_or_missing_byte_of_a_manifest_is_found() -> None:
 
 
 def test_a_later_format_is_named() -> None:
-    with pytest.raises(Unsupported, match="format 2; this release reads 1"):
-        manifest.decode(manifest.encode(msgspec.structs.replace(WHOLE, format=2)), "m")
+    with pytest.raises(Unsupported, match="format 3; this release reads 1 to 2"):
+        manifest.decode(manifest.encode(msgspec.structs.replace(WHOLE, format=3)), "m")
 
 
 def test_nobody_rests_while_answers_are_quick() -> None:

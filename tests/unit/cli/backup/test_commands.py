@@ -242,7 +242,7 @@ def test_a_restore_keeps_its_rate(
 
 
 def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
-    cluster.before = lambda seen: problem(504, "outcome-unknown") if seen.target == "/v1/backup" else None
+    cluster.before = lambda seen: problem(504, "outcome-unknown") if "/v1/backup" in seen.target else None
     failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
     assert failed.exit_code == 6
     assert "overloaded" in failed.stderr

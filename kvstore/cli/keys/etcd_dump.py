@@ -1,0 +1,87 @@
+"""Reads the output of `etcdctl get --prefix '' -w json`, also after an editor, jq or PowerShell saved it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import IO, Final
+
+import msgspec
+
+from kvstore.errors import InvalidArgument
+
+_START_BYTES: Final = 256
+BYTES_MAX: Final = 4 << 30
+"""The input is held in memory."""
+_START: Final = re.compile(r'\s*\{\s*"(header|kvs|count|more)"')
+_SPACE: Final = re.compile(r"\s*")
+
+
+class DumpedKey(msgspec.Struct, frozen=True):
+    key: bytes
+    value: bytes | None = None
+    """etcdctl leaves out an empty value."""
+    mod_revision: int = 0
+    lease: int | float = 0
+    """jq writes large numbers as floats."""
+
+
+class _Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    header: object = None
+    kvs: list[DumpedKey] | None = None
+    count: int = 0
+    more: bool = False
+
+
+class Dump(msgspec.Struct, frozen=True):
+    keys: list[DumpedKey]
+    """In the order of their last changes."""
+    is_cut_short: bool
+    """The last answer says that `--limit` has left keys out."""
+
+
+def start_of(file: IO[bytes], line_bytes_max: int) -> bytes:
+    """Reads lines until the name of the first field is complete, which is what `is_dump` needs."""
+    start = file.readline(line_bytes_max)
+    while start.count(b'"') < 2 and len(start) < _START_BYTES and (line := file.readline(line_bytes_max)):
+        start += line
+    return start
+
+
+def is_dump(start: bytes) -> bool:
+    return _START.match(start[:_START_BYTES].decode(json.detect_encoding(start), "ignore")) is not None
+
+
+def read(start: bytes, rest: IO[bytes]) -> Dump:
+    """Reads one answer, or several in a row. Raises InvalidArgument, whose message never quotes a value."""
+    content = bytearray(start)
+    while piece := rest.read(1 << 20):
+        content += piece
+        if len(content) > BYTES_MAX:
+            raise InvalidArgument(f"it has more than {BYTES_MAX >> 30} GiB: import one prefix at a time")
+    try:
+        answers = list(_answers(content.decode(json.detect_encoding(start))))
+    except json.JSONDecodeError as error:
+        raise InvalidArgument(
+            f"it is incomplete or not JSON: {error.msg}: line {error.lineno}, column {error.colno}"
+        ) from None
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        raise InvalidArgument(str(error)) from None
+    for answer in answers:
+        kvs = answer.kvs or []
+        if answer.count and not kvs:
+            raise InvalidArgument(f"it counts {answer.count} keys and has none: leave out --count-only")
+        if len(kvs) > 1 and all(each.value is None for each in kvs):
+            raise InvalidArgument(
+                'no key has a value: leave out --keys-only, or give one key "value": "" if all are empty'
+            )
+    found = [each for answer in answers for each in answer.kvs or ()]
+    return Dump(sorted(found, key=lambda each: each.mod_revision), answers[-1].more)
+
+
+def _answers(text: str) -> Iterator[_Answer]:
+    decoder, at = json.JSONDecoder(), 0
+    while (space := _SPACE.match(text, at)) and space.end() < len(text):
+        fields, at = decoder.raw_decode(text, space.end())
+        yield msgspec.convert(fields, _Answer, strict=False)

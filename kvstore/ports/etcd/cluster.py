@@ -1,0 +1,63 @@
+"""MemberList, Status, Alarm and Defragment."""
+
+from __future__ import annotations
+
+from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.messages import AlarmAction, AlarmType, Message, pb
+from kvstore.ports.etcd.methods import VERSION, Handlers
+from kvstore.ports.etcd.status import UNIMPLEMENTED, Status
+
+handlers = Handlers()
+
+
+@handlers.add("MemberList", is_public=True)
+async def member_list(call: Call, request: Message) -> Message:
+    members = await call.service.etcd.cluster.members(call, is_linearizable=request.linearizable)
+    member_id = call.port.headers.member_id
+    return pb.MemberListResponse(
+        header=call.header(0),
+        members=[
+            pb.Member(ID=member_id(node), name=node, peerURLs=[f"tcp://{peer}"], clientURLs=[url])
+            for node, url, peer in members
+        ],
+    )
+
+
+@handlers.add("Status")
+async def status(call: Call, request: Message) -> Message:
+    cluster, headers = call.service.etcd.cluster, call.port.headers
+    shard = await cluster.shard_state(call)
+    me = headers.member_id(call.service.backend.view.me)
+    errors = [f"memberID:{me} alarm:{alarm} " for alarm in cluster.alarms(call)]
+    size = max(shard.byte_count, 1)  # etcdctl divides by it.
+    return pb.StatusResponse(
+        header=call.header(shard.revision),
+        version=VERSION,
+        dbSize=size,
+        dbSizeInUse=size,
+        leader=0 if shard.leader is None else headers.member_id(shard.leader),
+        raftIndex=shard.applied,
+        raftAppliedIndex=shard.applied,
+        raftTerm=headers.raft_term(),
+        errors=["etcdserver: no leader", *errors] if shard.leader is None else errors,
+    )
+
+
+@handlers.add("Alarm")
+def alarm(call: Call, request: Message) -> None:
+    if request.action != AlarmAction.GET:
+        raise Status(
+            UNIMPLEMENTED, "kvstore: alarms can only be listed: they end with their cause; see `kvctl doctor`"
+        )
+    me = call.port.headers.member_id(call.service.backend.view.me)
+    alarms = [AlarmType[name] for name in call.service.etcd.cluster.alarms(call)]
+    members = [
+        pb.AlarmMember(memberID=me, alarm=each) for each in alarms if request.alarm in (AlarmType.NONE, each)
+    ]
+    call.reply(pb.AlarmResponse(header=call.header(0), alarms=members))
+
+
+@handlers.add("Defragment")
+def defragment(call: Call, request: Message) -> None:
+    call.service.etcd.cluster.defragment(call)
+    call.reply(pb.DefragmentResponse())

@@ -1,0 +1,40 @@
+"""The route with which `kvctl import` brings keys over from an etcd."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+import msgspec
+
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Routes
+from kvstore.wire import bodies
+
+
+class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
+    items: list[tuple[bytes, bytes]]
+    """Each is a key, as etcd's clients see it, and its value."""
+
+
+class Imported(TypedDict):
+    imported: int
+
+
+routes = Routes()
+
+
+@routes.add(
+    "POST",
+    "/v1/etcd/import",
+    grant="etcd-write",
+    body=EtcdKeys,
+    body_limit="batch_bytes_max",
+    answers={200: ("All keys are written.", Imported)},
+    errors=(413, 501, 503, 504, 507),
+)
+async def etcd_import(exchange: Exchange) -> None:
+    """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
+    request = exchange.request
+    body = bodies.decode(EtcdKeys, request.headers, request.body, 'an object like {"items": [[KEY, VALUE]]}')
+    await exchange.service.etcd.imports.put(exchange, body.items)
+    exchange.reply(Imported(imported=len(body.items)))

@@ -1,0 +1,107 @@
+"""`kvctl import` of etcdctl's output, and backups of the keys that it makes."""
+
+import json
+from base64 import b64encode
+
+import pytest
+
+from kvstore.cli.backup import files as backup_files
+from tests.support.live_cluster import LiveCluster
+
+PREFIX = b"_etcd/{etcd}/"
+
+
+def dumped(key, value, revision, **more):
+    fields = {"key": b64encode(key).decode(), "create_revision": 2, "mod_revision": revision, "version": 3}
+    return fields | ({"value": b64encode(value).decode()} if value else {}) | more
+
+
+def answer(*kvs, **more):
+    header = {"cluster_id": 14841639068965178418, "member_id": 1, "revision": 9, "raft_term": 2}
+    return {"header": header, **({"kvs": kvs, "count": len(kvs)} if kvs else {}), **more}
+
+
+KVS = (dumped(b"a", b"1", 7), dumped(b"b\xff", b"", 5), dumped(b"lock", b"", 8, lease=7587891234567890123))
+TEXT = json.dumps(answer(*KVS), separators=(",", ":")) + "\n"
+PRETTY = json.dumps(answer(*KVS), indent=2, sort_keys=True).replace("\n", "\r\n")
+
+
+def stored(cluster):
+    """In the order of their revisions."""
+    items = sorted(cluster.ask("GET", "/v1/kv?prefix=_etcd/")["items"], key=lambda item: item["revision"])
+    assert len({item["revision"] for item in items}) == len(items)
+    return [(item["key"].removeprefix(PREFIX), item["value"]) for item in items]
+
+
+def test_keys_keep_their_order_and_leased_ones_are_named(run, cluster):
+    done = run("import", "-o", "json", stdin=TEXT.encode())
+    assert (done.exit_code, json.loads(done.stdout)) == (0, {"imported": 2, "refused": 0, "leased": 1})
+    assert "1 key(s) with a lease, which their programs must put again: lock" in done.stderr
+    assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
+    assert run("export").stdout == ""
+    assert len(run("export", "_etcd/").stdout.splitlines()) == 2
+
+
+def test_it_is_read_as_people_save_it(run, cluster):
+    forms = [
+        PRETTY.encode(),
+        f"\n{PRETTY}".encode("utf-8-sig"),
+        TEXT.encode("utf-16"),
+        PRETTY.encode("utf-16"),
+        PRETTY.encode("utf-16-be"),
+        TEXT.replace("7587891234567890123", "7.58789123456789e+18").encode(),
+        TEXT.replace('"mod_revision":7', '"mod_revision":"7"').encode(),
+        "".join(json.dumps(answer(*kvs)) + "\n" for kvs in (KVS[:1], (), KVS[1:2], KVS[2:])).encode(),
+    ]
+    for form in forms:
+        done = run("import", "-o", "json", stdin=form)
+        assert json.loads(done.stdout) == {"imported": 2, "refused": 0, "leased": 1}, form
+        assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
+
+
+def test_a_wrong_input_is_refused_as_a_whole(run, cluster):
+    wrong = {
+        "incomplete or not JSON": TEXT[:-20],
+        "--keys-only": json.dumps(answer(dumped(b"a", b"", 2), dumped(b"b", b"", 3))),
+        "--count-only": json.dumps(answer(count=3)),
+        "$.kvs[1].key": json.dumps(answer(KVS[0], {"key": "not base64!"})),
+        "unknown field `members`": json.dumps(answer(members=[])),
+    }
+    for cause, text in wrong.items():
+        done = run("import", stdin=text.encode())
+        assert (done.exit_code, cause in done.stderr) == (1, True), done.stderr
+    assert run("import", "--from-line", "2", stdin=TEXT.encode()).exit_code == 2
+    assert stored(cluster) == []
+
+
+def test_a_refused_key_and_a_limit_are_reported(run, cluster):
+    kvs = [dumped(b"k%03d" % number, b"v", number) for number in range(300)]
+    kvs[7] = dumped(b"large", bytes(1536 << 10), 7)
+    kvs[20] = dumped(b"x" * 5000, b"v", 20)
+    done = run("import", stdin=json.dumps(answer(*kvs, more=True)).encode())
+    assert done.exit_code == 1
+    for text in (
+        "key large: ",
+        "etcd.request_bytes_max",
+        "key_bytes_max",
+        "--limit",
+        "2 key(s) were refused",
+    ):
+        assert text in done.stderr
+    assert cluster.ask("GET", "/v1/kv?prefix=_etcd/&count_only=1")["count"] == 298
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_a_backup_has_format_2_only_if_it_needs_it(run, cluster, tmp_path, has_keys):
+    run("put", "plain", "1")
+    if has_keys:
+        run("import", stdin=TEXT.encode())
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    assert backup_files.read_manifest(tmp_path).format == 1 + has_keys
+    with LiveCluster() as new:
+        for _ in range(2):
+            done = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
+            assert done.exit_code == 0, done.stderr
+        assert "still matches" in done.stderr
+        target = "/v1/kv?prefix=_etcd/"
+        assert new.ask("GET", target)["items"] == cluster.ask("GET", target)["items"]
