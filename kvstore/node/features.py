@@ -135,6 +135,8 @@ LEVELS: Final = (
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
+ETCD_LEVEL: Final = 2
+"""The level that has etcd's key space, and the address of the etcd port in a node's record."""
 
 
 def release_for(level: int) -> str:

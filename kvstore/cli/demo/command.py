@@ -91,6 +91,7 @@ def demo(
     try:
         with graceful_termination(), _Cluster(directory, node_count, shards, is_secure) as cluster:
             took_s = cluster.wait_until_ready(cluster.nodes, ready_s)
+            cluster.wait_for_etcd_ports(ready_s)
             if cluster.security is not None:
                 cluster.security.enable_authentication(cluster.endpoints.split(","), ready_s)
             if has_gateway:
@@ -269,6 +270,16 @@ class _Cluster:
                 time.sleep(POLL_S)
         return time.monotonic() - begun
 
+    def wait_for_etcd_ports(self, limit_s: float) -> None:
+        """They refuse calls until the new cluster has raised its feature level, a moment after it is ready."""
+        deadline = time.monotonic() + limit_s
+        for node, planned in zip(self.nodes, self._plan, strict=True):
+            while "etcd" in planned and _status_of(planned["etcd"], "/health") == 503:
+                if time.monotonic() > deadline:
+                    message = f"the etcd port of {node.id} is not ready after {limit_s:g} s"
+                    raise _failure(node, message, exit_codes.UNAVAILABLE)
+                time.sleep(POLL_S)
+
     def watch(self) -> None:
         """Report each node that exits, until Ctrl-C. The demo goes on, because users may kill nodes on
         purpose."""
@@ -309,10 +320,14 @@ def _exit_reason(code: int) -> str:
 
 
 def _is_ready(endpoint: str) -> bool:
+    return _status_of(endpoint, "/readyz") == 200
+
+
+def _status_of(endpoint: str, path: str) -> int | None:
     try:
-        return request_once(split_address(endpoint), "/readyz", 1.0).status == 200
+        return request_once(split_address(endpoint), path, 1.0).status
     except OSError:
-        return False
+        return None
 
 
 def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
+from kvstore.node.features import ETCD_LEVEL
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.messages import Message, ServingStatus, pb
 from kvstore.ports.etcd.methods import Handlers
 from kvstore.ports.etcd.status import NOT_FOUND, Status
 from kvstore.service.backend import Backend
-
-LEVEL: Final = 2
-"""The feature level that has etcd's key space."""
 
 handlers = Handlers()
 
@@ -32,9 +28,9 @@ def problems_of(backend: Backend) -> list[str]:
 
 def level_problem(backend: Backend) -> str | None:
     level = backend.view.feature_level()
-    if level >= LEVEL:
+    if level >= ETCD_LEVEL:
         return None
     return (
-        f"the etcd port needs feature level {LEVEL}, and the cluster has {level}: once all nodes are "
+        f"the etcd port needs feature level {ETCD_LEVEL}, and the cluster has {level}: once all nodes are "
         "upgraded, run `kvctl cluster upgrade`"
     )

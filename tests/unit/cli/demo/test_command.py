@@ -76,6 +76,16 @@ def test_the_command_sees_the_endpoints_and_kvctl(scratch: Path) -> None:
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints)
 
 
+@pytest.mark.parametrize("has_extra", [True, False])
+def test_etcd_ports_are_opened_if_their_packages_are_there(
+    scratch: Path, monkeypatch: pytest.MonkeyPatch, has_extra: bool
+) -> None:
+    monkeypatch.setattr(demo, "has_etcd_extra", lambda: has_extra)
+    output = scratch.parent / "etcd-endpoints"
+    assert run("--nodes", "2", "--exec", f'echo "$ETCDCTL_ENDPOINTS" > {output}').exit_code == 0
+    assert output.read_text().count("http://127.0.0.1:") == 2 * has_extra
+
+
 def test_with_a_command_stdout_is_the_commands_alone(scratch: Path) -> None:
     done = run("--exec", "true")
     assert done.stdout == ""
