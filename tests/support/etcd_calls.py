@@ -8,6 +8,7 @@ from kvstore.ports.etcd.metadata import credentials_of
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.ports.etcd.status import CANCELLED
 from tests.support.api_node import ApiNode
+from tests.support.users import add_user, set_mode
 
 
 class LocalCall:
@@ -114,3 +115,12 @@ class EtcdNode(ApiNode):
             request = method.request(**fields)
         options = {"token": token, "timeout_s": timeout_s, "requires_leader": requires_leader}
         return LocalCall(self.port, name, request, turn=self.runtime.turn, **options)
+
+
+def secured_etcd(**users):
+    """An `EtcdNode` with authentication on. `users` maps names to lists of grants; `root` is an admin."""
+    node = EtcdNode()
+    for name, grants in {"root": ["admin"], **users}.items():
+        add_user(node, name, *grants)
+    set_mode(node, "on")
+    return node

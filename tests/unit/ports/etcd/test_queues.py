@@ -1,0 +1,101 @@
+"""etcd's Lock and Election services. `tests/integration/test_etcd_queues.py` compares them with etcd's."""
+
+import pytest
+
+from kvstore.ports.etcd.status import Status
+from tests.support.etcd_calls import EtcdNode, secured_etcd
+from tests.support.users import add_user, token_of
+
+
+@pytest.fixture
+def node():
+    node = EtcdNode(shard_count=1)
+    for number in (1, 2, 3, 26):
+        node.call("LeaseGrant", ID=number, TTL=60)
+    return node
+
+
+def queue_of(node):
+    return [kv.key for kv in node.call("Range", key=b"l/", range_end=b"l0").kvs]
+
+
+def test_a_lock_goes_to_its_waiters_in_order_however_long_they_wait_and_across_a_split(node):
+    held = node.call("Lock", name=b"l", lease=26)
+    assert held.key == b"l/1a"
+    second, third = (node.open("Lock", name=b"l", lease=lease) for lease in (3, 2))
+    node.runtime.run(12)
+    node.router.split(2)
+    node.call("Put", key=held.key, lease=26)
+    assert not second.is_ended
+    node.router.deadlines.clear()
+    node.call("Unlock", key=held.key)
+    assert (second.result().key, third.is_ended) == (b"l/3", False)
+    assert min(node.router.deadlines) > node.runtime.now()
+    node.call("LeaseRevoke", ID=3)
+    assert third.result().key == b"l/2"
+    assert not node.watches.open_count
+
+
+def test_a_waiter_that_hangs_up_leaves_the_queue_and_the_next_goes_on_waiting(node):
+    node.call("Lock", name=b"l", lease=1)
+    second, third = (node.open("Lock", name=b"l", lease=lease) for lease in (2, 3))
+    second.cancel()
+    assert (queue_of(node), third.is_ended) == ([b"l/1", b"l/3"], False)
+
+
+def test_the_late_withdrawal_of_a_call_does_not_take_the_lock_from_its_retry(node):
+    node.call("Lock", name=b"l", lease=1)
+    first = node.open("Lock", name=b"l", lease=2)
+    late = node.router.held = []
+    first.cancel()
+    node.router.held = None
+    retry = node.open("Lock", name=b"l", lease=2)
+    node.call("Unlock", key=b"l/1")
+    assert retry.result().key == b"l/2"
+    assert late
+    for deliver in late:
+        deliver()
+    assert queue_of(node) == [b"l/2"]
+
+
+@pytest.mark.parametrize(
+    ("method", "text"), [("Lock", "mutex: session is expired"), ("Campaign", "election: not leader")]
+)
+def test_a_waiter_whose_lease_has_ended_does_not_win(node, method, text):
+    node.call(method, name=b"l", lease=1)
+    waiter = node.open(method, name=b"l", lease=2)
+    for number in (2, 1):
+        node.call("LeaseRevoke", ID=number)
+    assert waiter.failure.text == text
+
+
+def test_a_contender_without_a_lease_gets_one(node):
+    number = int(node.call("Lock", name=b"l").key[2:], 16)
+    assert node.call("LeaseTimeToLive", ID=number).grantedTTL == 60
+
+
+def test_an_observer_sees_every_leader_and_value_also_if_it_reads_slowly(node):
+    observer = node.open("Observe", name=b"l")
+    first = node.call("Campaign", name=b"l", lease=1, value=b"a").leader
+    second = node.open("Campaign", name=b"l", lease=2, value=b"d")
+    observer.is_backed_up = True
+    for value in (b"b", b"c"):
+        node.call("Proclaim", leader=first, value=value)
+    assert [each.kv.value for each in observer.read()] == [b"a", b"b"]
+    node.call("Resign", leader=first)
+    observer.drain()
+    assert [each.kv.value for each in observer.read()] == [b"c", b"d"]
+    with pytest.raises(Status, match="election: not leader"):
+        node.call("Proclaim", leader=first, value=b"late")
+    assert node.call("Leader", name=b"l").kv.key == second.result().leader.key
+    observer.cancel()
+    assert not node.watches.open_count
+
+
+def test_a_waiter_and_an_observer_end_when_their_grant_goes():
+    node = secured_etcd(ann=["etcd-read l/", "etcd-write l/"])
+    node.call("Lock", name=b"l", token=token_of("root"))
+    calls = [node.open(method, name=b"l", token=token_of("ann")) for method in ("Lock", "Observe")]
+    add_user(node, "ann", "etcd-read other", by="root")
+    assert [each.failure.code for each in calls] == [7, 7]
+    assert node.call("Range", key=b"l/", range_end=b"l0", token=token_of("root")).count == 1

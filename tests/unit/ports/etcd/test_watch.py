@@ -1,0 +1,183 @@
+"""etcd's watches on a node without a replica. `tests/integration/test_etcd_comparison.py` compares ranges,
+filters, ids and start revisions with a real etcd."""
+
+import pytest
+
+from kvstore.config import Limits
+from kvstore.config.settings import EtcdSettings
+from kvstore.errors import NoLeader
+from kvstore.service.etcd.watches import _common_prefix
+from kvstore.store import StoreLimits
+from kvstore.store.etcd.space import PREFIX
+from tests.support.etcd_calls import EtcdNode, secured_etcd
+from tests.support.users import add_user, token_of
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+def watching(node, *creates, **options):
+    stream = node.open("Watch", **options)
+    for create in creates:
+        stream.write(create_request=create)
+    assert [(each.created, each.canceled) for each in stream.read()] == [(True, False)] * len(creates)
+    return stream
+
+
+def put(node, *keys, **fields):
+    return [node.call("Put", key=key, **fields).header.revision for key in keys][-1]
+
+
+def told(stream):
+    """For each message, its watch, and the revisions of its events or else that of its header."""
+    return [
+        (each.watch_id, [event.kv.mod_revision for event in each.events] or each.header.revision)
+        for each in stream.read()
+    ]
+
+
+def test_watches_outlive_the_clients_half_and_leave_nothing_behind():
+    node = EtcdNode()
+    stream = watching(node, {"key": b"a"}, {"key": b"b", "progress_notify": True})
+    stream.half_close()
+    put(node, b"b", b"ab", b"a")
+    assert told(stream) == [(1, [2]), (0, [4])]
+    stream.cancel()
+    node.runtime.run(6)
+    assert not (node.watches.open_count or node.watches.feeds or node.runtime._timers)
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "prefix"),
+    [(b"a/", b"a0", b"a/"), (b"a/1", b"a0", b"a/"), (b"ab", b"ad", b"a"), (b"a", b"ab", b"a")],
+)
+def test_a_range_follows_its_common_prefix(start, end, prefix):
+    assert _common_prefix(start, end) == prefix
+
+
+def test_a_revision_is_split_only_for_a_watch_that_takes_fragments():
+    node = EtcdNode(etcd=EtcdSettings(request_bytes_max=2500))
+    put(node, b"a", b"b", b"c", b"d", b"e", value=bytes(1000))
+    stream = watching(node, {**ALL, "prev_kv": True}, {**ALL, "prev_kv": True, "fragment": True})
+    node.call("DeleteRange", **ALL)
+    shapes = [(each.watch_id, len(each.events), each.fragment) for each in stream.read()]
+    assert shapes == [(0, 5, False), (1, 2, True), (1, 2, True), (1, 1, False)]
+
+
+def test_a_watch_at_the_floor_gets_its_deletion_and_one_below_is_compacted():
+    node = EtcdNode()
+    put(node, b"a")
+    node.call("Compact", revision=node.call("DeleteRange", key=b"a").header.revision)
+    stream = node.open("Watch")
+    for start in (2, 3):
+        stream.write(create_request={"key": b"a", "start_revision": start, "prev_kv": True})
+    _, compacted, _, deleted = stream.read()
+    assert (compacted.watch_id, compacted.canceled, compacted.compact_revision) == (0, True, 3)
+    assert [(each.type, each.HasField("prev_kv")) for each in deleted.events] == [(1, False)]
+
+
+def test_a_slow_reader_is_sent_nothing_and_then_gets_everything_once_across_a_split():
+    node = EtcdNode(shard_count=1)
+    stream = watching(node, {"key": b"a"}, ALL)
+    stream.is_backed_up = True
+    put(node, b"a", b"b")
+    node.router.split(2)
+    put(node, b"a")
+    assert told(stream) == []
+    assert not any(tail._batch for tail in node.watches.tails)
+    stream.drain()
+    put(node, b"a")
+    assert told(stream) == [(0, [2, 4]), (1, [2, 3, 4]), (0, [5]), (1, [5])]
+
+
+def test_a_slow_reader_whose_history_goes_is_told_so():
+    node = EtcdNode(store=StoreLimits(history_revisions=0))
+    stream = watching(node, {"key": b"a"})
+    stream.is_backed_up = True
+    node.call("Compact", revision=put(node, b"a", b"a", b"a"))
+    stream.drain()
+    assert [(each.canceled, each.compact_revision) for each in stream.read()] == [(True, 4)]
+    assert not node.watches.open_count
+
+
+def test_progress_notices_go_to_idle_watches_that_asked_and_count_foreign_revisions():
+    node = EtcdNode(shard_count=1)
+    asks = {"progress_notify": True}
+    future = {"key": b"c", "start_revision": 9, **asks}
+    stream = watching(node, {"key": b"a", **asks}, {"key": b"b", **asks}, {"key": b"c"}, future)
+    put(node, b"a")
+    node.put("ordinary")
+    node.runtime.run(5)
+    assert told(stream) == [(0, [2]), (1, 3)]
+    node.runtime.run(5)
+    assert told(stream) == [(0, 3), (1, 3)]
+
+
+def test_a_progress_request_is_answered_once_after_the_events_of_a_watch_that_is_behind():
+    node = EtcdNode()
+    put(node, b"a", b"a", b"other")
+    stream = watching(node, {"key": b"b"})
+    stream._requests.extend(
+        stream.call.method.request(**each)
+        for each in ({"create_request": {"key": b"a", "start_revision": 1}}, {"progress_request": {}})
+    )
+    stream.half_close()
+    assert told(stream) == [(1, 4), (1, [2, 3]), (-1, 4)]
+    put(node, b"other")
+    assert told(stream) == []
+
+
+def test_a_watch_of_the_future_holds_a_progress_request_back():
+    """A client that resumed at the answer's revision would get events from before the watch's start."""
+    node = EtcdNode()
+    stream = watching(node, {"key": b"a", "start_revision": 4}, {"key": b"a", "start_revision": 99})
+    stream.write(progress_request={})
+    put(node, b"a", b"a")
+    assert told(stream) == []
+    stream.write(cancel_request={"watch_id": 1})
+    assert told(stream) == [(1, 3), (-1, 3)]
+
+
+@pytest.mark.parametrize(
+    ("create", "reason"),
+    [
+        ({"key": b"b"}, "too many requests: 1 watches are open on this node (watchers_max)"),
+        ({"key": b"b" * 9_999}, "key_bytes_max"),
+        ({"key": b"b", "range_end": b"c" * 9_999}, "key_bytes_max"),
+        ({"key": b"b", "filters": [2]}, "the filter 2 is unknown"),
+    ],
+)
+def test_a_refused_watch_is_one_message_and_the_stream_goes_on(create, reason):
+    node = EtcdNode(limits=Limits(watchers_max=1))
+    stream = watching(node, {"key": b"a"})
+    stream.write(create_request=create)
+    [refusal] = stream.read()
+    assert (refusal.watch_id, refusal.created, refusal.canceled) == (-1, True, True)
+    assert reason in refusal.cancel_reason
+    put(node, b"a")
+    assert told(stream) == [(0, [2])]
+
+
+def test_a_watch_needs_a_grant_for_as_long_as_it_runs():
+    node = secured_etcd(ann=["etcd-read a", "etcd-read b"])
+    stream = watching(node, {"key": b"a"}, {"key": b"b", "range_end": b"c"}, token=token_of("ann"))
+    stream.write(create_request=ALL)
+    add_user(node, "ann", "etcd-read a", by="root")
+    denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+    assert [(each.watch_id, each.cancel_reason) for each in stream.read()] == [(-1, denied), (1, denied)]
+    put(node, b"a", b"b", token=token_of("root"))
+    assert told(stream) == [(0, [2])]
+
+
+def test_without_a_leader_a_watch_waits_unless_its_stream_requires_one():
+    node = EtcdNode()
+    strict = [node.open(name, requires_leader=True) for name in ("Watch", "LeaseKeepAlive")]
+    node.router.fail[node.router.shard_of(PREFIX)] = NoLeader("none")
+    patient = node.open("Watch")
+    patient.write(create_request={"key": b"a"})
+    node.runtime.run(3)
+    assert not any(each.is_ended for each in strict)
+    node.runtime.run(1)
+    assert [(each.failure.code, each.failure.text) for each in strict] == [(14, "etcdserver: no leader")] * 2
+    node.router.fail.clear()
+    node.runtime.run(1)
+    assert [each.created for each in patient.read()] == [True]
