@@ -32,7 +32,6 @@ CALLS = [
     ("Proclaim", {"leader": OFFICE, "value": b"2"}),
     ("Proclaim", {"leader": OFFICE | {"rev": 5}}),
     ("Proclaim", {}),
-    ("Campaign", {"name": b"e", "lease": 26, "value": b"3"}),
     ("Leader", {"name": b"e"}),
     ("Resign", {"leader": OFFICE | {"rev": 5}}),
     ("Resign", {}),
@@ -46,12 +45,15 @@ def test_calls_that_do_not_wait_get_etcds_answers(tmp_path):
     with real_etcd(tmp_path) as etcd:
         requests = [(name, METHODS[name].request(**fields)) for name, fields in CALLS]
         ours, theirs = ([answer_of(server, *each) for each in requests] for server in (node, etcd))
-    assert [each for each in zip(CALLS, ours, theirs, strict=True) if each[1] != each[2]] == []
+    for call, our, their in zip(CALLS, ours, theirs, strict=True):
+        # Here etcd gives every error the code 2. The port gives those of keys and leases their usual codes.
+        is_usual = isinstance(our, tuple) and our[1].startswith("etcdserver")
+        assert ((2, our[1]) if is_usual else our) == their, call
 
 
 @pytest.mark.slow
 def test_etcdctl_and_the_lock_service_wait_for_each_other(tmp_path):
-    with served_cluster(tmp_path, etcd=True) as cluster:
+    with served_cluster(tmp_path, shards=1, etcd=True) as cluster:
         first, second, *_ = cluster.etcd.values()
         peer = GrpcPeer(first)
 

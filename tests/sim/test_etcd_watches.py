@@ -6,9 +6,11 @@ import pytest
 
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
-from kvstore.types import ShardId
 from tests.sim.mutations import MUTATIONS
+from tests.sim.mutations_etcd_watches import TESTS
+from tests.sim.planted import staged_test_of
 from tests.sim.script import Script
+from tests.sim.split_stages import hosted
 from tests.support.etcd_calls import LocalCall
 
 AT_ONCE_S = 0.05
@@ -24,9 +26,7 @@ class Cluster(Script):
         self.run(1.5)
         self.names = list(self.cluster.processes)
         self.ports = {name: EtcdPort(self.process(name).api.service) for name in self.names}
-        [self.outsider] = [
-            name for name in self.names if not self.process(name).node.router.local(ShardId(0))
-        ]
+        [self.outsider] = [name for name in self.names if 0 not in hosted(self, name)]
 
     def call(self, name, method, **fields):
         call = LocalCall(self.ports[name], method, METHODS[method].request(**fields))
@@ -102,12 +102,7 @@ def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [name for name, each in MUTATIONS.items() if "etcd_watches" in each.shown_by]
-)
+@pytest.mark.parametrize("name", [name for name, each in MUTATIONS.items() if TESTS in each.shown_by])
 def test_a_planted_bug_is_found(name: str) -> None:
-    with (
-        MUTATIONS[name].plant(),
-        pytest.raises(AssertionError, match=r"told late|no progress|changes differ"),
-    ):
-        globals()[MUTATIONS[name].shown_by.partition("::")[2]]()
+    with MUTATIONS[name].plant(), pytest.raises(AssertionError, match=r"told late|no progress|differ"):
+        staged_test_of(MUTATIONS[name])()

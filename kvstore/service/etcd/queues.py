@@ -118,17 +118,21 @@ class Queues:
             max_create_revision=place.create_revision - 1,
         )
         changes = _Changes(self._watches, step, until)
-        while not until.is_done:
+        while True:
+            _check_waiting(until)
             self._backend.guard.authenticate_again(step)
             ran = await self._keys.run(step, Txn([_is_kept(place)], [before], []))
-            if until.is_done:
-                break
+            _check_waiting(until)
             if not ran.response.succeeded:
                 return ran.revision, None
             rows = ran.response.responses[0].rows
             if not rows:
                 return ran.revision, place
             await changes.next(Wanted(KeyValue(*rows[0]).key, b"", ran.revision + 1, has_puts=False))
+
+
+def _check_waiting(until: Promise[None]) -> None:
+    if until.is_done:
         raise Unavailable("the caller has stopped waiting")
 
 

@@ -9,7 +9,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.errors import Conflict, InvalidArgument, KvError, ReadTimeout, Unavailable
+from kvstore.errors import (
+    Conflict,
+    InvalidArgument,
+    KvError,
+    OutcomeUnknown,
+    Overloaded,
+    ReadTimeout,
+    Unavailable,
+)
 from kvstore.node.watch import Interest
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.tail import Outlet, Tail
@@ -152,15 +160,14 @@ class WatchStream:
 
     async def _state(self) -> State | None:
         """Returns None if the stream is closed before the shard answers."""
-        while self._is_open:
+        state = None
+        while self._is_open and state is None:
             try:
                 state = await self._space.state(self._context.deadline)
-            except (Unavailable, ReadTimeout):
-                await sleep(self._backend.runtime, RETRY_S)
-            else:
                 self.revision = max(self.revision, state.revision)
-                return state if self._is_open else None
-        return None
+            except (Unavailable, ReadTimeout, Overloaded, OutcomeUnknown):
+                await sleep(self._backend.runtime, RETRY_S)
+        return state if self._is_open else None
 
     def _check(self, wanted: Wanted) -> None:
         self._authorize(wanted)

@@ -22,8 +22,9 @@ from kvstore.store.results import LEASE_NOT_FOUND, OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 KEYS_MAX: Final = 10_000
-BYTES_MAX: Final = 64 << 20
-"""What the end of a lease deletes at one revision. The rest is deleted like the keys of any other lease."""
+BYTES_MAX: Final = 8 << 20
+"""What the end of a lease deletes at one revision, which must fit into a frame between nodes. The rest is
+deleted like the keys of any other lease."""
 
 
 @applies(EtcdRenew)
@@ -73,7 +74,7 @@ def _keys_of(batch: WriteBatch, stored_id: bytes, lease: LeaseRecord) -> tuple[l
         if len(found) == KEYS_MAX or byte_count >= BYTES_MAX:
             return found, True
         found.append(record_key[len(prefix) :])
-        byte_count += len(batch.head(keys.HEAD + found[-1]) or b"")
+        byte_count += len(found[-1]) + len(batch.head(keys.HEAD + found[-1]) or b"")
     return found, False
 
 

@@ -123,7 +123,7 @@ def test_an_entry_that_has_deleted_many_keys_leaves_further_leases_for_the_next(
 
 def test_a_lease_ends_only_after_a_transaction_that_reads_one_of_its_keys():
     node = leased(b"a", b"b")
-    apply(node, Prepare(b"t", 99_000, [[0, 99_000]], [Compare(PREFIX + b"b", 0, 0, 3)], [], [], None, False))
+    apply(node, Prepare(b"t", 5_000, [[0, 5_000]], [Compare(PREFIX + b"b", 0, 0, 3)], [], [], None, False))
     expire_after(node, 10_000)
     with pytest.raises(Status):
         node.call("LeaseRevoke", ID=7)
@@ -143,6 +143,15 @@ def test_keys_and_leases_are_listed_whole_without_the_leases_of_http(monkeypatch
         assert node.ask_json("POST", "/v1/leases", {"id": name, "ttl": "9s"}).status == 201
     assert list(node.call("LeaseTimeToLive", ID=7, keys=True).keys) == keys
     assert [each.ID for each in node.call("LeaseLeases").leases] == [-1, 7, 2, 1]
+
+
+@pytest.mark.parametrize("method", ["LeaseTimeToLive", "LeaseRevoke"])
+def test_a_lease_is_only_for_its_owner(method):
+    node = secured_etcd(ann=["etcd-write"], bob=["etcd-write"])
+    node.call("LeaseGrant", ID=7, TTL=10, token=token_of("ann"))
+    with pytest.raises(Status, match="permission denied"):
+        node.call(method, ID=7, token=token_of("bob"))
+    node.call(method, ID=7, token=token_of("ann"))
 
 
 def test_a_keepalive_stream_ends_when_its_user_may_no_longer_use_the_lease():

@@ -5,7 +5,7 @@ import pytest
 
 from kvstore.config import Limits
 from kvstore.config.settings import EtcdSettings
-from kvstore.errors import NoLeader
+from kvstore.errors import NoLeader, Overloaded
 from kvstore.service.etcd.watches import _common_prefix
 from kvstore.store import StoreLimits
 from kvstore.store.etcd.space import PREFIX
@@ -43,7 +43,7 @@ def test_watches_outlive_the_clients_half_and_leave_nothing_behind():
     assert told(stream) == [(1, [2]), (0, [4])]
     stream.cancel()
     node.runtime.run(6)
-    assert not (node.watches.open_count or node.watches.feeds or node.runtime._timers)
+    assert (node.watches.open_count, node.watches.feeds, node.runtime._timers) == (0, {}, [])
 
 
 @pytest.mark.parametrize(
@@ -166,6 +166,16 @@ def test_a_watch_needs_a_grant_for_as_long_as_it_runs():
     assert [(each.watch_id, each.cancel_reason) for each in stream.read()] == [(-1, denied), (1, denied)]
     put(node, b"a", b"b", token=token_of("root"))
     assert told(stream) == [(0, [2])]
+
+
+def test_a_progress_request_outlasts_an_overloaded_shard():
+    node = EtcdNode()
+    stream = watching(node, {"key": b"a"})
+    node.router.fail[node.router.shard_of(PREFIX)] = Overloaded("busy")
+    stream.write(progress_request={})
+    node.router.fail.clear()
+    node.runtime.run(1)
+    assert told(stream) == [(-1, 1)]
 
 
 def test_without_a_leader_a_watch_waits_unless_its_stream_requires_one():
