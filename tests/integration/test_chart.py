@@ -109,6 +109,23 @@ def pod_of(kind: str, name: str, **values: object) -> dict:
     return made[kind, name]["spec"]["template"]["spec"]
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+def test_the_etcd_port_is_open_everywhere_or_nowhere(tmp_path: Path, is_open: bool) -> None:
+    made = rendered(store__etcd=is_open)
+    for kind in ("StatefulSet", "Service", "NetworkPolicy"):
+        assert ("etcd" in json.dumps(made[kind, "kvstore"]["spec"])) == is_open
+    files = made["ConfigMap", "kvstore-nodes"]["data"]
+    address = f"kvstore-1.kvstore-nodes.{NAMESPACE}.svc:2379"
+    assert parse_config(files["cluster.yaml"]).nodes[1].etcd == (address if is_open else None)
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore" / "cluster.yaml").write_text(files["cluster.yaml"])
+    script = files["start"].replace("exec kvstored", "exec echo").replace("/etc/", "./")
+    command = ["sh", "-c", script.replace("/data/", "./data/"), "start", "kvstore-3", "nodes", "all", "::1"]
+    assert (
+        "--etcd kvstore-3.nodes:2379" in subprocess.check_output(command, cwd=tmp_path, text=True)
+    ) == is_open
+
+
 def test_affinity_of_the_values_adds_to_the_anti_affinity() -> None:
     required = "requiredDuringSchedulingIgnoredDuringExecution"
     nodes = {required: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}]}}

@@ -17,6 +17,7 @@ class GrpcPeer:
     """Has the methods `call` and `open` of `EtcdNode`, for a server at an address."""
 
     def __init__(self, address):
+        self.address = address
         self.channel = grpc.insecure_channel(
             address, [("grpc.enable_http_proxy", 0), ("grpc.initial_reconnect_backoff_ms", 100)]
         )

@@ -115,3 +115,16 @@ def test_one_service_of_the_compose_file_builds_the_image_of_all() -> None:
     services = yaml.safe_load((DEPLOY.parent / "docker-compose.yml").read_text())["services"]
     assert [name for name, each in services.items() if "build" in each] == ["n1"]
     assert len({each["image"] for each in services.values()}) == 1
+
+
+def test_the_compose_cluster_with_the_etcd_port_differs_in_nothing_else() -> None:
+    plain, with_port = (
+        yaml.safe_load((DEPLOY / name).read_text())
+        for name in ("cluster.compose.yaml", "cluster.etcd.compose.yaml")
+    )
+    services = yaml.safe_load((DEPLOY / "etcd.compose.yml").read_text())["services"]
+    for node in with_port["nodes"]:
+        assert node.pop("etcd") == f"{node['id']}:2379"
+        [mount] = services[node["id"]]["volumes"]
+        assert (DEPLOY.parent / mount.partition(":")[0]).exists()
+    assert with_port == plain

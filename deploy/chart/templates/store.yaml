@@ -43,6 +43,9 @@ spec:
           ports:
             - {name: client, containerPort: 7401}
             - {name: peer, containerPort: 7501}
+            {{- if .etcd }}
+            - {name: etcd, containerPort: 2379}
+            {{- end }}
           # A start can be slow: a node replays its log before it opens its ports, and a new node waits for the cluster.
           startupProbe:
             httpGet: {path: /livez, port: client}

@@ -23,6 +23,9 @@ data:
     {{- $address := printf "%s.%s" $pod (include "kvstore.nodes" $) }}
       - client: {{ $address }}:7401
         peer: {{ $address }}:7501
+        {{- if $.Values.store.etcd }}
+        etcd: {{ $address }}:2379
+        {{- end }}
         bind: {{ $.Values.bind | quote }}
         host: {{ $pod }}
         id: {{ $pod }}

@@ -25,6 +25,9 @@ spec:
     app.kubernetes.io/component: store
   ports:
     - {name: client, port: 7401, targetPort: client}
+    {{- if .Values.store.etcd }}
+    - {name: etcd, port: 2379, targetPort: etcd}
+    {{- end }}
 ---
 # Only nodes may connect to the peer port.
 apiVersion: networking.k8s.io/v1
@@ -39,6 +42,9 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: client}]
+    {{- if .Values.store.etcd }}
+    - ports: [{port: etcd}]
+    {{- end }}
     - ports: [{port: peer}]
       from:
         - podSelector:

@@ -47,8 +47,8 @@ def test_a_watch_sees_them_only_under_their_prefix(node):
     node.call("Put", key=b"app/1")
     node.put("z")
     node.runtime.run(0.5)
-    assert [line["key"] for line in outside.lines() if "key" in line] == ["z"]
-    assert [line["key"] for line in inside.lines() if "key" in line] == [STORED]
+    assert [line["key"] for line in outside.lines if "key" in line] == ["z"]
+    assert [line["key"] for line in inside.lines if "key" in line] == [STORED]
 
 
 def test_they_are_read_with_their_grant_and_never_written(node):
