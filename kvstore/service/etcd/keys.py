@@ -69,9 +69,8 @@ class Keys:
             result = await self._write(EtcdTxn(root) if Put in kinds else EtcdShrink(root), deadline)
         else:
             consistency = "stale" if is_serializable else "linearizable"
-            result = TreeResult(
-                *require_ok(await space.read(("etcd", tree.packed(root)), deadline, consistency))
-            )
+            answer = await space.read(("etcd", tree.packed(root)), deadline, consistency)
+            result = TreeResult(*require_ok(answer))
         [response] = result.boxed
         assert response is not None, "only a replayed result lacks its response"
         held = AnswerBytes(self._backend.answers)
@@ -88,9 +87,8 @@ class Keys:
         """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
         self._guard.write_etcd(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
-        return RevisionResult(
-            *require_ok(await self._space.write(EtcdCompact(revision), context.deadline))
-        ).revision
+        result = await self._space.write(EtcdCompact(revision), context.deadline)
+        return RevisionResult(*require_ok(result)).revision
 
     def _authorize(self, caller: Caller, request: Tree) -> None:
         if isinstance(request, Txn):
@@ -104,7 +102,8 @@ class Keys:
             self._guard.read_etcd(caller, request.key, range_end)
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
-        """If the op was sent again, the shard may have kept only a part of its first result."""
+        """An op that is sent again gets its first result, of which the shard may have kept only a part. If
+        it has written nothing, it can run anew."""
         while True:
             result = TreeResult(*require_ok(await self._space.write(op, deadline)))
             if result.boxed[0] is not None:

@@ -58,9 +58,10 @@ class Ranges:
             count, rest = count + page.count, page.rest
             rows += page.rows
             kept = selection.within_limit(request, rows)
-            self._hold(
-                held, held.count + _bytes_of(page.rows) if kept is rows else others_bytes + _bytes_of(kept)
-            )
+            if kept is rows:
+                self._hold(held, held.count + _bytes_of(page.rows))
+            else:
+                self._hold(held, others_bytes + _bytes_of(kept))
             rows = kept
         rows, has_more = selection.finish(request, rows)
         if has_more and first.rest is not None:

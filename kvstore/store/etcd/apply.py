@@ -7,9 +7,17 @@ import msgspec
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation
 from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
-from kvstore.store.etcd.space import NO_FLOOR, PREFIX, KeySpace, key_space_of
+from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import BLANK_KEY, CHANGE_DELETE, CHANGE_PUT, NO_ATTRIBUTES
+from kvstore.store.format.records import (
+    BLANK_KEY,
+    CHANGE_DELETE,
+    CHANGE_PUT,
+    NO_ATTRIBUTES,
+    NO_FLOOR,
+    KeySpace,
+    key_space_of,
+)
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.ops import applies
 from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result

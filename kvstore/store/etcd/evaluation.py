@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.store.etcd import selection, tree
-from kvstore.store.etcd.space import NO_FLOOR, PREFIX, KeyValue, key_space_of, lease_id, row_of, stored_range
+from kvstore.store.etcd.space import PREFIX, KeyValue, lease_id, row_of, stored_range
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import NO_ATTRIBUTES, Attributes
+from kvstore.store.format.records import NO_ATTRIBUTES, NO_FLOOR, Attributes, key_space_of
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
 from kvstore.store.results import (
@@ -188,7 +188,7 @@ class Evaluation:
         return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
 
     def _delete(self, delete: Delete) -> Packed:
-        found = []
+        found: list[tuple[bytes, bytes]] = []
         for key, head in self._heads(delete.key, delete.range_end):
             if len(self.deleted) + len(found) == DELETED_KEYS_MAX:
                 raise Refusal(TOO_MUCH, "deleted keys", DELETED_KEYS_MAX)

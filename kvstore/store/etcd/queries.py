@@ -11,9 +11,8 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation, floor_of
 from kvstore.store.etcd.pages import Pages
-from kvstore.store.etcd.space import key_space_of
 from kvstore.store.format import keys
-from kvstore.store.format.records import Meta
+from kvstore.store.format.records import Meta, key_space_of
 from kvstore.store.kv import history
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level

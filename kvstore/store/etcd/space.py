@@ -1,4 +1,4 @@
-"""Where etcd's keys and leases lie in the store, and the record that says how much of their history is kept.
+"""Where etcd's keys and leases lie in the store.
 
 All of them have one hash tag, so they are in one shard and share its revisions, however often shards split.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import re
 from typing import Any, Final
-
-import msgspec
 
 from kvstore.reserved import ETCD_KEYS
 from kvstore.store.format import records
@@ -20,27 +18,7 @@ PREFIX: Final = ETCD_KEYS
 PREFIX_END: Final = PREFIX[:-1] + b"0"
 TO_THE_END: Final = b"\x00"
 """As the end of a range: no upper bound."""
-NO_FLOOR: Final = -1
 _LEASE_ID: Final = re.compile(re.escape(TAG) + b"[0-9a-f]{16}")
-
-
-class KeySpace(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.ETCD`. History from `floor` on is kept, up to the two limits."""
-
-    history_revisions: int
-    history_ms: int
-    floor: int = NO_FLOOR
-    """The revision of the latest Compact. Reads below it are refused even if the shard still has them."""
-
-    def pack(self) -> bytes:
-        return msgspec.msgpack.encode(self)
-
-
-_decode: Final = msgspec.msgpack.Decoder(KeySpace).decode
-
-
-def key_space_of(record: bytes | None) -> KeySpace | None:
-    return None if record is None else _decode(record)
 
 
 class KeyValue(Fields):

@@ -9,7 +9,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `ml` | the replicated limits (`bounds.StoreLimits`) |
 | `mr` | the state of a restore or recovery (`restore/apply.py`) |
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
-| `me` | how much history etcd's key space keeps (`etcd/space.py`) |
+| `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |

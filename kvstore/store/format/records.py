@@ -212,6 +212,28 @@ class SealRecord(msgspec.Struct, frozen=True, array_like=True):
         return self.configuration.voters
 
 
+NO_FLOOR: Final = -1
+
+
+class KeySpace(msgspec.Struct, frozen=True, array_like=True):
+    """The record `keys.ETCD`. The history of etcd's keys is kept from `floor` on, up to the two limits."""
+
+    history_revisions: int
+    history_ms: int
+    floor: int = NO_FLOOR
+    """The revision of the latest Compact. Reads below it are refused even if the shard still has them."""
+
+    def pack(self) -> bytes:
+        return _encode(self)
+
+
+_decode_key_space = msgspec.msgpack.Decoder(KeySpace).decode
+
+
+def key_space_of(record: bytes | None) -> KeySpace | None:
+    return None if record is None else _decode_key_space(record)
+
+
 _SESSION: Final = struct.Struct(">QQQQ")
 
 

@@ -20,10 +20,9 @@ from typing import Final
 
 import msgspec
 
-from kvstore.store.etcd.space import KeySpace, key_space_of
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.format.records import ChangeHead, Logged
+from kvstore.store.format.records import ChangeHead, KeySpace, Logged, key_space_of
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
