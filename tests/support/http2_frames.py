@@ -68,6 +68,7 @@ class Received:
         self.goaways = []
         """The last stream id, the error code and the text of each."""
         self._decoder = Decoder()
+        self._decoder.max_allowed_table_size = 1 << 32
         self._rest = b""
 
     def feed(self, content):

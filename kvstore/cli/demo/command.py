@@ -271,7 +271,7 @@ class _Cluster:
         return time.monotonic() - begun
 
     def wait_for_etcd_ports(self, limit_s: float) -> None:
-        """They refuse calls until the new cluster has raised its feature level, a moment after it is ready."""
+        """They refuse calls until the new cluster raises its feature level, a moment after it is ready."""
         deadline = time.monotonic() + limit_s
         for node, planned in zip(self.nodes, self._plan, strict=True):
             while "etcd" in planned and _status_of(planned["etcd"], "/health") == 503:

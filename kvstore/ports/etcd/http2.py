@@ -37,6 +37,8 @@ BACKLOG_BYTES: Final = 1 << 16
 """With more unsent bytes, a stream is backed up. It is also what a stream may send before the next has its
 turn."""
 FLUSH_BYTES_MAX: Final = 1 << 19
+HEADER_TABLE_BYTES_MAX: Final = 4096
+"""`h2` would remember as many of the headers that it has sent as the peer allows."""
 _LAST_STREAM_ID: Final = (1 << 31) - 1
 _CONFIGURATION: Final = H2Configuration(
     client_side=False,
@@ -221,6 +223,8 @@ class Http2:
         elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
             self._due |= self._blocked
             self._blocked.clear()
+            if self._h2.encoder.header_table_size > HEADER_TABLE_BYTES_MAX:
+                self._h2.encoder.header_table_size = HEADER_TABLE_BYTES_MAX
         elif kind is events.ConnectionTerminated:
             self._close()
         elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is None:

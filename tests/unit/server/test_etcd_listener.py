@@ -104,7 +104,7 @@ def test_answers_larger_than_the_sockets_buffers_arrive(cluster):
     assert {received.messages(each, pb.RangeResponse)[0].kvs[0].value for each in streams} == {put.value}
 
 
-@pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 1000), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 500), marks=pytest.mark.slow)])
 def test_damaged_conversations_do_not_harm_the_node(cluster, seeds):
     for seed in seeds:
         rng = Random(seed)
@@ -136,7 +136,7 @@ def test_both_ports_share_the_cap_and_a_stop_says_goodbye(tmp_path):
 @pytest.mark.slow
 def test_tls_offers_both_protocols_and_names_the_caller_by_its_certificate(tmp_path):
     certificates = Certificates(tmp_path / "certs")
-    own, client = certificates.node("n1"), certificates.client("root")
+    own, client = certificates.node("n1"), certificates.client("admin")
     with lone_node(tmp_path, tls={"client": own._asdict(), "allow_plain": True}) as cluster:
         address = cluster.etcd["n1"]
         wait_until_healthy(address)

@@ -216,6 +216,12 @@ def test_a_flood_ends_the_connection(node, little_credit, name):
     assert (peer.is_closed, peer.held.total) == (True, 0)
 
 
+def test_the_peer_cannot_enlarge_the_table_of_sent_headers(node):
+    peer = Peer(node)
+    peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 1, 1 << 30)) + unary(1, "Put", PUT))
+    assert (peer.status(1), peer.http2._h2.encoder.header_table_size) == ((0, ""), 4096)
+
+
 def test_many_frames_are_read_over_several_turns(node):
     peer = Peer(node)
     peer.http2.receive(PING * 1000)
