@@ -20,7 +20,6 @@ from tests.sim.cluster import SimCluster
 
 DEADLINE_S = 5.0
 ATTEMPT_S = 1.5
-THINK_S = 0.1
 HURRY_S = 0.02
 
 parse = msgspec.json.decode
@@ -95,7 +94,7 @@ class Caller:
 
     def finished(self) -> None:
         """Schedule the next operation. Clients speed up after a fault, when wrong answers are likeliest."""
-        think_s = HURRY_S if self.world.now < self.cluster.hurry_until else THINK_S
+        think_s = HURRY_S if self.world.now < self.cluster.hurry_until else self.cluster.think_s
         self.world.after(self.rng.uniform(0, think_s), self._next)
 
     # ---- choice of node --------------------------------------------------------------------------

@@ -272,6 +272,8 @@ class SimCluster:
         self.trim = TrimSettings()
         self.states: Counter[str] = Counter()
         """Rare states that were reached, see `coverage.py`."""
+        self.think_s = 0.1
+        """The longest pause of a client between two operations."""
         self.lull_until = 0.0
         """Clients send no requests until this time."""
         self.reads_only_until = 0.0

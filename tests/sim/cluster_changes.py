@@ -60,7 +60,7 @@ class ClusterChanges:
     def begin(self, fault_s: float) -> None:
         self._gap_s = fault_s / 2 / len(self._waiting)
         self._world.after(self._rng.uniform(0, self._gap_s), self._request)
-        self._aim(self._rng.choice((0.3, 1.0, 3.0)) * sum(self._faults.weights.values()))
+        self._aim(self._rng.choice((0.5, 2.0, 6.0)) * sum(self._faults.weights.values()))
 
     def _request(self) -> None:
         if not self._waiting:

@@ -19,9 +19,12 @@ from tests.sim.cluster_changes import Change, ClusterChanges
 from tests.sim.crowd import Stage
 from tests.sim.scenario import HEAL_S, Scenario
 
+SHARDS = 16
 NEW_NODES = [NodeId(f"n{number}") for number in range(2, 6)]
 FAULTS = {"kill": 2, "power_loss": 1, "torn_write": 1, "partition": 1, "one_way_cut": 1, "pair_cut": 1}
 GAP_S = (1.0, 4.0)
+MORE_FAULTS_S = 120.0
+THINK_S = 0.8
 JOIN_AGAIN_S = 2.0
 
 
@@ -35,21 +38,24 @@ class FromOneNode(Scenario):
         cluster = SimCluster(self.world, nodes=1, shards=1, replication=1)
         placement = PlacementSettings(moves_max=4, down_s=2.0, replace_s=30.0, transfer_s=2.0)
         cluster.config = replace(cluster.config, placement=placement)
+        cluster.think_s = THINK_S
         return cluster
 
     def _make_stage(self) -> Stage:
         return Stage(self.cluster, self.history, splits=True, has_all_kinds=True)
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
-        changes: list[Change] = [{"shards": count} for count in (*rng.choice(((), (2,), (4,))), 16)]
+        changes: list[Change] = [{"shards": count} for count in (*rng.choice(((), (2,), (4,))), SHARDS)]
         # The cluster refuses three copies until it has three members.
         changes.insert(rng.randint(0, len(changes)), {"replication": 3})
         return ClusterChanges(self.faults, rng, changes)
 
-    def _begin(self) -> None:
-        super()._begin()
+    def _run_with_faults(self) -> None:
+        """The faults go on until the last shard is sealed."""
         for name in NEW_NODES:
             self.world.after(self.rng.uniform(0, self.fault_s / 2), self._join, name)
+        super()._run_with_faults()
+        self.world.run_while(lambda: self.cluster.shard_map.count < SHARDS, MORE_FAULTS_S, 0.1)
 
     def _join(self, name: NodeId) -> None:
         def answered(status: int) -> None:

@@ -155,6 +155,9 @@ class Scenario:
         history = Random(f"{self.seed}/history").choice((100_000, 100_000, 40))
         cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
         cluster.config = _config(cluster.config, Random(f"{self.seed}/config"))
+        if splits_shards(self.seed):
+            # These runs last longer and have more clients.
+            cluster.think_s *= 2
         return cluster
 
     def _make_stage(self) -> Stage:
@@ -213,8 +216,7 @@ class Scenario:
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), START_S, LOOK_S):
             self.failures.append("the cluster did not start")
             return
-        self._begin()
-        self.world.run_until(self.world.now + self.fault_s)
+        self._run_with_faults()
         self._heal()
         self._limp()
         self.world.run_until(self.world.now + self.fault_s * CALM_SHARE)
@@ -228,7 +230,7 @@ class Scenario:
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
 
-    def _begin(self) -> None:
+    def _run_with_faults(self) -> None:
         for client in self.clients:
             client.start()
         self.faults.begin()
@@ -236,6 +238,7 @@ class Scenario:
         self.newcomer.begin(self.fault_s)
         if self.changes is not None:
             self.changes.begin(self.fault_s)
+        self.world.run_until(self.world.now + self.fault_s)
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()
