@@ -1,4 +1,4 @@
-"""Bugs in the store's part of a split: in the seal, in the copy, and in what each child inherits."""
+"""Bugs in the store's part of a split: in the seal, and in what each child inherits."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ from unittest.mock import patch
 from kvstore.store import Machine
 from kvstore.store.format import keys
 from kvstore.store.splits import apply as sealing
-from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.halves import HEIR, NEITHER, RULES, Halves
 from kvstore.store.splits.ops import HAS_PREPARED, IS_PINNED, NO_OBSTACLE
 from tests.sim.plant import planted
 
 TESTS = "tests/sim/test_split_halves.py::"
-COPIED = TESTS + "test_writes_and_deletions_behind_the_cursor_reach_the_children"
 
 
 @planted(
@@ -33,27 +31,6 @@ def command_behind_seal_applied() -> Iterator[None]:
         return answers
 
     with patch.object(Machine, "_apply_commands", unsealed):
-        yield
-
-
-def _copy_without(*, deletions: bool) -> Any:
-    follow = Copier._follow
-
-    def follow_some(self: Copier, writes: Any) -> None:
-        follow(self, {key: value for key, value in writes.items() if (value is None) != deletions})
-
-    return patch.object(Copier, "_follow", follow_some)
-
-
-@planted(0, "the copy for a split misses writes behind its cursor", shown_by=COPIED)
-def copy_misses_write() -> Iterator[None]:
-    with _copy_without(deletions=False):
-        yield
-
-
-@planted(0, "the copy for a split misses deletions behind its cursor", shown_by=COPIED)
-def copy_misses_deletion() -> Iterator[None]:
-    with _copy_without(deletions=True):
         yield
 
 

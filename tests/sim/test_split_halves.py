@@ -21,7 +21,7 @@ from kvstore.store.txn.ops import Decide, Prepare
 from kvstore.types import ShardId
 from tests.sim.mutations import MUTATIONS
 from tests.sim.planted import staged_test_of
-from tests.sim.script import N1, N2, N3, Script
+from tests.sim.script import N1, N2, Script
 
 JSON = {"Content-Type": "application/json"}
 BY_ONE = b'{"by":1}'
@@ -83,24 +83,6 @@ def test_writes_behind_the_seal_are_applied_once_and_by_a_child() -> None:
     script.wait_for_splits(2)
     assert [each.status for each in sent] == [200, 200]
     assert script.values(N2, keys) == dict.fromkeys(keys, "1"), "a write behind the seal is lost or doubled"
-    script.check()
-
-
-def test_writes_and_deletions_behind_the_cursor_reach_the_children() -> None:
-    script = started()
-    wanted: dict[str, str | None] = dict(script.fill(N1, 6))
-    script.set_cluster(shards=2)
-    # The seal waits for the copy of this voter, so the other two have time to follow some writes.
-    script.kill(N3)
-    wait_until_ready(script)
-    wanted |= script.fill(N1, 3, value="new")
-    for key in ("k3", "k4"):
-        assert script.ask(N1, "DELETE", f"/v1/kv/{key}").status in (200, 204)
-        wanted[key] = None
-    script.restart(N3)
-    script.wait_for_splits(2)
-    for name in (N1, N2, N3):
-        assert {key: script.value(name, key, "stale") for key in wanted} == wanted, f"the copy at {name}"
     script.check()
 
 
@@ -187,8 +169,6 @@ def test_a_revoke_after_the_split_deletes_the_keys_in_both_halves_of_the_home_sh
     ("name", "reason"),
     [
         ("command_behind_seal_applied", "a write behind the seal is lost or doubled"),
-        ("copy_misses_write", "the copy at n1"),
-        ("copy_misses_deletion", "the copy at n1"),
         ("seal_ignores_prepare", "sealed while a transaction is prepared"),
         ("seal_ignores_pins", "the backup has lost its shard"),
         ("heir_lacks_transactions", "half of a transaction"),

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 SLICE_RECORDS_MAX: Final = 256
 SLICE_BYTES_MAX: Final = 32 << 10
-"""A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
+"""A slice ends with the record that reaches either bound. It then takes about two milliseconds."""
 FIRST_INDEX: Final = LogIndex(1)
 """A child starts as if from a snapshot at this index. At index 0, its leader would take the empty log for the
 whole history, and send a new replica no snapshot."""

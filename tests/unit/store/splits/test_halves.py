@@ -13,6 +13,7 @@ from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, Grant, Revoke, ShardDone
+from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.store.results import OK, SESSION_CAP
 from kvstore.store.splits.halves import DEADLINE_RULES, RULES, Halves
 from kvstore.store.txn.ops import Decide, Prepare, Txn
@@ -206,6 +207,13 @@ def test_a_child_that_inherits_from_its_parent_keeps_the_cap_of_a_user_without_r
         with patch.object(child.machine.engine, "scan", wraps=child.machine.engine.scan) as scan:
             assert [write(child, b"second", b"ann"), write(child, b"third", b"bob")] == [SESSION_CAP, OK]
         assert keys.SESSION not in [call.args[0] for call in scan.call_args_list]
+
+
+def test_both_children_know_that_a_restore_is_complete():
+    parent = new_tablet()
+    parent.run(BeginRestore(b"id", 50), EndRestore(b"id", True))
+    before = parent.machine.query(["restore"])
+    assert [child.machine.query(["restore"]) for child in split(parent)] == [before] * 2
 
 
 def test_only_the_low_child_inherits_a_committed_transaction():
