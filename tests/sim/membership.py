@@ -29,8 +29,9 @@ class Membership:
         self._voted: set[tuple[ShardId, ReplicaId]] = set()
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
         """The highest commit index that each replica has had on disk."""
-        self._changed_at: dict[ShardId, float] = {}
-        """When each shard's newest configuration was first seen."""
+        self._complete_at: dict[ShardId, float] = {}
+        """When each shard last got the number of voters that was wanted then. A move that was ordered since,
+        under a lower replication factor, may still finish after that has risen."""
         self._believed_at: dict[int, float] = {}
         """For each replication factor: when it was last seen in a node's cluster map."""
         self._held: set[tuple[ShardId, NodeId]] = set()
@@ -41,7 +42,8 @@ class Membership:
         """Check the configuration of a replica. Raises InvariantViolated."""
         machine, core = replica.machine, replica.core
         key = replica.shard, replica.me
-        self._believed_at[process.node.cluster_map.settings.replication] = self._cluster.world.now
+        replication = process.node.cluster_map.settings.replication
+        self._believed_at[replication] = self._cluster.world.now
         self._durable[key] = max(core.durable_commit, self._durable.get(key, LogIndex(0)))
         if machine.applied != core.applied_index or machine.applied == 0:
             return  # the tablet of a snapshot is in place before its record is synced
@@ -53,18 +55,20 @@ class Membership:
                 f"shard {replica.shard} has other members at index {machine.applied} on {replica.me}: "
                 f"{known}, tablet {machine.configuration}, core {core.configuration}"
             )
-        self._follow(replica, known)
+        self._follow(replica, known, replication)
 
-    def _follow(self, replica: Replica, configuration: Configuration) -> None:
+    def _follow(self, replica: Replica, configuration: Configuration, replication: int) -> None:
         """Check that a voter leaves only after its replacement votes, or if there is one voter too many."""
         shard, index = replica.shard, replica.machine.applied
         if configuration.is_joint:
             return
         before_index, before = self._newest.setdefault(shard, (index, configuration))
+        since = self._complete_at.setdefault(shard, self._cluster.world.now)
         if index <= before_index or configuration == before:
             return
         self._newest[shard] = index, configuration
-        since, self._changed_at[shard] = self._changed_at.get(shard, 0.0), self._cluster.world.now
+        if len(configuration.voters) == replication and not configuration.learners:
+            self._complete_at[shard] = self._cluster.world.now
         for member in {*before.members()} - {*configuration.members()}:
             self._left[shard, member] = _index_of_change(replica), configuration
         self._check_newcomers(shard, before_index, before, configuration)

@@ -53,7 +53,8 @@ class Pace:
     def look(self, replica: Replica) -> None:
         """Check the newest applied entry, if its proposal was recorded and it has not been checked yet."""
         machine, shard = replica.machine, replica.shard
-        if machine.applied <= self._checked.get(shard, 0):
+        # A sealed shard's clock stands still, while those of its children already run.
+        if machine.applied <= self._checked.get(shard, 0) or machine.seal is not None:
             return
         self._checked[shard] = machine.applied
         quickest_s = self._proposed.pop((shard, machine.applied, machine.applied_term), None)
