@@ -48,7 +48,8 @@ def test_every_query_is_registered_and_has_its_methods() -> None:
         assert 0 <= vars(shape)["LEVEL"] <= SUPPORTED
         assert shape.answer is not Query.answer
         if issubclass(shape, WaitingQuery):
-            assert {"topics", "is_met"} <= vars(shape).keys()
+            assert shape.topics is not WaitingQuery.topics
+            assert shape.is_met is not WaitingQuery.is_met
 
 
 def test_importing_the_package_fills_the_tables() -> None:
