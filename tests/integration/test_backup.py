@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client
+from kvstore.client import Client, op
 from kvstore.errors import KvError
+from kvstore.placement import ShardMap
+from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
@@ -86,3 +88,52 @@ def _is_served(cluster: LocalCluster, key: str) -> bool:
             return client.get(key) is not None
         except KvError:
             return False
+
+
+@pytest.mark.slow
+def test_both_kvctls_back_up_and_restore_clusters_that_have_split(tmp_path: Path) -> None:
+    """A pin on shard 2 stops each cluster's splits at the three shards 2, 3 and 4."""
+    (place := tmp_path / "release").mkdir()
+    released(SECOND_RELEASE, place)
+    backup = str(tmp_path / "backup")
+    written = {b"k%d" % number: b"%d" % number for number in range(200)}
+
+    def split(cluster: LocalCluster, client: Client) -> None:
+        done(cluster, "cluster", "set", "--shards", "2", "--wait")
+        shard_of = ShardMap(1, 1).shard_of
+        key = next(key for key in written if shard_of(key) == 2)
+        revision = client.commit([], then=[op.get(key)]).revisions[2]
+        client.fetch("PUT", f"/v1/backup/2/keepalive?revision={revision}")
+        done(cluster, "cluster", "set", "--shards", "4")
+
+        def has_three() -> bool:
+            return sorted(row["id"] for row in cluster.get("n1", "/v1/routes")["shards"]) == [2, 3, 4]
+
+        cluster.wait_until(has_three, 30, "shard 1 has not split")
+
+    def run_released(cluster: LocalCluster, *arguments: str) -> None:
+        command = [sys.executable, "-m", "kvstore.cli", "--endpoints", cluster.client["n1"], *arguments]
+        environment = os.environ | {"PYTHONPATH": str(place)}
+        subprocess.run(command, cwd=place, env=environment, check=True, timeout=60)
+
+    with (
+        served_cluster(tmp_path / "source", nodes=1, shards=1) as cluster,
+        Client(cluster.client["n1"]) as client,
+    ):
+        client.fetch("POST", "/v1/leases", {"id": "w", "ttl": "10m"})
+        for key, value in written.items():
+            client.put(key, value, lease="w" if key.endswith(b"0") else None)
+        split(cluster, client)
+        run_released(cluster, "backup", "create", backup)
+        done(cluster, "backup", "verify", backup)
+    with (
+        served_cluster(tmp_path / "target", nodes=1, shards=1) as cluster,
+        Client(cluster.client["n1"]) as client,
+    ):
+        split(cluster, client)
+        run_released(cluster, "backup", "restore", backup)
+        assert {item.key: item.value for item in client.scan()} == written
+        done(cluster, "backup", "restore", backup)
+        done(cluster, "backup", "create", str(tmp_path / "again"))
+        client.fetch("DELETE", "/v1/leases/w")
+        assert {item.key for item in client.scan()} == {key for key in written if not key.endswith(b"0")}

@@ -53,7 +53,7 @@ async def delete_keys(
     done = [
         (generation, int(registered))
         for number, (_, generation, _) in enumerate(generations)
-        if sum(result.finished[number] for result in results) == len(shards)
+        if _is_done([result.finished[number] for result in results], len(shards))
     ]
     if done:
         try:
@@ -68,3 +68,8 @@ async def delete_keys(
         if not isinstance(each, Answer | ShardSealed)
     ]
     return Deletion(sum(result.deleted for result in results) + len(done), unreachable)
+
+
+def _is_done(finished: list[bool], shard_count: int) -> bool:
+    """Whether every shard has answered, and has no keys of the generation left."""
+    return sum(finished) == shard_count

@@ -87,3 +87,29 @@ def test_a_backup_outlasts_the_history_for_as_long_as_it_is_kept_alive() -> None
     node.put("a")
     node.problem(node.ask("GET", path + at), 410, "compacted")
     node.problem(node.ask("PUT", f"{path}/keepalive{at}"), 410, "compacted")
+
+
+def test_a_backup_has_the_living_shards_even_if_this_node_has_not_heard_of_them() -> None:
+    node = ApiNode(2)
+    for number in range(50):
+        node.put(f"k{number}")
+    node.router.split(5, is_known=False)
+    assert [shard["id"] for shard in node.ask("POST", "/v1/backup").content["shards"]] == [3, 4, 5, 6, 7]
+    assert sorted(row[0] for row in pages(node)) == sorted(b"k%d" % number for number in range(50))
+
+
+def test_a_backup_of_a_shard_that_has_split_must_begin_again() -> None:
+    node = ApiNode(1)
+    node.router.split(2, is_known=False)
+    for method, path in (("GET", "0"), ("PUT", "0/keepalive")):
+        assert (
+            "has split"
+            in node.problem(node.ask(method, f"/v1/backup/{path}?revision=0"), 410, "compacted")["detail"]
+        )
+
+
+def test_any_node_serves_the_pages_of_a_new_shard() -> None:
+    node = ApiNode(1)
+    node.problem(node.ask("GET", "/v1/backup/6?revision=0"), 404, "not-found")
+    node.router.split(4, is_known=False)
+    assert node.ask("GET", "/v1/backup/6?revision=0").status == 200

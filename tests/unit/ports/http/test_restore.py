@@ -254,3 +254,36 @@ def test_a_key_that_does_not_fit_the_feature_level_is_named(level, key, value, s
     restore_id = done(node, "begin")["id"]
     reply = step(node, "keys", restore_id, rows=[[key, value, None, None, None]])
     assert reply.status == 200 if says is None else says.encode() in reply.body
+
+
+def test_each_step_may_reach_a_node_that_has_not_heard_of_a_split() -> None:
+    node = ApiNode(1)
+    node.router.split(5, is_known=False)
+    unsplit = node.router.shard_map
+    restore_id = done(node, "begin", revision=REVISION)["id"]
+    for name, rows in (("leases", [[b"w7", 30_000, b"ann"]]), ("keys", ROWS), ("end", [])):
+        node.router.shard_map = unsplit
+        done(node, name, restore_id, rows=rows)
+    assert node.value("plain") == b"1"
+    assert len(node.ask("GET", "/v1/leases/w7").content["keys"]) == 8
+
+
+def test_a_shard_that_splits_as_the_restore_begins_is_closed_in_both_children() -> None:
+    node = ApiNode(1)
+    node.router.held = held = []
+    reply = node.ask_msgpack("POST", "/v1/restore", {"step": "begin", "id": b"backup", "revision": REVISION})
+    held.pop()()
+    node.router.split(2, is_known=False)
+    while held:
+        held.pop()()
+    assert reply.content["state"] == "filling"
+    assert [node.router.machines[child].is_closed for child in (1, 2)] == [True, True]
+
+
+def test_a_restore_is_still_known_as_complete_after_a_split() -> None:
+    node = ApiNode()
+    restore_id = filled(node)
+    done(node, "end", restore_id)
+    node.router.split(7, is_known=False)
+    done(node, "end", restore_id)
+    assert done(node, "begin", revision=REVISION)["state"] == "open"
