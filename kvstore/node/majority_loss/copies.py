@@ -1,9 +1,9 @@
 """Reports, promotes and sets aside this node's *copies*: its surviving replicas of shards without a majority.
 
-One copy becomes the shard's *heir*, a replica with a new id that is the only member of its Raft group. The
-heir's database (tablet) is built beside the old one from a checkpoint, the rest of the log, and two new
-entries that close the shard to clients and make the heir its only voter. One batch in the node's log then
-replaces the old replica by the heir, so a crash leaves exactly one of the two.
+One copy becomes the shard's *successor*, a replica with a new id that is the only member of its Raft group.
+The successor's database (tablet) is built beside the old one from a checkpoint, the rest of the log, and two
+new entries that close the shard to clients and make the successor its only voter. One batch in the node's log
+then replaces the old replica by the successor, so a crash leaves exactly one of the two.
 
 The other nodes write their copies, with the rest of the log applied, to `DIR/aside` for the operator. Their
 replicas are then removed like any replica that has left its group (`moves/orphans.py`).
@@ -106,14 +106,14 @@ class Copies:
         return promise
 
     def take(
-        self, nodes: Sequence[NodeId], shard: ShardId, heir: ReplicaId, revision: int, deadline: float
+        self, nodes: Sequence[NodeId], shard: ShardId, successor: ReplicaId, revision: int, deadline: float
     ) -> Promise[list[None]]:
-        """Orders the node of `heir` to promote its copy, and any other of `nodes` to set its copy aside.
+        """Orders the node of `successor` to promote its copy, and any other of `nodes` to set its copy aside.
         Fails with Unavailable or OutcomeUnknown; repeating the call is safe."""
-        return gather([self._take(node, shard, heir, revision, deadline) for node in nodes])
+        return gather([self._take(node, shard, successor, revision, deadline) for node in nodes])
 
     def _take(
-        self, node: NodeId, shard: ShardId, heir: ReplicaId, revision: int, deadline: float
+        self, node: NodeId, shard: ShardId, successor: ReplicaId, revision: int, deadline: float
     ) -> Promise[None]:
         promise: Promise[None] = Promise()
 
@@ -132,7 +132,7 @@ class Copies:
 
         number = self._number(arrived)
         timer = self._host.runtime.call_later(max(0.0, deadline - self._host.runtime.now()), give_up)
-        self._host.send_control(node, peer.TakeCopy(number, shard, heir, revision))
+        self._host.send_control(node, peer.TakeCopy(number, shard, successor, revision))
         return promise
 
     def _number(self, arrived: Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]) -> int:
@@ -174,7 +174,7 @@ class Copies:
         )
 
     def _on_take(self, node: NodeId, order: peer.TakeCopy) -> None:
-        shard, heir = order.shard, order.heir
+        shard, successor = order.shard, order.successor
 
         def answer(error: str) -> None:
             self._host.send_control(node, peer.CopyTaken(order.id, error[:1000]))
@@ -182,7 +182,7 @@ class Copies:
         replica = self._host.replicas.get(shard)
         if replica is None:
             answer(f"there is no copy of shard {shard} in service")
-        elif replica.me == heir:
+        elif replica.me == successor:
             answer("")
         elif replica.core.hears_leader:
             answer(f"shard {shard} has a leader")
@@ -190,8 +190,8 @@ class Copies:
             self._under_way[shard].append(answer)
         else:
             self._under_way[shard] = [answer]
-            if node_of(heir) == self._host.me:
-                self._make_heir(replica, heir, order.revision)
+            if node_of(successor) == self._host.me:
+                self._make_successor(replica, successor, order.revision)
             else:
                 self._put_aside(replica)
 
@@ -201,16 +201,16 @@ class Copies:
         for answer in self._under_way.pop(shard):
             answer(error)
 
-    def _make_heir(self, old: Replica, heir: ReplicaId, revision: int) -> None:
+    def _make_successor(self, old: Replica, successor: ReplicaId, revision: int) -> None:
         tail, term = _tail_of(old), Term(max(old.core.term, old.core.log.last_term) + 1)
         created = ShardCreated(
             old.shard,
-            incarnation_of(heir),
-            self._tablets.fresh_name(old.shard, incarnation_of(heir)),
+            incarnation_of(successor),
+            self._tablets.fresh_name(old.shard, incarnation_of(successor)),
             Configuration(),
         )
         path = self._tablets.path(created.directory)
-        last = _last_entries(tail.last_index, term, heir, revision)
+        last = _last_entries(tail.last_index, term, successor, revision)
 
         def work() -> SnapshotMeta:
             meta = self._write_out(old.machine, (*tail.entries, *last), path)
@@ -226,7 +226,7 @@ class Copies:
                 )
                 self._answer(old.shard, _error_text(error) or f"shard {old.shard} has gone on meanwhile")
                 return
-            log.warning("shard=%d goes on as %s alone: its majority is lost", old.shard, heir)
+            log.warning("shard=%d goes on as %s alone: its majority is lost", old.shard, successor)
             installed = SnapshotInstalled(created.shard, created.incarnation, created.directory, meta)
             state = HardState(term, None, meta.index)
             found = RecoveredReplica(state, [], installed, created, first=LogIndex(meta.index + 1))
@@ -281,12 +281,14 @@ def _tail_of(replica: Replica) -> LogTail:
     return LogTail(core.last_index, core.log.last_term, entries)
 
 
-def _last_entries(last_index: LogIndex, term: Term, heir: ReplicaId, revision: int) -> tuple[Entry, Entry]:
-    recovery_id = heir.encode()
+def _last_entries(
+    last_index: LogIndex, term: Term, successor: ReplicaId, revision: int
+) -> tuple[Entry, Entry]:
+    recovery_id = successor.encode()
     ops: list[commands.Op] = [BeginRecovery(recovery_id)]
     if revision:
         ops.append(EndRecovery(recovery_id, revision))
-    alone = Configuration(voters=(heir,), newest=incarnation_of(heir))
+    alone = Configuration(voters=(successor,), newest=incarnation_of(successor))
     payload = commands.payload(0, [commands.encode(None, [each]) for each in ops])
     return (
         Entry(LogIndex(last_index + 1), term, NORMAL, payload),

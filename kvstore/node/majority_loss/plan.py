@@ -33,9 +33,9 @@ class Loss(NamedTuple):
     """The copies to set aside."""
 
     @property
-    def heir(self) -> ReplicaId:
+    def successor(self) -> ReplicaId:
         """The replica id under which the shard continues. It has never been used before."""
-        assert self.copy is not None, "a shard without a copy has no heir"
+        assert self.copy is not None, "a shard without a copy has no successor"
         known = [max(each.newest, incarnation_of(each.replica)) for each in (self.copy, *self.others)]
         return replica_id(node_of(self.copy.replica), Incarnation(max(known) + UNKNOWN_MAX))
 
@@ -112,5 +112,5 @@ def desired_nodes_without(
     left = tuple(node for node in homes if node not in dead)
     if loss is None or loss.copy is None:
         return left
-    heir = node_of(loss.copy.replica)
-    return left if heir in left else (heir, *left)
+    successor = node_of(loss.copy.replica)
+    return left if successor in left else (successor, *left)

@@ -166,11 +166,11 @@ class Recovery:
         )
 
     async def _take_one(self, loss: Loss, revision: int, deadline: float) -> None:
-        assert loss.copy is not None, "a shard without a copy has no heir"
-        heir, shard = loss.heir, loss.shard
+        assert loss.copy is not None, "a shard without a copy has no successor"
+        successor, shard = loss.successor, loss.shard
         others = [node_of(each.replica) for each in loss.others]
-        await self._copies.take(others, shard, heir, revision, deadline)
-        await self._copies.take([node_of(heir)], shard, heir, revision, deadline)
+        await self._copies.take(others, shard, successor, revision, deadline)
+        await self._copies.take([node_of(successor)], shard, successor, revision, deadline)
         try:
             # Wait until the shard has a leader.
             await self._router.read(shard, ("restore",), "linearizable", deadline, is_direct=True)

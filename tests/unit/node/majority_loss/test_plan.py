@@ -79,7 +79,7 @@ def test_a_shard_without_any_copy_is_reported() -> None:
 def test_the_heir_is_nobody_that_a_lost_replica_may_have_been() -> None:
     three = "n1/1 n2/1 n3/1"
     [loss] = losses([SHARD], held(copy("n1/1", three, newest=7)))
-    assert loss.heir == f"n1/{7 + UNKNOWN_MAX}"
+    assert loss.successor == f"n1/{7 + UNKNOWN_MAX}"
 
 
 def test_the_desired_nodes_include_the_heir_and_no_dead_node() -> None:
