@@ -33,18 +33,17 @@ class ComposeCluster(Cluster):
         published = {f"KVSTORE_{name.upper()}_PORT": str(port) for name, port in ports.items()}
         self._environment = {**os.environ, **published}
         self._files = ["--file", str(PROJECT / "docker-compose.yml")]
-        if mutant:
-            self._files += ["--file", str(self._write_mutant(mutant))]
+        self._files += ["--file", str(self._write_overrides(mutant))]
         self._compose("down", "--volumes", "--remove-orphans")
         self._compose("up", "--no-start")
         self.containers = {name: self._compose("ps", "--all", "--quiet", name).strip() for name in NAMES}
 
-    def _write_mutant(self, mutant: str) -> Path:
-        own = {
-            "environment": {"KVSTORE_MUTANT": mutant, "PYTHONPATH": "/mutants"},
-            "volumes": [f"{MUTANTS}:/mutants:ro"],
-        }
-        path = self.directory / "mutant.yml"
+    def _write_overrides(self, mutant: str) -> Path:
+        own: dict[str, Any] = {"environment": {"KVSTORE_SHARDS": str(self.shards)}}
+        if mutant:
+            own["environment"] |= {"KVSTORE_MUTANT": mutant, "PYTHONPATH": "/mutants"}
+            own["volumes"] = [f"{MUTANTS}:/mutants:ro"]
+        path = self.directory / "overrides.yml"
         path.write_text(yaml.safe_dump({"services": dict.fromkeys(NAMES, own)}))
         return path
 
