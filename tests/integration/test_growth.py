@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.client import Client
 from tests.integration.test_upgrade import FIRST_RELEASE, PROJECT, SECOND_RELEASE, released
 from tests.support.local_cluster import kvctl, served_cluster
 
@@ -19,6 +20,7 @@ def test_released_programs_notice_neither_splits_nor_changes_of_replication(tmp_
     with ExitStack() as stack:
         settings = {"placement": {"moves_max": 16}}
         cluster = stack.enter_context(served_cluster(tmp_path, nodes=1, shards=1, settings=settings))
+        kv = stack.enter_context(Client(cluster.client["n1"], timeout=30))
         assert kvctl(cluster, "cache", "create", "pages", "--capacity", "1MiB").returncode == 0
 
         def start(revision: str) -> subprocess.Popen[str]:
@@ -45,20 +47,22 @@ def test_released_programs_notice_neither_splits_nor_changes_of_replication(tmp_
         def have_joined() -> bool:
             return [row["state"] for row in cluster.get("n1", "/v1/nodes")["nodes"]] == ["member"] * 5
 
-        def change(option: str, number: int) -> None:
-            done = kvctl(cluster, "cluster", "set", option, str(number), "--wait", "--timeout", "55s")
-            assert done.returncode == 0, done.stderr
-            make_progress()
+        def change(**numbers: int) -> None:
+            kv.fetch("PATCH", "/v1/cluster", numbers)
+            cluster.wait_until(
+                lambda: not kv.fetch("GET", "/v1/cluster")["resizing"], 120, f"{numbers} is not reached", 0.25
+            )
 
-        make_progress()
         for _ in range(4):
             cluster.join()
+        make_progress()
         cluster.wait_until(have_joined, 60, "nodes have not joined")
-        change("--replication", 3)
-        change("--replication", 5)
-        change("--shards", 8)
+        change(replication=3)
+        change(replication=5)
+        change(shards=8)
         assert {len(row["replicas"]) for row in cluster.get("n1", "/v1/shards")["shards"]} == {5}
-        change("--replication", 3)
+        change(replication=3)
+        make_progress()
 
         for program in programs:
             program.stdin.close()

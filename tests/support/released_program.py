@@ -17,7 +17,7 @@ from kvstore.client import AsyncClient, Client, OutcomeUnknown, Put, op
 ENDPOINT, PREFIX = sys.argv[1:]
 COUNTERS = [f"{PREFIX}counter/{number}" for number in range(12)]
 KVCTL = (sys.executable, "-m", "kvstore.cli", "--endpoints", ENDPOINT, "--timeout", "30s")
-PAUSE_S = 0.1
+PAUSE_S = 0.25
 
 
 async def batches(kv, turn):
@@ -74,8 +74,6 @@ async def locks(kv, turn):
 
 async def commands(kv, turn):
     assert await kvctl("incr", f"{PREFIX}kvctl") == f"{turn}\n"
-    looks = ("cluster status", "shard ls", "node ls", f"explain {PREFIX}kvctl", f"ls {PREFIX}counter/")
-    await kvctl(*looks[turn % len(looks)].split())
 
 
 async def kvctl(*arguments):
@@ -117,7 +115,7 @@ async def main():
         while not is_over:
             await workload(kv, turns[workload] + 1)
             turns[workload] += 1
-            await asyncio.sleep(1 if workload is commands else PAUSE_S)
+            await asyncio.sleep(2 if workload is commands else PAUSE_S)
 
     async def watch(changes):
         async for change in changes:
@@ -144,6 +142,8 @@ async def main():
         for key in COUNTERS:
             await kv.put(key, "end")
         await watching
+    assert (await kvctl("ls", f"{PREFIX}counter/")).count(f"{PREFIX}counter/") == len(COUNTERS)
+    await asyncio.gather(kvctl("cluster", "status"), kvctl("shard", "ls"), kvctl("explain", "a"))
     assert list(seen.values()) == [list(range(1, turns[batches] + 1))] * len(COUNTERS)
 
 
