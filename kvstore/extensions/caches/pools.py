@@ -1,9 +1,9 @@
 """The entries of the caches, which each shard's leader keeps in memory and serves without the log.
 
 Entries belong to one term of their shard's leader, and are lost when that term ends or the shard splits. The
-leader answers only under its lease, or after a quorum has confirmed its leadership (`Shortcut`). So a get
-returns the last acknowledged put or nothing. A late duplicate of an earlier put has no effect
-(`kvstore.cache.dedup`).
+leader answers only under its lease with all committed entries applied, or after a quorum has confirmed its
+leadership (`Shortcut`). So a get returns the last acknowledged put or nothing. A late duplicate of an earlier
+put has no effect (`kvstore.cache.dedup`).
 """
 
 from __future__ import annotations
