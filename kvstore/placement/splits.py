@@ -94,10 +94,9 @@ def waiting(
     """Describe for operators what each split that is under way waits for. `refusals` has the reasons for
     which shards have refused their seal."""
     shards = under_way(splits, shard_map)
-    if not shards and is_splitting(splits, shard_map):
-        moving = sum(is_moving(shard, observed) for shard in observed.groups)
-        if moving:
-            yield f"the splits wait for {moving} shards whose replicas are moving"
+    has_moves = any(is_moving(shard, observed) for shard in observed.groups)
+    if has_moves and not shards and is_splitting(splits, shard_map):
+        yield "the splits wait for the moves that are under way"
     for shard in shards:
         if shard_map.is_sealed(shard):
             reason = retirement_waits_for(shard, shard_map, observed)

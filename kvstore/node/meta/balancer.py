@@ -196,8 +196,7 @@ class Balancer:
         a time."""
         steps = self._steps
         splits_max = max(1, self._settings.moves_max) - steps.under_way - len(steps.desired)
-        retired = splits.to_retire(self._map.splits, shard_map, observed)
-        await self._splitter.advance(retired, auto_shards, splits_max)
+        await self._splitter.advance(shard_map, observed, auto_shards, splits_max)
         ready = splits.to_seal(self._map.splits, shard_map, observed)
         await self._splitter.seal(list(takewhile(lambda shard: shard not in steps.desired, ready)), led)
 

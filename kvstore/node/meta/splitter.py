@@ -17,7 +17,9 @@ from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_splits, encode, placement_key
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.router import Router
-from kvstore.placement.splits import Splits, advanced
+from kvstore.placement import Placement, ShardMap
+from kvstore.placement.balancer import Observation
+from kvstore.placement.splits import Splits, advanced, to_retire
 from kvstore.runtime.promises import sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
@@ -69,11 +71,15 @@ class Splitter:
 
     # ---- the record ------------------------------------------------------------------------------
 
-    async def advance(self, retired: Sequence[ShardId], auto_shards: int, splits_max: int) -> None:
-        """Retire the shards in `retired`, and begin copies until `splits_max` splits are under way. Under the
+    async def advance(
+        self, shard_map: ShardMap, observed: Observation, auto_shards: int, splits_max: int
+    ) -> None:
+        """Retire the shards that may go, and begin copies until `splits_max` splits are under way. Under the
         policy `auto`, raise the wanted number of shards to `auto_shards`."""
+        retired = to_retire(self._map.splits, shard_map, observed)
         for shard in retired:
-            await self._pass_on_placement(shard)
+            children = {child: observed.desired[child] for child in shard_map.children_of(shard)}
+            await self._pass_on_placement(shard, children)
 
         def following(record: Splits) -> Splits:
             self._router.learn_sealed(record.sealed)
@@ -91,13 +97,13 @@ class Splitter:
         for shard in retired:
             log.info("shard=%d is retired", shard)
 
-    async def _pass_on_placement(self, shard: ShardId) -> None:
+    async def _pass_on_placement(self, shard: ShardId, children: Placement) -> None:
         """Give each child that has no desired placement the one that it has inherited so far. Then delete the
         parent's."""
         deadline = self._runtime.now() + WRITE_S
         inherited = await self._records.get(placement_key(shard), deadline)
-        for child in self._router.shard_map.children_of(shard):
-            record = inherited or encode(DesiredPlacement(self._router.desired_nodes[child]))
+        for child, nodes in children.items():
+            record = inherited or encode(DesiredPlacement(nodes))
             await self._records.create(placement_key(child), record, deadline)
         if inherited is not None:
             await self._records.delete(placement_key(shard), deadline)

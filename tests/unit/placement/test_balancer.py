@@ -149,3 +149,50 @@ def test_leaders_move_only_from_nodes_that_lead_far_more_than_their_share() -> N
     assert next_transfer(crowded, plan, {S1}) == (S2, N3)
     assert next_transfer(replace(crowded, silent=frozenset({N2, N3})), plan, ()) is None
     assert next_transfer(led({1: N1, 3: N2}), plan, ()) is None, "exchanged, and both lead their share"
+
+
+# ---- another number of replicas ------------------------------------------------------------------
+
+ALL = (N1, N2, N3, N4, N5)
+
+
+def lowered(seen: ObservedShard, desired: tuple[NodeId, ...], plan: tuple[NodeId, ...]) -> BalancerSteps:
+    found = observation({S0: seen}, desired={S0: desired})
+    return next_steps(found, {S0: plan}, replication=len(plan), moves_max=4)
+
+
+def test_surplus_voters_are_dropped_one_at_a_time_and_the_leader_last() -> None:
+    found = lowered(group(*ALL), ALL, (N3, N4, N5))
+    assert (found.desired, found.to_come) == ({S0: (N3, N1, N4, N5)}, 2)
+    assert lowered(group(*ALL), found.desired[S0], (N3, N4, N5)).desired == {}
+
+
+def test_a_voter_that_is_not_live_is_dropped_although_the_plan_keeps_it() -> None:
+    assert lowered(group(*ALL, lost=(N2,)), ALL, FOUNDED).desired == {S0: (N1, N3, N4, N5)}
+
+
+def test_a_voter_stays_if_another_dies_before_it_has_left() -> None:
+    assert lowered(group(*FOUNDED, lost=(N2,)), (N1, N2), (N1,)).desired == {S0: (N1, N3)}
+
+
+def test_a_shard_gains_its_replicas_before_any_moves_and_also_while_one_is_down() -> None:
+    assert lowered(group(N1), (N1,), (N2, N3, N4)).desired == {S0: (N2, N1)}
+    assert lowered(group(*FOUNDED, lost=(N3,)), FOUNDED, ALL).desired == {S0: (N1, N2, N3, N4)}
+
+
+def test_an_additional_replica_is_not_awaited_on_a_node_that_leaves() -> None:
+    seen = observation({S0: group(N1)}, desired={S0: (N1, N2)}, members=members(N2))
+    assert steps(seen, {S0: (N1, N3, N4)}).desired == {S0: (N1, N3)}
+
+
+# ---- repairs and balance -------------------------------------------------------------------------
+
+
+def test_repairs_go_before_moves_for_balance_and_are_not_held() -> None:
+    desired = {S0: FOUNDED, S1: (N1, N2, N5)}
+    seen = observation({S0: group(*FOUNDED), S1: group(N1, N2, N5)}, desired=desired, members=members(N5))
+    plan = dict.fromkeys(desired, (N1, N2, N4))
+    assert steps(seen, plan).desired == plan
+    assert steps(seen, plan, moves_max=1).desired == {S1: plan[S1]}
+    held = next_steps(seen, plan, replication=3, moves_max=4, held=(S0, S1))
+    assert (held.desired, held.to_come) == ({S1: plan[S1]}, 1)

@@ -254,3 +254,28 @@ def test_placement_of_a_known_cluster_never_changes_between_versions() -> None:
         ("n3", "n4", "n2"),
     ]
     assert placement[META_SHARD] == ("n1", "n4", "n3")
+
+
+def test_a_lower_replication_keeps_replicas_in_all_zones_and_moves_none() -> None:
+    members = nodes_on_own_hosts(6, zones=3)
+    before = plan(members, replication=5)
+    after = plan(members, before, replication=3)
+    zone = {member.node: member.zone for member in members}
+    assert all(len({zone[node] for node in nodes}) == 3 for nodes in after.values())
+    assert moved(before, after) == 0
+
+
+def test_a_lower_replication_spreads_the_load_whatever_the_order_of_the_nodes() -> None:
+    members = nodes_on_own_hosts(5)
+    before = dict.fromkeys((*SHARDS.shards, META_SHARD), tuple(member.node for member in members))
+    assert set(loads(plan(members, before, replication=3)).values()) == {10, 11}
+    assert set(loads(plan(members, before, replication=1)).values()) == {3, 4}
+
+
+def test_only_living_shards_are_planned_and_children_stay_where_their_parent_was() -> None:
+    members, split = nodes_on_own_hosts(5), ShardMap(16, 5)
+    before = plan(members)
+    inherited = {shard: before[split.founder_of(shard)] for shard in (*split.shards, META_SHARD)}
+    after = plan_placement(split, members, replication=3, virtual_nodes=32, current=before | inherited)
+    assert after.keys() == inherited.keys()
+    assert moved(inherited, after) <= 3

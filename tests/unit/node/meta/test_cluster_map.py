@@ -13,6 +13,8 @@ from kvstore.node.meta.cluster_map import (
     node_key,
     placement_key,
 )
+from kvstore.placement import ShardMap
+from kvstore.placement.splits import Splits
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in (1, 2, 3))
@@ -82,3 +84,19 @@ def test_a_copy_is_built_again_from_its_rows() -> None:
         found.desired_placements,
         found.settings,
     )
+
+
+def test_the_record_of_the_splits_has_its_golden_bytes_and_is_saved_only_if_it_is_set() -> None:
+    golden = b'{"wanted":16,"is_auto":true,"copy_below":6,"sealed":3,"retired_below":2}'
+    cluster_map = ClusterMap({}, ClusterSettings(3, 64))
+    assert b"shards" not in dict(cluster_map.rows())
+    cluster_map.take([(b"shards", golden)], 1)
+    assert cluster_map.splits == Splits(16, True, 6, 3, 2)
+    assert dict(cluster_map.rows())[b"shards"] == golden
+
+
+def test_a_shard_without_a_desired_placement_has_that_of_its_nearest_ancestor() -> None:
+    cluster_map, shard_map = ClusterMap({}, ClusterSettings(1, 64)), ShardMap(2, 6)
+    cluster_map.take([(b"wish/0", b'{"homes":["n1"]}'), (b"wish/3", b'{"homes":["n2"]}')], 1)
+    found = [cluster_map.desired_nodes(shard, shard_map) for shard in shard_map.shards]
+    assert found == [("n1",)] * 2 + [("n2",)] * 2 + [None] * 4
