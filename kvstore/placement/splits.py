@@ -124,7 +124,8 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     """Return what keeps a sealed shard from being retired, or "" if nothing does.
 
     A majority is not enough: a voter that has missed the seal can get it only from the sealed shard."""
-    for child in shard_map.children_of(shard):
+    # The children are sealed themselves only if the meta shard was recovered from an old copy.
+    for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:
             return f"a leader of shard {child}"

@@ -22,7 +22,7 @@ TESTS = "tests/sim/test_split_steward.py"
 )
 def retired_at_a_majority() -> Iterator[None]:
     def leaders_only(shard: Any, shard_map: Any, observed: Any) -> str:
-        return "" if observed.groups.keys() >= {*shard_map.children_of(shard)} else "a leader"
+        return "" if observed.groups.keys() >= {*shard_map.descendants_of(shard)} else "a leader"
 
     with patch.object(splits, "retirement_waits_for", leaders_only):
         yield

@@ -11,13 +11,16 @@ from msgspec.structs import replace
 from kvstore.config.settings import PlacementSettings
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta import balancer
-from kvstore.node.meta.cluster_map import decode_splits
+from kvstore.node.meta.cluster_map import decode_splits, encode
 from kvstore.node.meta.follower import FILE
 from kvstore.node.meta.resizing import Progress
+from kvstore.node.txn.resolver import TxnResolver
 from kvstore.placement import auto
+from kvstore.placement.splits import Splits
 from kvstore.runtime.promises import spawn
 from kvstore.store import commands
 from kvstore.store.restore.ops import PinHistory
+from kvstore.store.txn.ops import Decide, Prepare
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.at_rest import unrest
 from tests.sim.mutations import MUTATIONS
@@ -81,13 +84,17 @@ def seal_without(script: Script, name: NodeId) -> None:
     seal = splitter._seal
 
     def too_late(*arguments: Any) -> Any:
-        if name in script.cluster.processes:
-            script.kill(name)
+        del splitter._seal
+        script.kill(name)
         return seal(*arguments)
 
     splitter._seal = too_late  # type: ignore[method-assign]
     script.set_cluster(shards=2)
     script.wait_for_seal()
+
+
+def write(script: Script, op: commands.Op) -> None:
+    script.process(N1).node.router.write(SHARD, commands.encode(None, (op,)), True, script.world.now + 5)
 
 
 def move(script: Script, shard: int, source: NodeId, target: NodeId) -> None:
@@ -134,9 +141,7 @@ def test_a_dead_node_is_not_removed_while_a_child_has_a_voter_there() -> None:
 
 def test_a_backup_holds_up_a_split_and_a_lower_number_cancels_it() -> None:
     script = begin()
-    node = script.process(N1).node
-    pin = commands.encode(None, (PinHistory(None, 60_000),))
-    node.router.write(SHARD, pin, True, script.world.now + 5)
+    write(script, PinHistory(None, 60_000))
     script.set_cluster(shards=2)
     script.run(3.0)
     for name in (N1, N2, N3):
@@ -146,6 +151,45 @@ def test_a_backup_holds_up_a_split_and_a_lower_number_cancels_it() -> None:
     assert progress(script).is_done
     script.run(1.0)
     assert not script.replica(N1).is_ready_to_seal
+
+
+def test_transactions_are_paused_for_a_seal_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TxnResolver, "start", lambda self: None)
+    script = begin(shards=2)
+    script.lead(N1, SHARD)
+    replica, txid = script.replica(N1), b"t" * 16
+
+    def is_paused() -> bool:
+        return replica.machine.intents.is_paused(replica.stamp_ms(script.process(N1).runtime.now()))
+
+    put = commands.put(script.cluster.key_in(SHARD, "k").encode(), b"v")
+    not_after_ms = replica.machine.clock_ms + 5000
+    write(
+        script,
+        Prepare(txid, not_after_ms, [(0, not_after_ms), (1, not_after_ms)], [], [put], [], None, False),
+    )
+    script.set_cluster(shards=4)
+    script.run_until(is_paused, 5.0, "transactions are paused")
+    script.run_until(lambda: not is_paused(), 1.1, "the pause ends")
+    assert not script.world.run_while(lambda: not is_paused(), 1.5), "paused again at once"
+    assert "the split of shard 0 waits for the end of a transaction" in progress(script).waiting
+    script.run_until(is_paused, 5.0, "the seal is tried again")
+    write(script, Decide(txid, False, False))
+    script.wait_for_seal(limit_s=0.2)
+    script.wait_for_splits(4)
+    script.check()
+
+
+@pytest.mark.slow
+def test_splits_go_on_after_their_record_has_fallen_back() -> None:
+    """As after the meta shard was recovered from an old copy."""
+    script = begin()
+    script.split(4)
+    old = encode(Splits(wanted=2, copy_below=1))
+    records = script.process(N1).node.meta_records
+    result_of(script, records.replace(SPLITS_KEY, lambda stored: old, script.world.now + 5))
+    script.split(8)
+    come_to_rest(script)
 
 
 @pytest.mark.slow
@@ -199,9 +243,7 @@ def test_each_new_leader_of_the_meta_shard_continues_the_splits() -> None:
 @pytest.mark.slow
 def test_a_new_node_waits_for_the_splits_unless_they_have_stalled() -> None:
     script = begin(shards=4, moves_max=1, replace_s=8.0)
-    script.process(N1).node.router.write(
-        SHARD, commands.encode(None, (PinHistory(None, 20_000),)), True, script.world.now + 5
-    )
+    write(script, PinHistory(None, 20_000))
     script.set_cluster(shards=8)
     assert script.join(N4) == 201
     script.run(6.0)

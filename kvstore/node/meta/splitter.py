@@ -78,7 +78,7 @@ class Splitter:
         policy `auto`, raise the wanted number of shards to `auto_shards`."""
         retired = to_retire(self._map.splits, shard_map, observed)
         for shard in retired:
-            children = {child: observed.desired[child] for child in shard_map.children_of(shard)}
+            children = {child: observed.desired[child] for child in shard_map.descendants_of(shard)}
             await self._pass_on_placement(shard, children)
 
         def following(record: Splits) -> Splits:
@@ -101,12 +101,9 @@ class Splitter:
         """Give each child that has no desired placement the one that it has inherited so far. Then delete the
         parent's."""
         deadline = self._runtime.now() + WRITE_S
-        inherited = await self._records.get(placement_key(shard), deadline)
         for child, nodes in children.items():
-            record = inherited or encode(DesiredPlacement(nodes))
-            await self._records.create(placement_key(child), record, deadline)
-        if inherited is not None:
-            await self._records.delete(placement_key(shard), deadline)
+            await self._records.create(placement_key(child), encode(DesiredPlacement(nodes)), deadline)
+        await self._records.delete(placement_key(shard), deadline)
 
     # ---- the seal --------------------------------------------------------------------------------
 

@@ -95,3 +95,10 @@ def test_a_refused_seal_and_moves_that_go_first_are_explained() -> None:
         "the splits wait for the moves that are under way"
     ]
     assert list(waiting(Splits(), shard_map, moving, {})) == []
+
+
+def test_a_record_that_is_several_splits_behind_catches_up() -> None:
+    """As after the meta shard was recovered from an old copy."""
+    shard_map = ShardMap(1, 4)
+    assert to_retire(Splits(), shard_map, observation(shard_map)) == [0, 1, 2, 3]
+    assert advanced(Splits(), shard_map, 4, splits_max=4) == Splits(0, False, 7, 4, 4)
