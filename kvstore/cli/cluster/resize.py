@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,8 +15,13 @@ from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
 PATH = "/v1/cluster"
 POLL_S = 0.25
+UNAWARE_POLLS_MAX = 20
+"""A node may not have heard of the change yet. After this many such answers in a row, it was replaced."""
 _SHOWN = ("shards", "shards_wanted", "shards_auto", "replication", "resizing")
 
 
@@ -44,22 +49,38 @@ def set_(
         raise click.UsageError("expected --shards, --replication or both")
     if force and replication is None:
         raise click.UsageError("--force goes with --replication")
-    timeout_s, started_s = settings.timeout_if_given(), time.monotonic()
     with settings.client() as client:
         change = {"shards": shards, "replication": replication, "force": force}
-        found, reported = as_object(client.fetch("PATCH", PATH, change), PATH), ""
-        while wait and found["resizing"]:
-            progress = "; ".join([progress_of(found), *found["waiting"][:1]])
-            if timeout_s is not None and time.monotonic() - started_s > timeout_s:
-                advice = "it continues in the background: kvctl cluster status"
-                raise Failure(f"not done after {timeout_s:g} s: {progress}", exit_codes.UNAVAILABLE, advice)
-            if progress != reported:
-                settings.hint(reported := progress)
-            time.sleep(POLL_S)
-            found = as_object(client.fetch("GET", PATH), PATH)
+        found = as_object(client.fetch("PATCH", PATH, change), PATH)
+        if wait:
+            found = _wait(settings, client, found)
     settings.show_on_request({name: found[name] for name in _SHOWN})
-    done = f"{found['shards']} shards, replication {found['replication']}"
-    settings.hint(f"requested: {progress_of(found)}; see kvctl cluster status" if found["resizing"] else done)
+    requested = f"requested: {progress_of(found)}; see kvctl cluster status"
+    settings.hint(requested if found["resizing"] else _numbers_of(found))
+
+
+def _wait(settings: Settings, client: Client, accepted: dict[str, Any]) -> dict[str, Any]:
+    """Returns the cluster's state once it has the numbers in `accepted`."""
+    timeout_s, started_s = settings.timeout_if_given(), time.monotonic()
+    found, reported, unaware_count = accepted, "", 0
+    while True:
+        if found["resizing"]:
+            unaware_count = 0
+            if (progress := "; ".join([progress_of(found), *found["waiting"][:1]])) != reported:
+                settings.hint(reported := progress)
+        elif found["shards"] >= accepted["shards_wanted"] and found["replication"] == accepted["replication"]:
+            return found
+        elif (unaware_count := unaware_count + 1) > UNAWARE_POLLS_MAX:
+            raise Failure(f"a later change has set {_numbers_of(found)}")
+        if timeout_s is not None and time.monotonic() - started_s > timeout_s:
+            advice = "it continues in the background: kvctl cluster status"
+            raise Failure(f"not done after {timeout_s:g} s: {reported}", exit_codes.UNAVAILABLE, advice)
+        time.sleep(POLL_S)
+        found = as_object(client.fetch("GET", PATH), PATH)
+
+
+def _numbers_of(cluster: Mapping[str, Any]) -> str:
+    return f"{cluster['shards']} shards, replication {cluster['replication']}"
 
 
 def progress_of(cluster: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ import pytest
 from kvstore.cli.cluster import resize
 from kvstore.cli.monitoring import doctor
 from kvstore.config.settings import PlacementSettings
-from tests.support.live_cluster import LiveCluster
+from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 
 WITH_ONE_COPY = cluster_of(3, replication=1, placement=PlacementSettings())
@@ -78,3 +78,10 @@ def test_what_cannot_be_is_refused_and_changes_nothing(run: Run, cluster: LiveCl
     status = cluster.ask("GET", "/v1/cluster")
     assert (status["shards_wanted"], status["replication"], status["resizing"]) == (4, 3, False)
     assert json.loads(run("cluster", "set", "--shards", "auto", "-o", "json").stdout)["shards_auto"]
+
+
+def test_a_change_that_is_replaced_meanwhile_does_not_count_as_done(run: Run, cluster: LiveCluster) -> None:
+    answer = Answer(200, cluster.ask("GET", "/v1/cluster"))
+    cluster.before = lambda seen: answer if seen.method == "GET" else None
+    replaced = run("cluster", "set", "--shards", "8", "--wait")
+    assert (replaced.exit_code, "a later change has set 4 shards" in replaced.stderr) == (1, True)
