@@ -7,18 +7,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, spawn
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, PutResult
 from kvstore.store.kv.queries import Row, ScanPage
 from kvstore.store.results import OK
-from kvstore.types import META_SHARD, NodeId
+from kvstore.types import META_SHARD, NodeId, ShardId
 
 log = logging.getLogger(__name__)
 
@@ -82,12 +85,14 @@ class MetaRecords:
 
         Raises: KvError, if a shard does not answer."""
         options = {"limit": limit, "keys_only": True}
-        reads = [
-            self._router.read(shard, ["scan", prefix, prefix[:-1] + b"0", options], "linearizable", deadline)
-            for prefix in prefixes
-            for shard in self._router.shards()
-        ]
-        answers = await gather(reads)
+
+        def scan(prefix: bytes, shard: ShardId, _is_doubtful: bool) -> Promise[ReadAnswer]:
+            query = ["scan", prefix, prefix[:-1] + b"0", options]
+            return self._router.read(shard, query, "linearizable", deadline)
+
+        answers: list[ReadAnswer] = []
+        for prefix in prefixes:
+            answers += (await ask_shards(self._router, self._router.shards(), partial(scan, prefix))).values()
         return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
 
     def announce(self, node: NodeId, record: NodeRecord, founding: Mapping[bytes, bytes], level: int) -> None:
