@@ -14,11 +14,11 @@ from tests.sim.faults import Faults
 from tests.sim.splits import ANSWER_S, request_change, tablet_directories, unfinished_splits
 from tests.sim.staged import STAGED_SPLITS
 
-Change = dict[str, int]
-"""The body of a request of `kvctl cluster set`."""
+Goals = dict[str, list[int]]
+"""For "shards" and "replication": the values to set, one after the other."""
 
-REPLICATION_SHARE = 0.5
-"""Share of the splitting runs that also change the replication factor."""
+REPLICATION_SHARE = 0.7
+"""Of the splitting runs whose faults and settings allow it, this share also changes the replication."""
 AGAIN_S = 0.5
 LOOK_S = 0.25
 
@@ -28,42 +28,39 @@ def splits_shards(seed: int) -> bool:
     return seed % 5 < 2
 
 
-def draw_changes(faults: Faults, rng: Random) -> list[Change]:
-    """The changes of one run, in order. In the end each shard has at least three replicas again."""
+def draw_goals(faults: Faults, rng: Random) -> Goals:
+    """The goals of one run. In the end each shard has at least three replicas again."""
     config = faults.cluster.config
-    changes = [{"shards": count} for count in rng.choice(((8,), (4,), (4, 8))) if count > config.shards]
-    changes = changes or [{"shards": 8}]
+    counts = rng.choice(([4], [8], [4, 8])) if config.shards < 4 else [8]
     # A single copy does not survive rot, and demoting voters by hand would undo the balancer's work.
-    if faults.profile == "plain" and config.placement.moves_max and rng.random() < REPLICATION_SHARE:
-        factors = rng.choice([(1, 3), (5,), (5, 3), (1, 5)] if len(config.nodes) >= 5 else [(1, 3)])
-        places = sorted(rng.randint(0, len(changes)) for _ in factors)
-        for earlier, (place, factor) in enumerate(zip(places, factors, strict=True)):
-            changes.insert(place + earlier, {"replication": factor, "force": factor == 1})
-    return changes
+    if faults.profile != "plain" or not config.placement.moves_max or rng.random() >= REPLICATION_SHARE:
+        return {"shards": counts}
+    factors = rng.choice(([1, 3], [5], [5, 3], [1, 5])) if len(config.nodes) >= 5 else [1, 3]
+    return {"shards": counts, "replication": factors}
 
 
 class ClusterChanges:
-    """Requests `changes` one after the other, and aims faults at the splits while they are under way."""
+    """Requests the goals, and aims faults at the splits while they are under way."""
 
-    def __init__(self, faults: Faults, rng: Random, changes: list[Change]) -> None:
+    def __init__(self, faults: Faults, rng: Random, goals: Goals) -> None:
         self._faults = faults
         self._cluster, self._world = faults.cluster, faults.world
         self._rng = rng
-        self._waiting = changes
+        self._waiting = goals
         self._gap_s = 0.0
-        self._refusal: Response | None = None
-        self._accepted = {
-            "shards": self._cluster.config.shards,
-            "replication": self._cluster.config.replication,
-        }
+        self._refusals: dict[str, Response] = {}
+        config = self._cluster.config
+        self._accepted = {"shards": config.shards, "replication": config.replication}
 
     def begin(self, fault_s: float) -> None:
-        self._gap_s = fault_s / 2 / len(self._waiting)
-        self._world.after(self._rng.uniform(0, self._gap_s), self._request)
+        self._gap_s = fault_s / 2
+        # The splits mostly get a head start, because the balancer changes the replication first.
+        for field, latest_s in (("shards", self._gap_s / 4), ("replication", self._gap_s)):
+            self._world.after(self._rng.uniform(0, latest_s), self._request, field)
         self._aim(self._rng.choice((0.5, 2.0, 6.0)) * sum(self._faults.weights.values()))
 
-    def _request(self) -> None:
-        if not self._waiting:
+    def _request(self, field: str) -> None:
+        if not self._waiting.get(field):
             return
         answers: list[Response | None] = []
 
@@ -71,23 +68,24 @@ class ClusterChanges:
             """Only the first of the answer and the timeout counts."""
             if not answers:
                 answers.append(response)
-                self._on_answer(response)
+                self._on_answer(field, response)
 
         self._world.after(ANSWER_S + AGAIN_S, answered, None)
-        request_change(self._cluster, self._rng.choice(self._cluster.node_ids()), self._waiting[0], answered)
+        goal = self._waiting[field][0]
+        change = {field: goal, "force": True} if goal == 1 else {field: goal}
+        request_change(self._cluster, self._rng.choice(self._cluster.node_ids()), change, answered)
 
-    def _on_answer(self, response: Response | None) -> None:
+    def _on_answer(self, field: str, response: Response | None) -> None:
         if response is None or response.status >= 300:
-            self._refusal = response or self._refusal
-            self._world.after(AGAIN_S, self._request)
+            if response is not None:
+                self._refusals[field] = response
+            self._world.after(AGAIN_S, self._request, field)
             return
-        change = self._waiting.pop(0)
-        self._world.note(f"accepted {change}")
-        if "replication" in change:
-            is_raised = change["replication"] > self._accepted["replication"]
-            self._cluster.states[f"replication {'raised' if is_raised else 'lowered'}"] += 1
-        self._accepted |= change
-        self._world.after(self._rng.uniform(0, 2 * self._gap_s), self._request)
+        goal = self._waiting[field].pop(0)
+        self._world.note(f"accepted {field}: {goal}")
+        self._cluster.states[f"{field} {'raised' if goal > self._accepted[field] else 'lowered'}"] += 1
+        self._accepted[field] = goal
+        self._world.after(self._rng.uniform(0, self._gap_s), self._request, field)
 
     def _aim(self, weight: float) -> None:
         if not self._faults.is_healing:
@@ -99,8 +97,9 @@ class ClusterChanges:
 
     def unfinished(self) -> list[str]:
         """Describe the changes that have not ended."""
-        if self._waiting:
-            return [f"{self._waiting[0]} is not accepted: {self._refusal}"]
+        for field, goals in self._waiting.items():
+            if goals:
+                return [f"{field}: {goals[0]} is not accepted: {self._refusals.get(field)}"]
         return unfinished_splits(self._cluster, self._accepted["shards"]) or self._wrong_replica_counts()
 
     def _wrong_replica_counts(self) -> list[str]:

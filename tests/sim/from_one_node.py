@@ -15,7 +15,7 @@ from kvstore.config.settings import PlacementSettings
 from kvstore.types import NodeId
 from tests.sim.at_rest import unrest
 from tests.sim.cluster import SimCluster
-from tests.sim.cluster_changes import Change, ClusterChanges
+from tests.sim.cluster_changes import ClusterChanges
 from tests.sim.crowd import Stage
 from tests.sim.scenario import HEAL_S, Scenario
 
@@ -45,10 +45,9 @@ class FromOneNode(Scenario):
         return Stage(self.cluster, self.history, splits=True, has_all_kinds=True)
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
-        changes: list[Change] = [{"shards": count} for count in (*rng.choice(((), (2,), (4,))), SHARDS)]
         # The cluster refuses three copies until it has three members.
-        changes.insert(rng.randint(0, len(changes)), {"replication": 3})
-        return ClusterChanges(self.faults, rng, changes)
+        goals = {"shards": [*rng.choice(((), (2,), (4,))), SHARDS], "replication": [3]}
+        return ClusterChanges(self.faults, rng, goals)
 
     def _run_with_faults(self) -> None:
         """The faults go on until the last shard is sealed."""

@@ -30,7 +30,7 @@ from kvstore.types import NodeId, ShardId
 from tests.sim.backup_clients import SHORT_PIN_MS
 from tests.sim.births import watch_births
 from tests.sim.cluster import Machine, Process, SimCluster
-from tests.sim.cluster_changes import ClusterChanges, debris, draw_changes, splits_shards
+from tests.sim.cluster_changes import ClusterChanges, debris, draw_goals, splits_shards
 from tests.sim.coverage import States
 from tests.sim.crowd import FAVOURITE, Stage, gather
 from tests.sim.durability import Durability
@@ -164,7 +164,7 @@ class Scenario:
         return Stage(self.cluster, self.history, splits=splits_shards(self.seed))
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
-        return ClusterChanges(self.faults, rng, draw_changes(self.faults, rng))
+        return ClusterChanges(self.faults, rng, draw_goals(self.faults, rng))
 
     def _watch(self, process: Process) -> None:
         self._send_in_pieces(process)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import zip_longest
 from random import Random
 from typing import Any
@@ -324,7 +325,7 @@ class WatchClient(Caller):
         return key.startswith(self._query.get("prefix", [""])[0])
 
     def _compare(self, shard: ShardId, reached: At) -> Iterator[str]:
-        shard_map, shard_of = self.cluster.shard_map, self.cluster.shard_of
+        shard_map, shard_of = self.cluster.shard_map, cache(self.cluster.shard_of)
         changes = sorted(
             each for each in self.truth.changes if self._is_wanted(each[2]) and shard_of(each[2]) == shard
         )
