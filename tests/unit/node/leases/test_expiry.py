@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock, patch
+
 import pytest
 
 from kvstore.node.leases.expiry import Expiry, ExpirySettings
+from kvstore.node.replication.calls import Call
 from kvstore.store import commands, deadlines, expiry
+from kvstore.store.splits.ops import Seal
 from kvstore.types import LogIndex, ShardId
 from kvstore.wire.peer import ForwardWrite
 from tests.support.host_group import N1, N2, N3, HostedNode, HostGroup, value_of
@@ -136,3 +140,18 @@ def test_a_halted_shard_does_not_stop_the_others() -> None:
     group[N1].host.replicas.pop(ShardId(0))
     group.run(1.5)
     assert _count(group[N1], 1) == 0
+
+
+def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> None:
+    group = _led()
+    node = group[N1]
+    _fill(group, 1, 1_000)
+    with patch.object(Expiry, "_is_due", return_value=False):
+        group.run(1.5)
+    seal = commands.encode(None, [Seal(node.replica().core.configuration.voters)])
+    call = Call(ShardId(0), seal, node.now + 5, Mock(), is_forwarded=True)
+    node.host.propose(node.replica(), call)
+    node.expiry.sweep()
+    group.run(1.0)
+    assert node.replica().machine.seal is not None
+    assert (_count(node), node.expiry.carried_out) == (1, 0)
