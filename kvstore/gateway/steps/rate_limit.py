@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.apps.limiter import Limiter
 from kvstore.apps.verdict import Verdict
-from kvstore.gateway.call import GatewayCall
+from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.limiter.limit import Algorithm
@@ -49,9 +49,7 @@ class SharedLimits:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
         principal, token = call.principal, call.token
         user, tier = (
-            (None, None)
-            if principal is None
-            else (_encodable(principal.subject), _encodable(principal.tier) or None)
+            (None, None) if principal is None else (_user_of(principal), _encodable(principal.tier) or None)
         )
         key, own = (None, ()) if token is None else (token.record.api_key, token.limits)
         limiter, endpoint = self._store.limiter, call.endpoint
@@ -80,6 +78,11 @@ class SharedLimits:
                 self._call_later(verdict.delay, admitted.resolve, None)
             else:
                 admitted.resolve(None)
+
+
+def _user_of(principal: Principal) -> str:
+    """With several issuers, a subject is unique only together with its issuer."""
+    return _encodable(f"{principal.issuer}#{principal.subject}" if principal.issuer else principal.subject)
 
 
 def _encodable(claim: str) -> str:

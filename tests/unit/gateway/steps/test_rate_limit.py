@@ -130,6 +130,24 @@ async def test_a_claim_with_half_of_a_surrogate_pair_is_served_and_counted(clust
     assert statuses == [200, 429]
 
 
+async def test_a_user_is_named_with_the_issuer_only_if_there_are_several(cluster):
+    issuers = ["https://a", "https://a", "https://b", "https://b", "", ""]
+
+    class EachIssuer:
+        def verify(self, token, now_s):
+            return Principal("ann", "jwt", issuer=issuers.pop(0))
+
+    rates = {"user:https://b#ann": 2, "user:ann": 2}
+    cluster.put_policy("users", {"by": "user", "rate": "1/hour", "rates": rates})
+    store = Store(cluster.endpoints)
+    async with backend() as behind:
+        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: keys.json}\n"
+        async with gateway(config, jwt=EachIssuer(), store=store) as running:
+            statuses = [status_of(await ask(running)) for _ in range(6)]
+    await store.close()
+    assert statuses == [200, 429, 200, 200, 200, 200]
+
+
 async def test_policies_that_are_closed_in_an_outage_refuse(cluster):
     cluster.put_policy("all", {"by": "all", "rate": "100/hour", "on_outage": "closed"})
     async with limited(cluster, "none") as running:
