@@ -23,7 +23,7 @@ from kvstore.service.document_copy import Document, DocumentCopy, run_parser
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.key_ops import outcome_of
 from kvstore.store import commands
-from kvstore.store.kv.ops import Delete, DeleteResult, Item, Put
+from kvstore.store.kv.ops import Delete, DeleteOptions, DeleteResult, Item, Put, PutOptions
 from kvstore.wire import bodies
 from kvstore.wire.object_count import check_objects
 
@@ -90,9 +90,15 @@ class Documents(Generic[T]):
         return dict(sorted((await self.copy.read_all(deadline)).items()))
 
     async def put(
-        self, context: Context, name: bytes, body: bytes, media_type: str = ""
+        self,
+        context: Context,
+        name: bytes,
+        body: bytes,
+        media_type: str = "",
+        conditions: PutOptions | None = None,
     ) -> tuple[Document, Changed]:
-        """Store a document that is given in JSON or MessagePack, and wait until it is active on this node."""
+        """Store a document that is given in JSON or MessagePack, and wait until it is active on this node.
+        Raises Conflict if its key does not meet the `conditions`."""
         context.caller.use(ADMIN)
         key, limits, copy = self._key_of(context, name), self._backend.limits, self.copy
         # Refuse what would take long to decode. Whitespace may make a body larger than the stored document.
@@ -107,7 +113,7 @@ class Documents(Generic[T]):
             await check(name.decode(), content, deadline)
         await copy.until_listed(deadline, or_has=name)
         self._check_room(name, len(value))
-        op = commands.put(key, value, content_type="application/json")
+        op = Put(key, value, {"content_type": "application/json", **(conditions or {})})
         self._writing.append((name, len(value)))
         try:
             changed = await self._write(context, key, Put, op)
@@ -117,10 +123,11 @@ class Documents(Generic[T]):
         await copy.until_loaded(name, deadline)
         return document, changed
 
-    async def delete(self, context: Context, name: bytes) -> Changed:
+    async def delete(self, context: Context, name: bytes, conditions: DeleteOptions | None = None) -> Changed:
         context.caller.use(ADMIN)
         key = self._key_of(context, name)
-        changed = await self._write(context, key, Delete, commands.delete(key))
+        op = Delete(key, conditions) if conditions else commands.delete(key)
+        changed = await self._write(context, key, Delete, op)
         self.copy.delete(name, changed.revision)
         return changed
 

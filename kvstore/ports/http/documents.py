@@ -13,11 +13,13 @@ from kvstore.http.messages import JSON, MSGPACK, Response
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted
+from kvstore.ports.http.kv import add_conditions
 from kvstore.ports.http.routes import IDENTITY, Route, Routes
 from kvstore.reserved import RESERVED
 from kvstore.service.document_copy import Document
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.documents import Documents
+from kvstore.store.kv.ops import PutOptions
 from kvstore.wire.api import percent_decoded
 
 SHOWN_DEPTH_MAX: Final = 256
@@ -25,7 +27,7 @@ SHOWN_DEPTH_MAX: Final = 256
 release can have stored such documents."""
 
 _READ_ERRORS: Final = (501, 503, 504)
-_WRITE_ERRORS: Final = (415, 422, 429, *_READ_ERRORS)
+_WRITE_ERRORS: Final = (412, 415, 422, 429, *_READ_ERRORS)
 
 
 def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> list[Route]:
@@ -35,7 +37,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
     listing = TypedDict(many.title(), {many: dict[str, schema]})  # type: ignore[misc]
     routes, item, name = Routes(), path + "/{name}", name_prefix + one
     read = partial(routes.add, "GET", grant=kind.grant)
-    write = partial(routes.add, path=item, headers=IDENTITY, body_limit="batch_bytes_max")
+    write = partial(routes.add, path=item, body_limit="batch_bytes_max")
 
     @read(path, name=name_prefix + many, answers={200: ("", listing)}, errors=_READ_ERRORS)
     async def list_all(documents: Documents[Any], exchange: Exchange) -> None:
@@ -52,19 +54,34 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
 
     stored = {200: (f"The {one} as it is stored.", schema)}
 
-    @write("PUT", name=f"{name}_put", body=schema, answers=stored, errors=(413, 507, *_WRITE_ERRORS))
+    @write(
+        "PUT",
+        name=f"{name}_put",
+        headers=("If-Match", "If-None-Match", *IDENTITY),
+        body=schema,
+        answers=stored,
+        errors=(413, 507, *_WRITE_ERRORS),
+    )
     async def put(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Create or replace the {one}. All nodes use the new version within a second."""
         body, media = exchange.request.body, exchange.request.headers.get("Content-Type", "")
-        document, done = await documents.put(exchange, percent_decoded(name, "the name"), body, media)
+        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange, is_put=True)
+        document, done = await documents.put(exchange, decoded, body, media, conditions)
         _respond(
             kind, exchange, document, exchange.head(done.clock_ms) + (REPLAYED if done.replayed else b"")
         )
 
-    @write("DELETE", name=f"{name}_delete", answers={200: ("It is absent.", Deleted)}, errors=_WRITE_ERRORS)
+    @write(
+        "DELETE",
+        name=f"{name}_delete",
+        headers=("If-Match", *IDENTITY),
+        answers={200: ("It is absent.", Deleted)},
+        errors=_WRITE_ERRORS,
+    )
     async def delete(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Delete the {one}."""
-        done = await documents.delete(exchange, percent_decoded(name, "the name"))
+        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange, is_put=False)
+        done = await documents.delete(exchange, decoded, conditions)
         content = Deleted(deleted=done.deleted, revision=done.revision)
         exchange.reply(content, 200, REPLAYED if done.replayed else b"", done.clock_ms)
 
@@ -73,6 +90,12 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
 
 def revision_head(revision: int) -> bytes:
     return b'ETag: "%d"\r\nKV-Revision: %d\r\n' % (revision, revision)
+
+
+def _conditions(exchange: Exchange, *, is_put: bool) -> PutOptions:
+    conditions: PutOptions = {}
+    add_conditions(exchange.request.headers, conditions, is_put=is_put)
+    return conditions
 
 
 def _listing(kind: DocumentKind[Any], found: dict[bytes, Document], is_msgpack: bool) -> Iterator[bytes]:

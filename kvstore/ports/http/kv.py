@@ -105,7 +105,7 @@ def put(exchange: Exchange, encoded_key: str) -> None:
             options["ttl_ms"] = ttl_ms_of(exchange, ttl, "query parameter 'ttl'")
     if (content_type := content_type_of(request.headers)) is not None:
         options["content_type"] = content_type
-    _add_conditions(request.headers, options, is_put=True)
+    add_conditions(request.headers, options, is_put=True)
     exchange.service.keys.write_then(
         exchange, Put(key, request.body, options), partial(_on_written, exchange)
     )
@@ -124,7 +124,7 @@ def delete(exchange: Exchange, encoded_key: str) -> None:
     """Delete a key."""
     key = api.percent_decoded(encoded_key, "the key")
     options: PutOptions = {"prev": True} if api.flag_of(exchange.query, "prev") else {}
-    _add_conditions(exchange.request.headers, options, is_put=False)
+    add_conditions(exchange.request.headers, options, is_put=False)
     exchange.service.keys.write_then(exchange, Delete(key, options), partial(_on_written, exchange))
 
 
@@ -180,7 +180,8 @@ def ttl_ms_of(exchange: Exchange, text: str, where: str) -> int:
     return units.duration_ms(text, where, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
-def _add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> None:
+def add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> None:
+    """Add a write's If-Match or If-None-Match to `options`. Raises InvalidArgument."""
     is_none_match = _IF_NONE_MATCH in headers
     if _IF_MATCH in headers:
         if is_none_match:

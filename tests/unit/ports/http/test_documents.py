@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import msgpack
 import pytest
@@ -120,3 +121,24 @@ def test_a_mistake_in_json_is_named_with_its_line():
     node, body = ApiNode(), b'{\n "by": "user",\n "rate": "1/s",}\n'
     reply = node.ask("PUT", "/v1/limits/policies/p", body, content_type="application/json")
     assert node.problem(reply, 400, "invalid-argument")["detail"].endswith("in line 3")
+
+
+@pytest.mark.parametrize("kinds", KINDS)
+def test_writes_honour_conditions(kinds):
+    node, (route, _, document) = ApiNode(), KINDS[kinds]
+    put = partial(node.ask_json, "PUT", f"{route}/a", document)
+    delete = partial(node.ask, "DELETE", f"{route}/a")
+
+    def refused_at(answer):
+        revision = node.problem(answer, 412, "precondition-failed")["current_revision"]
+        return f'"{revision}"'
+
+    assert refused_at(put(if_match="*")) == '"0"'
+    first = put(if_none_match="*").headers["etag"]
+    assert refused_at(put(if_none_match="*")) == first
+    second = put(if_match=first).headers["etag"]
+    assert refused_at(put(if_match=first)) == refused_at(delete(if_match=first)) == second
+    assert node.ask("GET", f"{route}/a").headers["etag"] == second
+    for answer in (put(if_match=f"W/{second}"), put(if_none_match=second), delete(if_none_match="*")):
+        node.problem(answer, 400, "invalid-argument")
+    assert delete(if_match=second).content["deleted"] == 1
