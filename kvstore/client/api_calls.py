@@ -287,6 +287,22 @@ def fetch(method: str, target: str, body: Any = None, *, once: bool = False) -> 
     )
 
 
+def get_document(target: str) -> ApiCall[tuple[Any, int]]:
+    """Build the read of a policy, a cache's settings or an experiment, with its revision."""
+
+    def decode(reply: Reply) -> tuple[Any, int]:
+        return codec.content(reply), codec.header_integer(reply.headers, "kv-revision")
+
+    return ApiCall(Kind.READ, "GET", arguments.target(target), decode)
+
+
+def put_document(target: str, document: Any, if_revision: int) -> ApiCall[Any]:
+    """Build a write that raises Conflict unless the stored document has this revision (0: there is none)."""
+    call = fetch("PUT", target, document, once=True)
+    condition = ("If-Match", f'"{if_revision}"') if if_revision else ("If-None-Match", "*")
+    return call._replace(headers=(*call.headers, condition))
+
+
 def explain(key: str | bytes) -> ApiCall[Any]:
     encoded = codec.key_bytes(key)
     return fetch("GET", codec.key_path(encoded).replace("/v1/kv/", "/v1/keys/", 1) + "/explain")

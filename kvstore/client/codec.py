@@ -144,9 +144,9 @@ def item_from_headers(key: bytes, reply: Reply) -> Item:
     return Item(
         key=key,
         value=reply.body,
-        revision=_header_integer(headers, "kv-revision"),
-        create_revision=_header_integer(headers, "kv-create-revision"),
-        version=_header_integer(headers, "kv-version"),
+        revision=header_integer(headers, "kv-revision"),
+        create_revision=header_integer(headers, "kv-create-revision"),
+        version=header_integer(headers, "kv-version"),
         lease=headers.get("kv-lease"),
         ttl_s=seconds_of(headers.get("kv-ttl")),
         content_type=headers.get("content-type"),
@@ -154,7 +154,7 @@ def item_from_headers(key: bytes, reply: Reply) -> Item:
     )
 
 
-def _header_integer(headers: Mapping[str, str], name: str) -> int:
+def header_integer(headers: Mapping[str, str], name: str) -> int:
     found = headers.get(name, "")
     if not found.isascii() or not found.isdigit():
         raise Garbled(f"expected an integer in header {name}, got {found!r}")

@@ -33,7 +33,7 @@ from tests.sim.cluster import SimCluster
 from tests.sim.world import World
 from tests.support.interception import Answer, Drop, Interceptor, Seen, problem
 
-__all__ = ["SHARDS", "Answer", "Drop", "LiveCluster", "Seen", "problem"]
+__all__ = ["SHARDS", "Answer", "Drop", "LiveCluster", "Seen", "change_before_put", "problem"]
 
 T = TypeVar("T")
 
@@ -321,6 +321,17 @@ class LiveCluster(Interceptor):
                 node.router.leader_node(shard) == to for node in nodes for shard, to in leaders.items()
             )
         )
+
+
+def change_before_put(cluster: LiveCluster, target: str, content: Any) -> None:
+    """Let another program write `content` just before the next PUT to `target` arrives."""
+
+    def before(seen: Seen) -> None:
+        if (seen.method, seen.target) == ("PUT", target):
+            cluster.before = None
+            cluster.ask("PUT", target, content)
+
+    cluster.before = before
 
 
 def _item_of(ttl_ms: int | None = None, **fields: Any) -> Item:

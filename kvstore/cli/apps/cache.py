@@ -7,10 +7,8 @@ from typing import Any
 
 import click
 
-from kvstore.cli import exit_codes
 from kvstore.cli.apps.document_commands import Document, Documents
 from kvstore.cli.command import LazyGroup, pass_settings
-from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
 _HELP = """Manage shared caches, which are kept in the nodes' memory.
@@ -68,9 +66,4 @@ def create(settings: Settings, name: str, capacity: str, policy: str, ttl: str |
     """
     wanted = {"capacity": capacity, "policy": policy} | ({} if ttl is None else {"ttl": ttl})
     [(name, document)] = _parse({name: wanted}).items()
-    with settings.client() as client:
-        if name in client.fetch("GET", _CACHES.route)[_CACHES.kinds]:
-            raise Failure(
-                f"there is a cache {name} already: change it with apply", exit_codes.PRECONDITION_FAILED
-            )
-        settings.show(client.fetch("PUT", _CACHES.path(name), document))
+    settings.show(_CACHES.create(settings, name, document))

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 import click
@@ -15,14 +16,16 @@ import click
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import pass_settings
 from kvstore.cli.failures import Failure
-from kvstore.cli.global_settings import Settings
+from kvstore.cli.global_settings import DEFAULT_TIMEOUT_S, Settings
 from kvstore.cli.keys.kv import value_of
-from kvstore.errors import KvError, NotFound
+from kvstore.errors import Conflict, KvError, NotFound
 
 if TYPE_CHECKING:
     from kvstore.config.yaml_scalars import Schema
 
 Document = Mapping[str, Any]
+
+UPDATE_ATTEMPTS_MAX: Final = 10
 
 
 class Documents(NamedTuple):
@@ -160,6 +163,39 @@ class Documents(NamedTuple):
             return settings.fetch("GET", self.path(name))
         except NotFound as error:
             raise self.not_found(name) from error
+
+    def create(self, settings: Settings, name: str, document: Document) -> Any:
+        """Stores and returns a new document. Fails if there is one with this name."""
+        from kvstore.client import api_calls
+
+        with closing(settings.driver(DEFAULT_TIMEOUT_S, is_long=False)) as driver, suppress(Conflict):
+            # Look first, because nodes of release 0.2 ignore the condition of the write.
+            if name not in driver.call(api_calls.fetch("GET", self.route), None)[self.kinds]:
+                return driver.call(api_calls.put_document(self.path(name), document, 0), None)
+        raise Failure(
+            f"there is a {self.kind} {name} already: change it with apply", exit_codes.PRECONDITION_FAILED
+        )
+
+    def update(self, settings: Settings, name: str, change: Callable[[Document], Document]) -> None:
+        """Replaces a document by `change(document)`. Starts again if it was written in the meantime."""
+        from kvstore.client import api_calls
+
+        path = self.path(name)
+        with closing(settings.driver(DEFAULT_TIMEOUT_S, is_long=False)) as driver:
+            for _ in range(UPDATE_ATTEMPTS_MAX):
+                try:
+                    stored, revision = driver.call(api_calls.get_document(path), None)
+                except NotFound as error:
+                    raise self.not_found(name) from error
+                with suppress(Conflict):
+                    if (changed := change(stored)) != stored:
+                        driver.call(api_calls.put_document(path, changed, revision), None)
+                    return
+        raise Failure(
+            f"nothing was written: other programs keep changing the {self.kind} {name}",
+            exit_codes.PRECONDITION_FAILED,
+            "try again",
+        )
 
     def path(self, name: str) -> str:
         return f"{self.route}/{quote(name, safe='')}"

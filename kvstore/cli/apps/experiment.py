@@ -97,9 +97,10 @@ def on(settings: Settings, name: str) -> None:
 
 
 def _switch(settings: Settings, name: str, *, enabled: bool) -> None:
-    document = _EXPERIMENTS.fetch(settings, name)
-    if document.get("enabled", True) != enabled:
-        settings.fetch("PUT", _EXPERIMENTS.path(name), document | {"enabled": enabled})
+    def switched(document: Document) -> Document:
+        return document if document.get("enabled", True) == enabled else {**document, "enabled": enabled}
+
+    _EXPERIMENTS.update(settings, name, switched)
     settings.hint(f"{name} is {'on' if enabled else 'off'}")
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.live_cluster import LiveCluster
+from tests.support.live_cluster import LiveCluster, change_before_put
 from tests.unit.cli.conftest import Run
 
 
@@ -45,3 +45,12 @@ def test_more_than_the_nodes_have_is_refused(run: Run) -> None:
     refused = run("cache", "create", "pages", "--capacity", "1GiB")
     assert refused.exit_code == 2
     assert "limits.cache_bytes_max" in refused.stderr
+
+
+def test_create_does_not_replace_a_cache_that_is_made_at_the_same_time(
+    run: Run, cluster: LiveCluster
+) -> None:
+    change_before_put(cluster, "/v1/caches/pages", {"capacity": "2MiB"})
+    refused = run("cache", "create", "pages")
+    assert (refused.exit_code, "there is a cache pages already" in refused.stderr) == (4, True)
+    assert cluster.ask("GET", "/v1/caches/pages")["capacity"] == "2MiB"

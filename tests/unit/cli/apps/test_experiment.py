@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.live_cluster import LiveCluster
+from tests.support.live_cluster import LiveCluster, change_before_put, problem
 from tests.unit.cli.conftest import Run
 
 BUTTON = b"button: {variants: {old: 0, green: {weight: 1, value: 7}}, target: {age: {ge: 18}}}"
@@ -152,3 +152,19 @@ def test_an_exported_flag_can_be_imported(run: Run) -> None:
     run("experiment", "rm", "e")
     assert run("import", stdin=exported.encode()).exit_code == 0
     assert evaluated(run, "ann")["reason"] == "forced"
+
+
+def test_the_switch_does_not_undo_a_simultaneous_change(run: Run, cluster: LiveCluster) -> None:
+    path = "/v1/experiments/e"
+    cluster.ask("PUT", path, {"enabled": True})
+    change_before_put(cluster, path, {"enabled": True, "traffic": "20%"})
+    assert run("experiment", "off", "e").exit_code == 0
+    stored = cluster.ask("GET", path)
+    assert (stored["enabled"], stored["traffic"]) == (False, "20%")
+
+
+def test_the_switch_gives_up_if_every_write_conflicts(run: Run, cluster: LiveCluster) -> None:
+    cluster.ask("PUT", "/v1/experiments/e", {"enabled": True})
+    cluster.before = lambda seen: problem(412, "precondition-failed") if seen.method == "PUT" else None
+    refused = run("experiment", "off", "e")
+    assert (refused.exit_code, "nothing was written" in refused.stderr) == (4, True)
