@@ -7,6 +7,7 @@ import inspect
 import threading
 import time
 from collections.abc import Awaitable, Callable, Hashable, Iterable
+from datetime import timedelta
 from types import CoroutineType, MethodType
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
 
@@ -36,7 +37,7 @@ attribute maps the id of each cache to the function that builds the cache keys."
 
 class CachedOptions(TypedDict, total=False):
     key: Callable[..., Hashable] | None
-    ttl: float | str | None
+    ttl: float | str | timedelta | None
     name: str | None
 
 
@@ -57,15 +58,16 @@ class Cache(Generic[K, V]):
     Args:
         capacity: the maximum number of entries, or with `weigh` the maximum sum of their weights.
         policy: the eviction policy: "lru" (default), "lfu", "fifo" or "sieve".
-        ttl: the lifetime of an entry: seconds, or text like "10m". None keeps it until it is evicted.
-        weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and text."""
+        ttl: the lifetime of an entry: seconds, a timedelta, or text like "10m". None keeps it until it is
+        evicted. weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and
+        text."""
 
     def __init__(
         self,
         capacity: int,
         *,
         policy: str = "lru",
-        ttl: float | str | None = None,
+        ttl: float | str | timedelta | None = None,
         weigh: Callable[[V], int] | None = None,
     ) -> None:
         self._loads: Loads[K, V] = Loads(self._find, self._keep, self._forked)
@@ -94,7 +96,7 @@ class Cache(Generic[K, V]):
         found = ((key, self.get(key, ABSENT)) for key in check_keys(keys))
         return {key: value for key, value in found if value is not ABSENT}
 
-    def put(self, key: K, value: V, *, ttl: float | str | None = None) -> None:
+    def put(self, key: K, value: V, *, ttl: float | str | timedelta | None = None) -> None:
         """Store a value, unless it is heavier than the capacity. `ttl` overrides the cache's TTL."""
         ttl_s = self._ttl_s if ttl is None else _seconds(ttl)
         with self._loads.lock:
@@ -142,7 +144,7 @@ class Cache(Generic[K, V]):
         function: Any = None,
         *,
         key: Callable[..., Hashable] | None = None,
-        ttl: float | str | None = None,
+        ttl: float | str | timedelta | None = None,
         name: str | None = None,
     ) -> Any:
         """Decorate a `def` or `async def` to cache its results by its arguments, which must be hashable.
@@ -155,10 +157,10 @@ class Cache(Generic[K, V]):
             key: gets the arguments of a call, and returns what identifies the result in their place.
             ttl: overrides the cache's TTL.
             name: functions with the same name share their results."""
-        check_options(key, name)
         ttl_s = _seconds(ttl)
         if function is None:
             return functools.partial(self.cached, key=key, ttl=ttl, name=name)
+        check_options(function, key, name)
         calls = cast("Cache[Any, Any]", self)
 
         def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
@@ -259,5 +261,7 @@ def _loaded(load: Callable[[K], V], key: K) -> V:
     return value
 
 
-def _seconds(ttl: float | str | None) -> float | None:
+def _seconds(ttl: float | str | timedelta | None) -> float | None:
+    if isinstance(ttl, timedelta):
+        ttl = ttl.total_seconds()
     return None if ttl is None else duration_ms(str(ttl), "ttl", 1, TTL_MS_MAX) / 1000

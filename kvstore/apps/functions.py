@@ -105,8 +105,10 @@ def _typed(argument: Any) -> dict[str, Any]:
     return {"\0": tagged(argument, is_key=True)}
 
 
-def check_options(key: Callable[..., Any] | None, name: str | None) -> None:
+def check_options(function: object, key: Callable[..., Any] | None, name: str | None) -> None:
     """Check the arguments of `cached`. Raises TypeError."""
+    if not callable(function):
+        raise TypeError(f"expected a function, got {function!r:.80}: name the options, like cached(ttl=60)")
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments as the cached one, got {key!r:.80}")
     if name is not None and (type(name) is not str or not name):
@@ -146,7 +148,7 @@ class FunctionNames:
     ) -> KeyOf:
         """Return the function that builds the cache keys for `function`, and store it on the wrapper `made`.
         Raises TypeError for invalid options, or if two functions cannot be told apart."""
-        check_options(key, name)
+        check_options(function, key, name)
         named = name or self._derive(function)
 
         def keys(args: tuple[Any, ...], keywords: dict[str, Any]) -> str:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, overload
 
 from kvstore.apps.caches import Cache
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
+from kvstore.apps.functions import check_keys
 from kvstore.apps.loads import ABSENT, Absent
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", Client, "AsyncClient")
 D = TypeVar("D")
+K = TypeVar("K", bound=str | bytes)
 
 SILENCE_S_MAX: Final = 25.0
 """The cache is bypassed if its watch has reported no progress for this long. Each progress report (every 10
@@ -153,6 +155,15 @@ class NearCache(_BaseNearCache[Client]):
         value = copies.values.get_or_load(name, self._read) if copies.are_current else self._read_anew(name)
         return default if value is None else value
 
+    def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Return the values of those keys that exist. Each key that is not cached is read as by `get`, so the
+        values do not form a snapshot."""
+        return {key: value for key in check_keys(keys) if (value := self.get(key)) is not None}
+
+    def clear(self) -> None:
+        """Drop the copies in this process. The keys stay in the store."""
+        self._copies.values.clear()
+
     def _read(self, name: bytes) -> bytes | None:
         item = self._kv.get(name)
         return None if item is None else item.value
@@ -234,6 +245,14 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         else:
             value = await self._read_anew(name)
         return default if value is None else value
+
+    async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Like `NearCache.get_many`."""
+        return {key: value for key in check_keys(keys) if (value := await self.get(key)) is not None}
+
+    async def clear(self) -> None:
+        """Drop the copies in this process. The keys stay in the store."""
+        self._copies.values.clear()
 
     def peek(self, key: str | bytes) -> tuple[bytes | None, bool]:
         """Return the cached value (None if there is none), and whether it is current, without any I/O. For

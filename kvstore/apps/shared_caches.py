@@ -17,7 +17,7 @@ from kvstore.client import Item, api_calls, arguments, cached, op
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall, is_session_unknown
 from kvstore.documents import check_name
-from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.errors import Conflict, KvError, OutcomeUnknown
 from kvstore.reserved import CACHED, CACHES
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ class _Entries:
     def __init__(self, name: str, replicated: bool, ttl: Duration | None) -> None:
         check_name(name)
         self._name, self.is_replicated = name, replicated
+        self._path = f"/v1/caches/{name}"
         self.prefix = CACHED + f"{name}/".encode()
         default_ttl = REPLICATED_TTL if replicated else None
         self._ttl = default_ttl if ttl is None else arguments.seconds(ttl, "ttl")
@@ -62,20 +63,20 @@ class _Entries:
     def delete(self, key: str | bytes) -> Operation[Any]:
         return op.delete(self._key(key)) if self.is_replicated else cached.delete(self._name, key)
 
-    def describe(self) -> ApiCall[Any]:
+    def describe(self) -> ApiCall[tuple[Any, int]]:
         """Build the call that reads the settings and statistics. To answer it, every leader first loads the
         latest settings. So after `redefine`, this call makes all leaders drop their entries."""
-        return self._on_settings("GET", None)
+        return self._on_settings(api_calls.get_document(self._path))
 
-    def redefine(self, described: dict[str, Any]) -> ApiCall[Any]:
-        """Write the settings unchanged, which empties the cache."""
+    def redefine(self, described: dict[str, Any], revision: int) -> ApiCall[Any]:
+        """Write the settings unchanged, which empties the cache. The call raises Conflict if they were
+        written or deleted since `describe`, which has emptied the cache too."""
         settings = {field: described[field] for field in ("capacity", "policy", "ttl") if field in described}
-        return self._on_settings("PUT", settings)
+        return self._on_settings(api_calls.put_document(self._path, settings, revision))
 
-    def _on_settings(self, method: str, body: Any) -> ApiCall[Any]:
-        """Build a call on the cache's settings. All such calls have the same routing key, so they reach the
+    def _on_settings(self, call: ApiCall[D]) -> ApiCall[D]:
+        """Route a call on the cache's settings. All such calls have the same routing key, so they reach the
         same node, which therefore has the latest settings."""
-        call = api_calls.fetch(method, f"/v1/caches/{self._name}", body)
         return call._replace(key=CACHES + self._name.encode())
 
     def values(self, reads: dict[K, Operation[Any]]) -> dict[K, bytes]:
@@ -202,7 +203,8 @@ class SharedCache(_Shared):
             if entries.is_replicated:
                 self._kv.delete_range(entries.prefix)
             else:
-                call(entries.redefine(call(entries.describe(), None)), None)
+                with suppress(Conflict):
+                    call(entries.redefine(*call(entries.describe(), None)), None)
                 call(entries.describe(), None)
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
@@ -344,7 +346,8 @@ class AsyncSharedCache(_Shared):
             if entries.is_replicated:
                 await self._kv.delete_range(entries.prefix)
             else:
-                await call(entries.redefine(await call(entries.describe(), None)), None)
+                with suppress(Conflict):
+                    await call(entries.redefine(*await call(entries.describe(), None)), None)
                 await call(entries.describe(), None)
 
     async def get_or_load(

@@ -41,8 +41,10 @@ class Caches:
         documents.before_put.append(self._check_capacity)
 
     async def describe(self, context: Context, name: str) -> tuple[CacheDefinition, int, Counts]:
-        """Return a cache's definition, the revision of its document, and the sum of all nodes' counts."""
-        pool = self._known_pool(context, name) or await self._find_pool(name, context.deadline)
+        """Return a cache's latest definition, the revision of its document, and the sum of all nodes'
+        counts."""
+        context.caller.cache(name)
+        pool = await self._find_pool(name, context.deadline, is_latest=True)
         request = CacheRequest(name, pool.revision, (CacheCounts(),))
 
         def ask(shard: ShardId, is_doubtful: bool) -> Promise[ReadAnswer]:
@@ -148,11 +150,11 @@ class Caches:
 
         then(find_and_start(), lambda _, error: done(None, error) if error else None)
 
-    async def _find_pool(self, name: str, deadline: float) -> Pool:
+    async def _find_pool(self, name: str, deadline: float, *, is_latest: bool = False) -> Pool:
         self.documents.check_level()
         await self.pools.copy.until_complete(deadline)
-        if name not in self.pools.by_name:
-            # The cache may have been created through another node a moment ago.
+        if is_latest or name not in self.pools.by_name:
+            # The cache may have been created or changed through another node a moment ago.
             encoded = name.encode("utf-8", "surrogateescape")
             if document := await self.documents.read(CACHES + encoded, deadline):
                 self.pools.copy.put(encoded, document)

@@ -1,14 +1,15 @@
 """The options of `cached`, `get_many` and `clear`, in all caches that have them."""
 
 from dataclasses import make_dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import msgpack
 import pytest
 
 from kvstore.apps import AsyncSharedCache, Cache, SharedCache, caches
 from kvstore.client import AsyncClient, Client, InvalidArgument
-from tests.support.live_cluster import LiveCluster
+from kvstore.service.document_copy import DocumentCopy
+from tests.support.live_cluster import LiveCluster, change_before_put
 
 
 @pytest.fixture(scope="module")
@@ -131,3 +132,32 @@ def test_a_result_that_is_too_large_is_returned_and_logged_once(kv, caplog, repl
     large = SharedCache(kv, "pages", replicated=replicated).cached(lambda: "x" * 3_000_000)
     assert len(large()) == len(large()) == 3_000_000
     assert caplog.text.count("the cache pages cannot keep a value") == 1
+
+
+def test_a_ttl_may_be_a_timedelta_and_must_be_named(cache):
+    results = iter([1, 2])
+    once = cache.cached(ttl=timedelta(hours=1), name="once")(lambda: next(results))
+    assert (once(), once()) == (1, 1)
+    with pytest.raises(TypeError, match=r"cached\(ttl=60\)"):
+        cache.cached(60)
+
+
+async def test_a_clear_does_not_undo_a_change_of_the_settings(cluster, kv):
+    change_before_put(cluster, "/v1/caches/pages", {"capacity": "2MiB"})
+    SharedCache(kv, "pages").clear()
+    assert cluster.ask("GET", "/v1/caches")["caches"]["pages"]["capacity"] == "2MiB"
+    change_before_put(cluster, "/v1/caches/pages", {"capacity": "3MiB"})
+    async with AsyncClient(*cluster.endpoints) as client:
+        await AsyncSharedCache(client, "pages").clear()
+    assert cluster.ask("GET", "/v1/caches")["caches"]["pages"]["capacity"] == "3MiB"
+
+
+def test_a_clear_empties_a_cache_whose_change_the_node_has_not_seen(cluster, kv, monkeypatch):
+    pages = SharedCache(kv, "pages")
+    with monkeypatch.context() as patched:
+        pages.put("a", "1")
+        patched.setattr(DocumentCopy, "put", lambda *_: None)
+        cluster.ask("PUT", "/v1/caches/pages", {"capacity": "2MiB"})
+        cluster.advance(1)
+    pages.clear()
+    assert (pages.get("a"), cluster.ask("GET", "/v1/caches/pages")["capacity"]) == (None, "2MiB")

@@ -285,3 +285,18 @@ def test_a_second_event_loop_gets_nothing_that_no_watch_keeps_current(cluster):
     asyncio.run(keep())
     with pytest.raises(RuntimeError, match="belongs to the event loop of its first call"):
         asyncio.run(near.get("cfg/a"))
+
+
+def test_get_many_returns_the_keys_that_exist_and_clear_drops_only_the_copies(make, cluster, other):
+    other.put("cfg/a", "1")
+    other.put("cfg/empty", "")
+    near, keys = make(), ["cfg/a", b"cfg/empty", "cfg/none"]
+    near.begin()
+    expected = {"cfg/a": b"1", b"cfg/empty": b""}
+    assert near.get_many(iter(keys)) == expected
+    before = reads(cluster)
+    assert (near.get_many(keys), reads(cluster)) == (expected, before)
+    near.clear()
+    assert (near.get_many(keys), reads(cluster)) == (expected, before + 3)
+    with pytest.raises(TypeError, match="a list of keys"):
+        near.get_many("cfg/a")
