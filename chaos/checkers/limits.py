@@ -39,6 +39,8 @@ class Observed(NamedTuple):
     after_ms: int
     revision: int
     returned: float
+    ends_ms: int | None = None
+    """The end of a fixed window. A peek that finds no window has `at_ms` here."""
 
 
 class MaybeCharged(NamedTuple):
@@ -54,14 +56,17 @@ def result_of(content: dict[str, Any], windows: Collection[str] = ()) -> dict[st
     for each in content["limits"]:
         at_ms = each.get("at_ms", content["at_ms"])
         after_ms = at_ms - each["period_ms"]
+        window = {}
         if each["policy"] in windows:
             after_ms += each["reset_ms"] - 1
+            window = {"ends_ms": at_ms + each["reset_ms"]}
         counters[each["policy"]] = {
             "at_ms": at_ms,
             "after_ms": after_ms,
             "rate": each["limit"],
             "spent": each["limit"] - each["remaining"],
             "revision": each["revision"],
+            **window,
         }
     return {"allowed": content["allowed"], "counters": counters}
 
@@ -105,6 +110,10 @@ def _faults(seen: list[Observed], loose: list[MaybeCharged]) -> list[str]:
     revision, revision_ms = 0, 0
     for each in seen:
         start = bisect_right(times, each.after_ms)
+        if each.ends_ms == each.at_ms:
+            # The charges of a window that has ended are rightly gone.
+            while start < len(admitted) and (admitted[start].ends_ms or 0) <= each.at_ms:
+                start += 1
         before = sums[bisect_left(times, each.at_ms)] - sums[start]
         with_all = sums[bisect_right(times, each.at_ms)] - sums[start]
         own = each.cost if each.is_admitted else 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.checkers.limits import check_limits, check_share
+from chaos.checkers.limits import check_limits, check_share, result_of
 from chaos.history import Operation
 
 RATE, PERIOD_MS = 3, 1000
@@ -108,3 +108,19 @@ def test_what_a_full_bucket_could_not_save_up_in_an_outage_is_not_missed() -> No
 
 def test_too_few_checks_prove_nothing() -> None:
     assert check_share([check(0, 1), check(100_000, 1)], "api", PERIOD_MS) == []
+
+
+@pytest.mark.parametrize(("peek_ms", "is_wrong"), [(1_200, False), (900, True)])
+def test_a_peek_may_find_no_window_only_after_the_last_one_has_ended(peek_ms: int, is_wrong: bool) -> None:
+    def answered(kind: str, at_ms: int, remaining: int, reset_ms: int) -> Operation:
+        limit = {"policy": "w", "period_ms": 1_000, "limit": 5, "revision": 1}
+        limit |= {"remaining": remaining, "reset_ms": reset_ms}
+        result = result_of({"allowed": True, "at_ms": at_ms, "limits": [limit]}, ["w"])
+        return Operation(0, kind, "ann", {"cost": 1, "subjects": {"w": "ann"}}, at_ms, at_ms, "ok", result)
+
+    history = [
+        answered("check", 0, 4, 1_000),
+        answered("check", 800, 3, 200),
+        answered("peek", peek_ms, 5, 0),
+    ]
+    assert bool(check_limits(history)) == is_wrong
