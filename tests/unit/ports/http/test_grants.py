@@ -43,6 +43,7 @@ ADMIN_ROUTES = {
     "cache_delete": ("/v1/caches/pages", None),
     "lease_list": ("/v1/leases", None),
     "cluster": ("/v1/cluster", None),
+    "cluster_set": ("/v1/cluster", {"shards": 64}),
     "upgrade": ("/v1/cluster/upgrade", None),
     "recover": ("/v1/cluster/recover", {"step": "plan", "dead": ["n3"]}),
     "nodes": ("/v1/nodes", None),
