@@ -7,7 +7,9 @@ from collections import Counter
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.config.settings import PlacementSettings
 from kvstore.node.watch import Interest
+from kvstore.node.watch.source import FRESH_S
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.script import SHARD, Script
@@ -109,3 +111,21 @@ def test_heartbeats_are_rarer_between_nodes_that_share_no_shard() -> None:
     assert seen == {(True, 30), (False, 10)}
     nodes = msgspec.json.decode(script.ask(NodeId("n1"), "GET", "/v1/nodes").body)["nodes"]
     assert all(node["up"] for node in nodes)
+
+
+def test_a_feed_stays_fresh_when_its_node_loses_the_replica() -> None:
+    """Caches and rate limits are refused while any feed of the node is stale."""
+    script = Script(edit=lambda config: replace(config, placement=PlacementSettings()))
+    script.start()
+    script.run(2.0)
+    nodes = {name: each.node for name, each in script.cluster.processes.items()}
+    for name in nodes:
+        Follower(script, name, Interest(None, b"wanted/"))
+    script.run(FRESH_S + 1)
+    script.set_cluster(replication=1, force=True)
+
+    def has_one_replica() -> bool:
+        assert all(node.watches.feeds[SHARD].is_fresh for node in nodes.values())
+        return sum(SHARD in node.host.replicas for node in nodes.values()) == 1
+
+    script.run_until(has_one_replica, 30.0, "two replicas are dropped")

@@ -58,6 +58,8 @@ class ChangeSource:
         query = ["changes", revision, options]
         replica = self._router.local(self.shard)
         if replica is not None:
+            # Remembered for the time after the replica has left this node.
+            self._heard_at = max(replica.heard_at, self._heard_at)
             if replica.machine.revision < revision:
                 arrived(None, None)
                 return
