@@ -115,7 +115,9 @@ def next_steps(
             continue
         if desired == observed.desired[shard] and _is_moving(desired, group):
             absent = sorted(observed.silent.intersection(desired).difference(group.voters))
-            if absent:
+            if absent and surplus:
+                changed = tuple(node for node in desired if node != absent[0])
+            elif absent:
                 waiting.append(f"{name} cannot move to {', '.join(absent)}, which does not answer")
             else:
                 under_way += 1

@@ -180,6 +180,13 @@ def test_a_shard_gains_its_replicas_before_any_moves_and_also_while_one_is_down(
     assert lowered(group(*FOUNDED, lost=(N3,)), FOUNDED, ALL).desired == {S0: (N1, N2, N3, N4)}
 
 
+def test_an_additional_replica_is_not_awaited_on_a_silent_node_once_the_replication_is_lowered() -> None:
+    seen = observation({S0: group(N1, N2, learners=(N3,))}, desired={S0: FOUNDED}, silent=frozenset({N3}))
+    assert steps(seen, {S0: FOUNDED}).desired == {}
+    found = next_steps(seen, {S0: (N1,)}, replication=1, moves_max=4)
+    assert (found.desired, found.waiting) == ({S0: (N1, N2)}, ())
+
+
 def test_an_additional_replica_is_not_awaited_on_a_node_that_leaves() -> None:
     seen = observation({S0: group(N1)}, desired={S0: (N1, N2)}, members=members(N2))
     assert steps(seen, {S0: (N1, N3, N4)}).desired == {S0: (N1, N3)}
