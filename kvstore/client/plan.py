@@ -147,6 +147,10 @@ class ApiCall(NamedTuple, Generic[T]):
     uses_leader_epoch: bool = False
     """The data lives only in the memory of the shard's leader. `KV-Clock` and `KV-Since` then carry the
     leader's epoch, which changes with each term, in place of the shard clock."""
+    end_parted: Callable[[T, bool], T | None] | None = None
+    """Set for a batch that uses the leader's epoch, and called when several shards have answered it. It takes
+    the result so far and whether an earlier attempt may have been applied, and returns the final result, or
+    None to try again."""
 
     @property
     def is_write(self) -> bool:
@@ -406,6 +410,9 @@ class _Execution(Generic[T]):
         if error is None:
             return merged
         if isinstance(error, OutcomeUnknown):
+            end_parted = None if self.has_new_clock else self.call.end_parted
+            if end_parted and (ended := end_parted(merged, self.is_maybe_applied)) is not None:
+                return ended
             if parts.is_refused(merged):
                 if not self.may_start_anew():
                     return merged

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
@@ -15,6 +16,7 @@ import pytest
 
 from kvstore.apps import AsyncSharedCache, SharedCache
 from kvstore.client import AsyncClient, Client, InvalidArgument
+from kvstore.config.settings import PlacementSettings
 from kvstore.errors import NotFound
 from tests.support.live_cluster import Drop, LiveCluster
 from tests.support.processes import until
@@ -342,3 +344,31 @@ async def test_what_would_never_be_awaited_is_refused(cluster, kv):
         SharedCache(kv, "pages").cached(load)
     with pytest.raises(TypeError, match="body returned a coroutine"):
         kv.transact(load)
+
+
+@pytest.mark.parametrize("knows_epochs", [False, True])
+def test_concurrent_puts_are_kept_if_a_split_has_parted_their_batch(knows_epochs):
+    """A batch names one leader's epoch, which does not suit both halves of a shard."""
+    keys = [f"p{number}" for number in range(40)]
+
+    async def put_across_a_split(cluster):
+        async with AsyncClient(*cluster.endpoints, timeout=3) as kv:
+            pages = AsyncSharedCache(kv, "pages")
+            await pages.put("first", "v")
+            cluster.ask("PATCH", "/v1/cluster", {"shards": 8})
+            while cluster.ask("GET", "/v1/cluster")["resizing"]:
+                cluster.advance(1)
+            for node in ("n1", "n2", "n1", "n2"):
+                cluster.transfer(4, node)  # to a later term than its sibling's
+            for key in keys if knows_epochs else ():
+                head = cluster.exchange("n1", "GET", f"/v1/caches/pages/{key}", {}, b"").head
+                shard, epoch = (
+                    int(re.search(rb"KV-%b: (\d+)" % name, head)[1]) for name in (b"Shard", b"Clock")
+                )
+                kv._driver.core.routes.learn_leader_epoch(shard, epoch)
+            await asyncio.gather(*(pages.put(key, "v") for key in keys))
+            return await pages.get_many(keys)
+
+    with LiveCluster(3, replication=3, placement=PlacementSettings()) as cluster:
+        cluster.ask("PUT", "/v1/caches/pages", {"capacity": "1MiB"})
+        assert asyncio.run(put_across_a_split(cluster)) == dict.fromkeys(keys, b"v")
