@@ -14,6 +14,7 @@ from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
+from kvstore.errors import MethodNotAllowed
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -51,7 +52,14 @@ def set_(
         raise click.UsageError("--force goes with --replication")
     with settings.client() as client:
         change = {"shards": shards, "replication": replication, "force": force}
-        found = as_object(client.fetch("PATCH", PATH, change), PATH)
+        try:
+            found = as_object(client.fetch("PATCH", PATH, change), PATH)
+        except MethodNotAllowed:
+            raise Failure(
+                "the node runs an earlier release, which cannot change shards or replication",
+                exit_codes.FAILURE,
+                "upgrade all nodes, then run: kvctl cluster upgrade",
+            ) from None
         if wait:
             found = _wait(settings, client, found)
     settings.show_on_request({name: found[name] for name in _SHOWN})
