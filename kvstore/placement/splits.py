@@ -94,10 +94,9 @@ def waiting(
     """Describe for operators what each split that is under way waits for. `refusals` has the reasons for
     which shards have refused their seal."""
     shards = under_way(splits, shard_map)
-    if not shards and is_splitting(splits, shard_map):
-        moving = sum(is_moving(shard, observed) for shard in observed.groups)
-        if moving:
-            yield f"the splits wait for {moving} shards whose replicas are moving"
+    has_moves = any(is_moving(shard, observed) for shard in observed.groups)
+    if has_moves and not shards and is_splitting(splits, shard_map):
+        yield "the splits wait for the moves that are under way"
     for shard in shards:
         if shard_map.is_sealed(shard):
             reason = retirement_waits_for(shard, shard_map, observed)
@@ -125,7 +124,8 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     """Return what keeps a sealed shard from being retired, or "" if nothing does.
 
     A majority is not enough: a voter that has missed the seal can get it only from the sealed shard."""
-    for child in shard_map.children_of(shard):
+    # The children are sealed themselves only if the meta shard was recovered from an old copy.
+    for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:
             return f"a leader of shard {child}"

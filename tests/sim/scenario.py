@@ -31,7 +31,7 @@ from tests.sim.backup_clients import SHORT_PIN_MS
 from tests.sim.births import watch_births
 from tests.sim.caller import Caller
 from tests.sim.cluster import Machine, Process, SimCluster
-from tests.sim.cluster_changes import ClusterChanges, debris, draw_changes, splits_shards
+from tests.sim.cluster_changes import ClusterChanges, debris, draw_goals, splits_shards
 from tests.sim.coverage import States
 from tests.sim.crowd import FAVOURITE, Stage, gather
 from tests.sim.durability import Durability
@@ -156,6 +156,9 @@ class Scenario:
         history = Random(f"{self.seed}/history").choice((100_000, 100_000, 40))
         cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
         cluster.config = _config(cluster.config, Random(f"{self.seed}/config"))
+        if splits_shards(self.seed):
+            # These runs last longer and have more clients.
+            cluster.think_s *= 2
         return cluster
 
     def _make_stage(self) -> Stage:
@@ -165,7 +168,7 @@ class Scenario:
         return gather(stage)
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
-        return ClusterChanges(self.faults, rng, draw_changes(self.faults, rng))
+        return ClusterChanges(self.faults, rng, draw_goals(self.faults, rng))
 
     def _watch(self, process: Process) -> None:
         self._send_in_pieces(process)
@@ -217,8 +220,7 @@ class Scenario:
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), START_S, LOOK_S):
             self.failures.append("the cluster did not start")
             return
-        self._begin()
-        self.world.run_until(self.world.now + self.fault_s)
+        self._run_with_faults()
         self._heal()
         self._limp()
         self.world.run_until(self.world.now + self.fault_s * CALM_SHARE)
@@ -232,7 +234,7 @@ class Scenario:
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
 
-    def _begin(self) -> None:
+    def _run_with_faults(self) -> None:
         for client in self.clients:
             client.start()
         self.faults.begin()
@@ -240,6 +242,7 @@ class Scenario:
         self.newcomer.begin(self.fault_s)
         if self.changes is not None:
             self.changes.begin(self.fault_s)
+        self.world.run_until(self.world.now + self.fault_s)
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()
