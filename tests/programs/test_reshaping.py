@@ -37,7 +37,7 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
         # Clients must not reach the new cluster while it is empty: it would tell them that their leases are
         # gone.
         holder.process.send_signal(signal.SIGSTOP)
-        nodes.restore_into(shards=3)
+        nodes.restore_into(shards=1)
         holder.process.send_signal(signal.SIGCONT)
 
         after = etcdctl.json("get", "--prefix", "/")

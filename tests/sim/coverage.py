@@ -32,14 +32,13 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.http.stream",
         "kvstore.http.upgrade",
     ),
-    "tests.support.etcd_calls (the socket and the encodings of the etcd port)": (
+    "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.config.extras",
         "kvstore.ports.etcd.frame_meter",
         "kvstore.ports.etcd.grpc",
         "kvstore.ports.etcd.held_bytes",
         "kvstore.ports.etcd.http2",
         "kvstore.ports.etcd.json_api",
-        "kvstore.ports.etcd.json_messages",
         "kvstore.ports.etcd.not_built",
         "kvstore.server.etcd_listener",
     ),

@@ -44,3 +44,17 @@ def test_a_resend_without_an_identity_is_found() -> None:
         pytest.raises(AssertionError, match="twice"),
     ):
         test_a_put_that_its_leader_commits_but_never_answers_succeeds_once()
+
+
+def test_a_serializable_range_finds_a_revision_that_its_node_has_not_yet_heard_of() -> None:
+    script = Script()
+    script.start()
+    script.lead(N1, 0)
+    script.run(1.5)
+    result_of(script, start(script, "Put", key=b"a", value=b"old"))
+    script.cut(N1, N2)
+    put = LocalCall(EtcdPort(script.process(N1).api.service), "Put", METHODS["Put"].request(key=b"a"))
+    revision = result_of(script, put).header.revision
+    read = start(script, "Range", key=b"a", revision=revision, serializable=True)
+    script.mend()
+    assert result_of(script, read).kvs[0].mod_revision == revision

@@ -85,7 +85,7 @@ def test_watches_of_several_keys_get_every_change_through_faults(monkeypatch: py
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     """Lists the modules in a fresh process, into which no other test has imported anything."""
     listing = (
-        "import pkgutil, sys, kvstore, tests.sim.scenario\n"
+        "import pkgutil, sys, kvstore, tests.sim.through_etcd\n"
         "for module in pkgutil.walk_packages(kvstore.__path__, 'kvstore.'):\n"
         "    if module.name not in sys.modules: print(module.name)"
     )

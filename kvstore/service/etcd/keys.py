@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -68,9 +69,7 @@ class Keys:
         if Put in kinds or Delete in kinds:
             result = await self._write(EtcdTxn(root) if Put in kinds else EtcdShrink(root), deadline)
         else:
-            consistency = "stale" if is_serializable else "linearizable"
-            answer = await space.read(("etcd", tree.packed(root)), deadline, consistency)
-            result = TreeResult(*require_ok(answer))
+            result = await self._read(("etcd", tree.packed(root)), deadline, is_serializable)
         [response] = result.boxed
         assert response is not None, "only a replayed result lacks its response"
         held = AnswerBytes(self._backend.answers)
@@ -100,6 +99,14 @@ class Keys:
             self._guard.write_etcd(caller, request.key, range_end)
         if isinstance(request, Range) or request.prev_kv:
             self._guard.read_etcd(caller, request.key, range_end)
+
+    async def _read(self, query: tuple[str, Packed], deadline: float, is_serializable: bool) -> TreeResult:
+        """Go's STM learns a revision at one node and reads it at another, whose replica may be behind. It
+        fails if that is called a future revision."""
+        if is_serializable:
+            with suppress(RevisionInFuture):
+                return TreeResult(*require_ok(await self._space.read(query, deadline, "stale")))
+        return TreeResult(*require_ok(await self._space.read(query, deadline)))
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
         """An op that is sent again gets its first result, of which the shard may have kept only a part. If
