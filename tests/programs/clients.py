@@ -40,5 +40,12 @@ class Recipes(Program):
 
     def go_on(self):
         """Wait until every worker has finished some more rounds."""
-        print(file=self.process.stdin, flush=True)
+        self._tell("work")
+
+    def rest(self):
+        """Wait until no worker is in a round. They keep their sessions, and rest until `go_on`."""
+        self._tell("rest")
+
+    def _tell(self, line):
+        print(line, file=self.process.stdin, flush=True)
         assert self.lines(1) == ["ok"]

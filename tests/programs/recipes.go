@@ -1,7 +1,8 @@
-// Runs Mutex, Election and STM of etcd's Go client against the addresses in its arguments, all the time.
+// Runs Mutex, Election and STM of etcd's Go client against the addresses in its arguments.
 //
-// For each line on stdin it waits until every worker has finished some more rounds, and prints "ok". A call that
-// fails is tried again, as any program must. A broken promise or a lost session ends the program with an error.
+// It answers each line on stdin with "ok": "rest" once no worker is in a round, and any other once every worker has
+// finished some more rounds. Unless told to rest, the workers go on between the lines. A call that fails is tried
+// again, as any program must. A broken promise or a lost session ends the program with an error.
 package main
 
 import (
@@ -12,6 +13,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -21,15 +23,16 @@ import (
 
 const (
 	workersEach = 3
-	rounds      = 5
+	rounds      = 3
 	accounts    = 4
-	sessionS    = 60
+	sessionS    = 600
 )
 
 var (
 	ctx              = context.Background()
 	holders, leaders atomic.Int32
 	lastFence        atomic.Int64
+	rest             sync.RWMutex
 )
 
 // lock checks that there is one holder at a time, that the store agrees, and that holders come in order.
@@ -129,7 +132,9 @@ func work(round func(*concurrency.Session), done *atomic.Int64) {
 		log.Fatal("a session has ended")
 	}()
 	for {
+		rest.RLock()
 		round(session)
+		rest.RUnlock()
 		done.Add(1)
 		time.Sleep(rand.N(40 * time.Millisecond))
 	}
@@ -141,7 +146,15 @@ func main() {
 	for worker := range done {
 		go work(recipes[worker%len(recipes)], &done[worker])
 	}
+	isResting := false
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); fmt.Println("ok") {
+		if isResting {
+			rest.Unlock()
+		}
+		if isResting = input.Text() == "rest"; isResting {
+			rest.Lock()
+			continue
+		}
 		for worker := range done {
 			done[worker].Store(0)
 		}
