@@ -173,7 +173,7 @@ class Http2:
         self._due: dict[Stream, None] = {}
         """Streams that have something to send."""
         self._blocked: dict[Stream, None] = {}
-        """Streams that wait for the peer's window."""
+        """Streams that wait for their own window. Those that wait for the connection's stay due."""
         self._is_flush_scheduled = self._is_paused = self._is_input_held = False
         self._ends_when_idle = self._is_closed = False
         self._written_bytes = 0
@@ -220,7 +220,7 @@ class Http2:
                 return
             opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
             self._on_stream(opened, event.headers)
-        elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
+        elif kind is events.RemoteSettingsChanged:
             self._due |= self._blocked
             self._blocked.clear()
             if self._h2.encoder.header_table_size > HEADER_TABLE_BYTES_MAX:
@@ -239,6 +239,8 @@ class Http2:
             stream.is_input_ended = True
             if stream.receiver is not None:
                 stream.receiver.on_input()
+        elif kind is events.WindowUpdated and stream in self._blocked:
+            self._due[stream] = self._blocked.pop(stream)
         elif kind is events.StreamReset:
             self._cut(stream)
 
@@ -272,7 +274,7 @@ class Http2:
         h2, due, room = self._h2, self._due, FLUSH_BYTES_MAX
         drained: list[Stream] = []
         try:
-            while due and room > 0 and not self._is_paused:
+            while due and room > 0 and self._may_send():
                 stream = next(iter(due))
                 del due[stream]
                 was_backed_up = len(stream.outbox) > BACKLOG_BYTES
@@ -289,10 +291,13 @@ class Http2:
         for stream in drained:
             if stream.receiver is not None:
                 stream.receiver.on_drain()
-        if due and not self._is_paused:
+        if due and self._may_send():
             self._schedule_flush()
         elif self._ends_when_idle and not self.streams:
             self._close()
+
+    def _may_send(self) -> bool:
+        return not self._is_paused and self._h2.outbound_flow_control_window > 0
 
     def _send_some(self, stream: Stream) -> int:
         """Give a stream its turn, and return the number of bytes of content that it has sent."""
@@ -350,7 +355,7 @@ class Http2:
     def sweep(self) -> None:
         """Enforce the deadlines. Call this about once a second."""
         now_s, limits = self._runtime.now(), self._limits
-        has_unread = self._is_paused or any(stream.outbox for stream in self.streams.values())
+        has_unread = self._is_paused or any(each.outbox or each.tail for each in self.streams.values())
         if not has_unread or self._written_bytes >= limits.write_bytes_min:
             self._unread_since_s, self._written_bytes = now_s, 0
         waits = [each.waits_since_s for each in self.streams.values() if each.waits_since_s is not None]

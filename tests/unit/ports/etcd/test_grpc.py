@@ -149,6 +149,17 @@ def test_an_answer_keeps_to_the_window_and_holds_up_no_other(node):
     assert peer.messages(1, pb.RangeResponse)[0].kvs[0].value == bytes(200_000)
 
 
+def test_answers_keep_to_the_window_of_the_connection(node):
+    node.call("Put", key=b"a", value=bytes(100_000))
+    peer = Peer(
+        node, first=frame_meter.PREFACE + frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 20))
+    )
+    peer.send(unary(1, "Range", GET) + unary(3, "Range", GET))
+    assert len(peer.content[1] + peer.content[3]) == 65_535
+    peer.send(credit(0, 200_000))
+    assert peer.status(1) == peer.status(3) == (0, "")
+
+
 def test_a_request_above_the_window_gets_more_of_it(node):
     peer, content = Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(1_500_000)))
     peer.send(headers(1, "Put") + data(1, content[: 1 << 20]))
