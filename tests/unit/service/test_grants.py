@@ -85,6 +85,8 @@ async def observe(service: Service, context: Any) -> None:
     await service.etcd.queues.observe(context, b"app", Mock(), until)
 
 
+PUBLIC = {"etcd.cluster.members", "etcd.logins.authenticate"}
+"""The operations that need no credentials."""
 ON_LEASE: dict[str, Call] = {
     "renew": lambda s, c: s.leases.renew(c, b"mine"),
     "renew_many": renew_in_batch,
@@ -147,6 +149,10 @@ CASES: dict[str, Case] = {
     "monitoring.locate": Case("read app/", lambda s, c: s.monitoring.locate(c, KEY)),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
     "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
+    "etcd.imports.put": Case("etcd-write app/", lambda s, c: s.etcd.imports.put(c, [(KEY, b"v")])),
+    "etcd.cluster.shard_state": Case(ANY_USER, lambda s, c: s.etcd.cluster.shard_state(c)),
+    "etcd.cluster.alarms": Case(ANY_USER, lambda s, c: s.etcd.cluster.alarms(c)),
+    "etcd.cluster.defragment": Case("admin", lambda s, c: s.etcd.cluster.defragment(c)),
     "etcd.leases.grant": Case(ANY_USER, lambda s, c: s.etcd.leases.grant(c, 10)),
     "etcd.leases.keep_alive": Case(ANY_USER, lambda s, c: s.etcd.leases.keep_alive(c, 7)),
     "etcd.leases.revoke": Case(ANY_USER, lambda s, c: s.etcd.leases.revoke(c, 7)),
@@ -175,7 +181,8 @@ def wrote(node: ApiNode) -> bool:
 def test_every_operation_has_a_case() -> None:
     subjects = {name: each for name, each in vars(ApiNode().api.service).items() if name != "backend"}
     subjects |= {f"etcd.{name}": each for name, each in vars(subjects["etcd"]).items()}
-    assert {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])} == CASES.keys()
+    operations = {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])}
+    assert operations == CASES.keys() | PUBLIC
 
 
 @pytest.mark.parametrize("name", CASES)

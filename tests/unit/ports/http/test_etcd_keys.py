@@ -86,6 +86,14 @@ def test_a_client_that_knows_only_format_1_is_refused_while_there_are_keys(node)
     assert "format" not in node.ask("POST", "/v1/backup").content
 
 
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_backup_and_an_import_find_the_keys_after_a_split(node, is_known):
+    node.router.split(8, is_known=is_known)
+    assert node.ask_msgpack("POST", "/v1/etcd/import", {"items": [[b"b", b""]]}).status == 200
+    cut = node.ask("POST", "/v1/backup?format=2").content
+    assert (cut["format"], len(cut["shards"]), node.call("Range", **ALL).count) == (2, 8, 2)
+
+
 LEASE = b"{etcd}0000000000000007"
 ROWS = [
     [b"_etcd/{etcd}/lock/a", b"waits", None, 9, 8, 2],
