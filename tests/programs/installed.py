@@ -1,4 +1,7 @@
-"""Builds and installs the programs that Debian lacks. They are kept in `DIRECTORY` between runs."""
+"""Builds and installs the programs that Debian lacks. They are kept in `DIRECTORY` between runs.
+
+python -m tests.programs.installed      builds what `pytest -m slow` needs
+"""
 
 import fcntl
 import shutil

@@ -10,6 +10,8 @@ from tests.programs.running import Program, eventually
 from tests.support.local_cluster import kvctl
 
 START_S = 120.0
+SETTINGS = {"placement": {"moves_max": 0}}
+"""The balancer is off, so that a follower stays one until a test kills the leader."""
 
 
 class Nodes(ExitStack):
@@ -18,7 +20,7 @@ class Nodes(ExitStack):
     def __init__(self, directory):
         super().__init__()
         self._directory = directory
-        self.cluster = self._start(LocalCluster(directory / "first", shards=2, etcd=True))
+        self.cluster = self._start(LocalCluster(directory / "first", shards=2, settings=SETTINGS, etcd=True))
         self.addresses = list(self.cluster.etcd.values())
 
     def _start(self, cluster):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chaos import catalogue
-from chaos.__main__ import _parser, main
+from chaos.__main__ import USAGE, _parser, main
 from chaos.run import INCONCLUSIVE
 
 SCENARIOS = Path(catalogue.__file__).parent / "scenarios"
@@ -66,6 +66,15 @@ def test_a_target_that_is_not_here_is_reported_as_not_done(
     monkeypatch.setattr(catalogue, "can_compose", lambda: "needs docker")
     assert main(["run", "--target", "compose", "--nemesis", "kill"]) == INCONCLUSIVE
     assert "not done: the target compose needs docker" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("flags", "complaint"),
+    [("--workload bank", "cannot run bank"), ("--workload cas --target compose", "has no etcd ports")],
+)
+def test_a_run_that_the_etcd_port_cannot_have_is_refused(flags, complaint, capsys) -> None:
+    assert main(["run", "--port", "etcd", *flags.split()]) == USAGE
+    assert complaint in capsys.readouterr().err
 
 
 def test_all_faults_of_a_target_are_faults_that_it_can_have() -> None:

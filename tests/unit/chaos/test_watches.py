@@ -69,5 +69,11 @@ def test_watchers_that_received_different_events_are_found() -> None:
     assert check_watches([stream([PUT_1, PUT_2]), stream([PUT_1, other], process=3)])
 
 
+def test_a_gap_that_names_its_end_excuses_only_what_lies_before() -> None:
+    watched = stream([PUT_1, [GAP, 8], ANEW], held={"k": 12})
+    assert check_watches([watched, put(7)]) == []
+    assert check_watches([watched, put(8)]) == ["watcher 1: put of k at revision 8 was never told"]
+
+
 def test_a_reported_gap_excuses_what_is_missing() -> None:
     assert check_watches([stream([PUT_1, [GAP], ANEW], held={"k": 12}), put(7)]) == []
