@@ -23,7 +23,17 @@ def nodes(tmp_path_factory):
         yield nodes
 
 
-@pytest.fixture(params=["calm", "leader-killed", pytest.param("real-etcd", marks=pytest.mark.programs)])
+def pytest_generate_tests(metafunc):
+    """The runs on a real etcd are marked `programs`. The others are `slow`, unless the whole test is
+    marked."""
+    if "store" in metafunc.fixturenames:
+        marks = () if metafunc.definition.get_closest_marker("programs") else pytest.mark.slow
+        ours = [pytest.param(name, marks=marks) for name in ("calm", "leader-killed")]
+        real = pytest.param("real-etcd", marks=pytest.mark.programs)
+        metafunc.parametrize("store", [*ours, real], indirect=True)
+
+
+@pytest.fixture
 def store(request, tmp_path):
     if request.param == "real-etcd":
         with RealEtcd(tmp_path) as etcd:

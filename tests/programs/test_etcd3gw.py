@@ -1,9 +1,6 @@
 """OpenStack's client, which speaks JSON to one address."""
 
 import etcd3gw
-import pytest
-
-pytestmark = pytest.mark.slow
 
 
 def test_etcd3gw_keeps_keys_leases_locks_and_watches(store):

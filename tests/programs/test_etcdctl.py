@@ -5,8 +5,6 @@ import pytest
 from tests.programs.clients import Etcdctl
 from tests.programs.running import Failed, eventually
 
-pytestmark = pytest.mark.slow
-
 
 def test_etcdctl_does_its_daily_work(store):
     etcdctl = Etcdctl(store.addresses)

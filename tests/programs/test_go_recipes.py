@@ -1,10 +1,6 @@
 """Mutex, Election and STM of etcd's Go client."""
 
-import pytest
-
 from tests.programs.clients import Recipes
-
-pytestmark = pytest.mark.slow
 
 
 def test_mutex_and_election_exclude_and_stm_keeps_its_sum(store):
