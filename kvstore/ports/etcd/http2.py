@@ -151,6 +151,11 @@ class _H2(H2Connection):
             self._count_at = 2 * super().open_inbound_streams + 16
         return 0
 
+    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[events.Event]]:
+        """A client's GOAWAY leaves its calls running, and the client closes the socket after the last. `h2`
+        would refuse to go on."""
+        return [], []
+
 
 class Http2:
     def __init__(
@@ -225,8 +230,6 @@ class Http2:
             self._blocked.clear()
             if self._h2.encoder.header_table_size > HEADER_TABLE_BYTES_MAX:
                 self._h2.encoder.header_table_size = HEADER_TABLE_BYTES_MAX
-        elif kind is events.ConnectionTerminated:
-            self._close()
         elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is None:
             return
         elif kind is events.DataReceived:

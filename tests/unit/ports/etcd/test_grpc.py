@@ -341,3 +341,14 @@ def test_no_input_raises_or_leaks(node, seeds):
         node.runtime.turn()
         assert (peer.held.total, node.port._open_ended) == (0, {}), f"seed {seed}"
     assert min(answered, closed) > len(seeds) / 10
+
+
+def test_calls_go_on_after_the_clients_goaway(node):
+    """Node.js sends it when a channel is closed, ahead of calls that it has already accepted."""
+    peer = Peer(node)
+    goaway = frame(wire.GOAWAY, content=bytes(8))
+    peer.send(headers(1, "LeaseKeepAlive") + unary(3, "Put", PUT) + goaway + unary(5, "Range", GET))
+    peer.send(data(1, renewal(7), ends=True))
+    assert [peer.status(each) for each in (1, 3, 5)] == [(0, "")] * 3
+    assert peer.messages(1, pb.LeaseKeepAliveResponse)[0].ID == 7
+    assert (peer.goaways, peer.is_closed) == ([], False)
