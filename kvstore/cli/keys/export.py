@@ -33,6 +33,7 @@ LINES_AT_ONCE = 500
 LINE_BYTES_MAX = 100 << 20
 """Maximum length of an input line: enough for the largest configurable value with every byte escaped."""
 LEASES_KNOWN_MAX = 10_000
+FORMATS_HINT = "check that the input is the output of `kvctl export` or of `etcdctl get --prefix '' -w json`"
 DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, EXPERIMENTS, LIMITS)}
 """The API route for each reserved key prefix. The keys below these prefixes hold "documents" (caches,
 experiments, rate limit policies), which cannot be written with an ordinary put."""
@@ -153,7 +154,8 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     settings.show_on_request({"imported": progress.keys, "refused": writer.refused})
     settings.hint(progress.text())
     if writer.refused:
-        raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE)
+        next_step = None if progress.keys else FORMATS_HINT
+        raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE, next_step)
 
 
 def _import_dump(settings: Settings, start: bytes, rest: IO[bytes]) -> None:

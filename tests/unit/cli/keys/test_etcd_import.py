@@ -105,3 +105,11 @@ def test_a_backup_has_format_2_only_if_it_needs_it(run, cluster, tmp_path, has_k
         assert "still matches" in done.stderr
         target = "/v1/kv?prefix=_etcd/"
         assert new.ask("GET", target)["items"] == cluster.ask("GET", target)["items"]
+
+
+def test_another_output_of_etcdctl_is_told_the_right_one(run, cluster):
+    for wrong in (b"app/color\nblue\n", bytes(16) + b"\xed\xda\x0c\xed\n"):
+        done = run("import", stdin=wrong)
+        assert done.exit_code == 1
+        assert "etcdctl get --prefix '' -w json" in done.stderr.splitlines()[-1]
+    assert "etcdctl" not in run("import", stdin=b'{"key": "a", "value": "1"}\nblue\n').stderr
