@@ -29,6 +29,8 @@ def advice_for(path: str) -> str | None:
     for grpc, json, advice in _INSTEAD:
         if path.startswith(f"/etcdserverpb.{grpc}") or (json and path.startswith(f"/v3/{json}")):
             return advice
+    if path.startswith(("/metrics", "/livez", "/readyz")):
+        return "ask for it on the client port"
     return "use API v3" if path.startswith("/v2/") else None
 
 

@@ -218,3 +218,10 @@ def test_no_document_makes_a_method_fail_by_a_bug(caplog):
             reply.request.on_gone()
     assert [each.exc_info for each in caplog.records if each.levelno >= logging.ERROR] == []
     assert {200, 400} <= statuses
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz?verbose", "/readyz/serializable_read"])
+def test_probes_and_scrapes_are_told_where_to_go(path):
+    reply = ask(EtcdNode(), path, method="GET")
+    assert (reply.status, reply.content["code"]) == (501, 12)
+    assert "on the client port" in reply.content["message"]
