@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from kvstore.node.leases.ends import LeaseEnds
 from kvstore.node.replication import replica
+from kvstore.node.replication.read_waiters import ReadWaiters
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, LogCursor
@@ -20,6 +21,7 @@ from kvstore.store.results import Result
 from tests.sim.plant import planted
 
 AHEAD_MS = 600
+FOLLOWING = "tests/sim/test_following.py"
 
 
 @planted(3, "expiry runs ahead of the clock of the entry")
@@ -79,4 +81,25 @@ def compacted_changes_left_out() -> Iterator[None]:
         run.at = positions.before(oldest)
 
     with patch.object(Feed, "_skip_to", skip):
+        yield
+
+
+@planted(
+    0,
+    "a poll that skips other keys also skips the change that wakes it",
+    shown_by=f"{FOLLOWING}::test_only_a_wanted_key_wakes_a_node_without_a_replica",
+)
+def skips_the_wanted_change() -> Iterator[None]:
+    wake = Replica._wake_waiters
+    with patch.object(Replica, "_wake_waiters", lambda self, before: wake(self, self.machine.revision)):
+        yield
+
+
+@planted(
+    0,
+    "a poll that skips other keys waits on while its position is compacted",
+    shown_by=f"{FOLLOWING}::test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader",
+)
+def skipper_falls_behind() -> Iterator[None]:
+    with patch.object(ReadWaiters, "far_behind", lambda *arguments: []):
         yield

@@ -10,7 +10,7 @@ from kvstore.errors import InvalidArgument, KvError, NodeRefused, Unsupported
 from kvstore.placement.splits import Splits
 from kvstore.types import META_SHARD
 from tests.sim.script import N1, N2, N3, Script
-from tests.sim.test_split_steward import begin, progress, result_of
+from tests.sim.test_split_balancer import begin, progress, result_of
 
 
 def change(script: Script, **numbers: Any) -> None:

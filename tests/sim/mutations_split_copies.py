@@ -9,7 +9,7 @@ from unittest.mock import patch
 from kvstore.store.splits.copier import Copier
 from tests.sim.plant import planted
 
-_TESTS = "tests/sim/test_split_prover.py"
+_TESTS = "tests/sim/test_split_copies.py"
 
 
 def _following_only(is_copied: Callable[[bytes | None], bool]) -> AbstractContextManager[object]:

@@ -12,7 +12,7 @@ from kvstore.node.meta.removals import Removals
 from kvstore.placement import balancer, splits
 from tests.sim.plant import planted
 
-TESTS = "tests/sim/test_split_steward.py"
+TESTS = "tests/sim/test_split_balancer.py"
 
 
 @planted(
