@@ -6,10 +6,18 @@ from typing import Any
 
 import pytest
 
-from kvstore.errors import Overloaded, ReadTimeout, Unavailable
+from kvstore.errors import NotReady, Overloaded, ReadTimeout, Unavailable
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.read_waiters import ReadWaiters
 from kvstore.store import commands
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdTxn
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.leases.apply import REVOKED
+from kvstore.store.leases.ops import Ended, Grant, Revoke
+from kvstore.store.locks.ops import Enter
+from kvstore.store.restore.ops import BeginRestore
+from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
@@ -146,6 +154,56 @@ class TestAtAReplica:
         assert value_of(waits[0].answer) == b"1"
         assert not waits[1].is_done
         assert len(replica.read_waiters) == 1
+
+
+class TestSkippers:
+    @pytest.fixture(autouse=True)
+    def at_level_2(self, group: HostGroup) -> None:
+        for name in (N1, N2, N3):
+            group[name].host.features.rise(2)
+
+    def skipping(self, group: HostGroup) -> Outcome:
+        """Return a poll for `a`, the locks and etcd's keys, which has skipped a change of another key."""
+        options = {"keys": [b"a"], "prefixes": [b"_locks/", PREFIX]}
+        wait = wait_for(group, N2, ["wanted_changes", group[N1].replica().machine.revision + 1, options])
+        group.run(0.2)
+        group.write(N1, commands.put(b"other", b"1")).wait()
+        group.run(0.2)
+        assert not wait.is_done
+        return wait
+
+    @pytest.mark.parametrize(
+        ("ops", "key"),
+        [
+            ([commands.put(b"a", b"2")], b"a"),
+            ([commands.incr(b"a")], b"a"),
+            ([commands.delete_range(b"a", b"b")], b"a"),
+            ([Txn([], [commands.delete(b"a")], [])], b"a"),
+            ([Revoke(b"lease", 1), Ended([(b"lease", 1, REVOKED)], 10)], b"a"),
+            ([Enter(b"_locks/x", b"c" * 16, 1, 5000, 0, 9000, b"")], b"_locks/x"),
+            ([EtcdTxn(tree.Put(b"x", b"1"))], PREFIX + b"x"),
+        ],
+    )
+    def test_every_kind_of_wanted_change_ends_the_poll(
+        self, group: HostGroup, ops: list[commands.Op], key: bytes
+    ) -> None:
+        fillers = [commands.put(b"other", b"1")] * 20
+        leased = commands.put(b"a", b"1", lease=b"lease")
+        for op in (Grant(b"lease", 60_000), leased, *fillers):
+            group.write(N1, op).wait()
+        wait = self.skipping(group)
+        for op in ops:
+            group.write(N1, op).wait()
+        assert [row[2] for row in wait.wait(1.0).value[0]] == [key]
+
+    def test_a_restore_ends_the_poll_instead_of_moving_it_over_the_gap(self, group: HostGroup) -> None:
+        for op in [commands.put(b"other", b"1")] * 20:
+            group.write(N1, op).wait()
+        wait = self.skipping(group)
+        group.write(N1, commands.delete(b"other")).wait()
+        group.write(N1, BeginRestore(b"r" * 16, 1000)).wait()
+        with pytest.raises(NotReady):
+            wait.wait(1.0)
 
 
 class TestElsewhere:
