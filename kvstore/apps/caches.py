@@ -59,8 +59,8 @@ class Cache(Generic[K, V]):
         capacity: the maximum number of entries, or with `weigh` the maximum sum of their weights.
         policy: the eviction policy: "lru" (default), "lfu", "fifo" or "sieve".
         ttl: the lifetime of an entry: seconds, a timedelta, or text like "10m". None keeps it until it is
-        evicted. weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and
-        text."""
+            evicted.
+        weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and text."""
 
     def __init__(
         self,
