@@ -65,10 +65,9 @@ class Queues:
         try:
             return await self._await_turn(_Step(self._backend, context), name, place, until)
         except KvError:
-            is_unchanged = Compare(key, b"", tree.MOD, tree.EQUAL, mine.mod_revision)
             # If this fails too, the key goes with its lease.
             with contextlib.suppress(KvError):
-                await self._keys.run(step, Txn([is_unchanged], [Delete(key)], []))
+                await self._keys.run(step, _withdrawal(name, mine))
             raise
 
     async def proclaim(self, context: Context, place: Place, value: bytes) -> int | None:
@@ -146,6 +145,16 @@ def _first_of(name: bytes) -> Range:
 
 def _is_kept(place: Place) -> Compare:
     return Compare(place.key, b"", tree.CREATE, tree.EQUAL, place.create_revision)
+
+
+def _withdrawal(name: bytes, mine: KeyValue) -> Txn:
+    """Deletes a contender's key, unless another call with the same lease may hold the lock by it. That is a
+    later call, which has written the key again, or an earlier one, once the key is the first."""
+    leave: tree.Tree = Delete(mine.key)
+    if mine.version > 1:
+        is_first = Compare(*_range_of(name), tree.CREATE, tree.GREATER, mine.create_revision - 1)
+        leave = Txn([is_first], [], [leave])
+    return Txn([Compare(mine.key, b"", tree.MOD, tree.EQUAL, mine.mod_revision)], [leave], [])
 
 
 def _written(event: Event | None) -> tuple[int, KeyValue | None]:

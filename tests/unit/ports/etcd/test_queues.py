@@ -58,6 +58,27 @@ def test_the_late_withdrawal_of_a_call_does_not_take_the_lock_from_its_retry(nod
     assert queue_of(node) == [b"l/2"]
 
 
+def test_the_late_withdrawal_of_a_repeated_call_does_not_take_the_lock_from_the_call_before(node):
+    node.call("Lock", name=b"l", lease=1)
+    first, repeated, other = (node.open("Lock", name=b"l", lease=lease) for lease in (2, 2, 3))
+    late = node.router.held = []
+    repeated.cancel()
+    node.router.held = None
+    node.call("Unlock", key=b"l/1")
+    assert first.result().key == b"l/2"
+    assert late
+    for deliver in late:
+        deliver()
+    assert (queue_of(node), other.is_ended) == ([b"l/2", b"l/3"], False)
+
+
+def test_a_waiter_that_hangs_up_twice_leaves_the_queue(node):
+    node.call("Lock", name=b"l", lease=1)
+    for call in [node.open("Lock", name=b"l", lease=2) for _ in range(2)]:
+        call.cancel()
+    assert queue_of(node) == [b"l/1"]
+
+
 @pytest.mark.parametrize(
     ("method", "text"), [("Lock", "mutex: session is expired"), ("Campaign", "election: not leader")]
 )
