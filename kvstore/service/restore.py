@@ -170,8 +170,10 @@ class _AllShards:
 
     async def put_keys(self, restore_id: bytes, rows: list[KeyRow]) -> None:
         puts: dict[ShardId, list[Any]] = {}
-        for key, value, content_type, lease, ttl_ms in rows:
+        for index, (key, value, content_type, lease, ttl_ms) in enumerate(rows):
             self._backend.guard.check_restorable(key)
+            if lease is not None and lease.startswith(TAG):
+                raise InvalidArgument(f"$.rows[{index}][3]: only etcd's keys can have a lease of etcd")
             for check in self._backend.before_restore:
                 check(key, value)
             given = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}

@@ -161,3 +161,11 @@ def test_a_row_that_cannot_be_true_is_refused(row):
     node = EtcdNode()
     restore_id = done(node, "begin", revision=REVISION)["id"]
     assert 400 <= step(node, "etcd", restore_id, rows=[row]).status < 500
+
+
+def test_a_restore_gives_no_other_key_a_lease_of_etcd():
+    """The end of such a lease assumes that its keys are in its shard, and have no deadlines of their own."""
+    node = EtcdNode(1)
+    restore_id = filled(node)
+    refusal = step(node, "keys", restore_id, rows=[[b"plain", b"", None, LEASE, 30_001]])
+    assert "$.rows[0][3]" in node.problem(refusal, 400, "invalid-argument")["detail"]
