@@ -1,7 +1,8 @@
 """Fills the tablets of a shard's two children while the shard still serves.
 
 A tablet is the database of one replica. A cursor passes once over the parent's records, a slice at a time.
-What an apply writes behind the cursor is copied at once. The children's totals are kept up to date with every
+What an apply writes behind the cursor is copied at once. What it writes just ahead pushes the cursor on,
+which could otherwise chase appended records forever. The children's totals are kept up to date with every
 write, so little is left to do when the parent is sealed.
 
 The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced.
@@ -59,6 +60,8 @@ class Copier:
         self._children = (_Child(low), _Child(high))
         self._cursor = b""
         """The records with lower keys have been copied."""
+        self._owed_slices = 0.0
+        """What applies have written just ahead of the cursor, and have not yet pushed it on for."""
         self.failure: DiskFull | Fatal | None = None
         self.copied_count = 0
         """The number of records that the cursor has passed."""
@@ -115,14 +118,33 @@ class Copier:
         # cursor.
         cursor = self._cursor
         self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
+        if cursor != _END:
+            self._keep_up(writes)
+
+    def _keep_up(self, writes: Mapping[bytes, bytes | None]) -> None:
+        """Copies as much as was written ahead of the cursor. Only the kind of record that the cursor is in
+        counts: later kinds may grow until it gets there."""
+        cursor = self._cursor
+        for key, value in writes.items():
+            if value is not None and key >= cursor and key[:1] == cursor[:1]:
+                self._owed_slices += 1 / SLICE_RECORDS_MAX + (len(key) + len(value)) / SLICE_BYTES_MAX
+        try:
+            while self._owed_slices >= 1:
+                self._owed_slices -= 1
+                self.step()
+        except (DiskFull, Fatal) as error:
+            self._fail(error)
 
     def _copy(self, pairs: Iterable[tuple[bytes, bytes | None]]) -> None:
         try:
             for child, writes in zip(self._children, self._halves.divide(pairs), strict=True):
                 child.write(writes)
         except (DiskFull, Fatal) as error:
-            self.failure = error
-            self.stop()
+            self._fail(error)
+
+    def _fail(self, error: DiskFull | Fatal) -> None:
+        self.failure = error
+        self.stop()
 
 
 def _is_registration(record_key: bytes) -> bool:

@@ -10,12 +10,13 @@ import pytest
 from kvstore.errors import DiskFailed, DiskFull
 from kvstore.limiter.counters import reserved_bytes
 from kvstore.raft.messages import SnapshotMeta
-from kvstore.store import commands, deadlines
+from kvstore.store import MemoryEngines, commands, deadlines
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.leases.ops import Attach, Grant, Revoke, ShardDone
 from kvstore.store.splits import copier as copying
 from kvstore.store.splits.halves import DEADLINE_RULES, RULES
+from tests.support.sim_files import SimFiles
 from tests.support.split_tablets import (
     LIMITS,
     ROOT,
@@ -76,6 +77,22 @@ def split_under_load(seed, parent, shard=ROOT):
 def test_a_copy_under_load_equals_the_copy_of_the_sealed_tablet_also_for_grandchildren(seed):
     children = split_under_load(seed, new_tablet())
     split_under_load(seed, children[seed % 2], SHARDS.children_of(ROOT)[seed % 2])
+
+
+@pytest.mark.parametrize("is_overwrite", [False, True])
+def test_a_copy_ends_although_more_than_a_slice_is_appended_between_two_steps(is_overwrite):
+    """Ascending keys extend the heads ahead of the cursor, and overwrites extend the change records."""
+    parent, value = Tablet(MemoryEngines(SimFiles()), "tablet"), bytes(copying.SLICE_BYTES_MAX // 2)
+    copier, engines = start_copy(parent)
+    for turn in range(100):
+        for number in range(4 * turn, 4 * turn + 4):
+            parent.run(commands.put(b"k" if is_overwrite else b"k%05d" % number, value))
+        copier.step()
+        if copier.is_whole:
+            break
+    assert copier.is_whole
+    seal(parent)
+    assert [child.pairs() for child in finish_copy(parent, copier, engines)] == copied_afterwards(parent)
 
 
 def test_both_engines_make_the_same_children(make_tablet):
