@@ -16,8 +16,10 @@ from kvstore.node.meta.cluster_map import DesiredPlacement, encode, placement_ke
 from kvstore.node.splits.copy import UNFLUSHED_RECORDS_MAX, Step
 from kvstore.raft.membership import Change
 from kvstore.runtime.promises import spawn
+from kvstore.store import commands
 from kvstore.store.splits.copier import Copier
-from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.store.splits.ops import Seal
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
 from kvstore.wal.batch import nonce_of, parse, starts
 from kvstore.wal.segment import HEADER_BYTES, number_of
 from kvstore.wire import peer
@@ -499,6 +501,20 @@ def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_birth() -> N
     order(script)
     check_end(script, written)
     assert script.replica(N3, LOW).incarnation == 1
+
+
+def test_a_refused_seal_in_a_log_that_lost_track_does_not_prevent_the_birth() -> None:
+    script, written = started(nodes=1)
+    node = script.process(N1).node
+    node.wal.lose_track()
+    refused = commands.encode(None, [Seal((ReplicaId("n2/1"),))])
+    node.runtime.call_soon(lambda: node.router.write(SHARD, refused, False, node.runtime.now() + 5))
+    script.run(0.3)
+    script.kill(N1)
+    script.restart(N1)
+    script.run(3.0)
+    order(script)
+    check_end(script, written)
 
 
 # ---- where a child starts

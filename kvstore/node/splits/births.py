@@ -34,13 +34,20 @@ class Births:
         self._hosting = hosting
         self._quarantine = quarantine
         self._children_of = shard_map.children_of
-        self._doubtful: set[ShardId] = set()
-        """The shards whose children this node may have had, although its log has no trace of them."""
+        self._doubtful: dict[ShardId, LogIndex] = {}
+        """The shards whose children this node may have had, although its log has no trace of them. The value
+        is the shard's last log index at the start."""
 
     def doubt(self, replicas: Iterable[Replica]) -> None:
         """Call this at the start if damage may have erased all records of a replica from the log. A parent's
         seal is logged before its children are, so only a parent that has a seal now can have had any."""
-        self._doubtful = {replica.shard for replica in replicas if replica.may_be_sealed}
+        self._doubtful = {each.shard: each.core.last_index for each in replicas if each.may_be_sealed}
+
+    def end_doubt_if_refused(self, unsealed: Replica) -> None:
+        """A replica that has applied all its entries from before the start, and is not sealed, has refused
+        the seals among them. So it has had no children."""
+        if unsealed.machine.applied >= self._doubtful.get(unsealed.shard, 0):
+            self._doubtful.pop(unsealed.shard, None)
 
     def due(self, parent: Replica) -> Incarnation | None:
         """Return the incarnation of the children that a sealed replica must make, or None if there are none

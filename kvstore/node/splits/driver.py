@@ -88,6 +88,7 @@ class LocalSplits:
         """Return the incarnation of the children that the replica should be copied for, or None."""
         if replica.machine.seal is not None:
             return self._births.due(replica)
+        self._births.end_doubt_if_refused(replica)
         is_next = replica.shard < self._cluster_map.splits.copy_below and replica.core.is_voter
         # After a restart the children may exist already, while the parent has yet to apply its seal again.
         return replica.incarnation if is_next and self._births.lacks_child(replica.shard) else None
