@@ -92,12 +92,15 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
 
     with open_data_directory(directory) as (files, held):
         found = offline.missing(files, _engines(files, directory), held)
-        if is_sure and found:
+        lacks_log = offline.lacks_log(files, held)
+        if is_sure and (found or lacks_log):
             offline.give_up(files, held, found)
     state = "given up" if is_sure else "missing"
     rows = [{"shard": shard_name(shard), "state": state, "why": why} for (shard, _), why in found.items()]
     output.show_rows(settings.form(), "replicas", rows, ("shard", "state", "why"))
-    if not found:
+    if lacks_log:
+        settings.hint(f"the whole log is {state}, and with it every replica of this node")
+    if not found and not lacks_log:
         settings.hint("nothing is missing")
     elif not is_sure:
         settings.hint("nothing is changed yet: add --yes")

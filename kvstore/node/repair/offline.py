@@ -148,6 +148,12 @@ def lift(files: Files, directory: DataDirectory, examinations: Collection[Examin
 # ---- declaring data lost ---------------------------------------------------------------------
 
 
+def lacks_log(files: Files, directory: DataDirectory) -> bool:
+    """Whether a member's whole log is missing. `missing` can then name only the replicas with which the node
+    was founded, and a node that joined later has none."""
+    return directory.identity.is_member and _read_log(files, directory).is_new
+
+
 def missing(files: Files, engines: Engines, directory: DataDirectory) -> dict[Key, str]:
     """Return the replicas whose log or tablet is missing, each with a description of what is missing."""
     recovered = _read_log(files, directory)

@@ -13,6 +13,8 @@ from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.store import Machine, MemoryEngines
 from kvstore.types import META_SHARD, Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wal import Quarantined, ShardCreated, SnapshotInstalled, Wal, WalSettings
+from kvstore.wire.boot_messages import MEMBER
+from tests.compat.peer_samples import PROPOSAL
 from tests.support.other_user import NOBODY
 from tests.unit.cli.conftest import Run
 
@@ -70,6 +72,16 @@ def test_a_tablet_that_is_gone_for_good_is_given_up(run: Run, data: Path) -> Non
     assert states(run, "lost", str(data), "--yes") == {5: "given up"}
     assert states(run, "lost", str(data)) == {}
     assert states(run, "lift", str(data))[5] == "stays"
+
+
+def test_the_lost_log_of_a_node_that_joined_after_the_founding_is_given_up(run: Run, tmp_path: Path) -> None:
+    held = DataDirectory.open(OsFiles(), str(tmp_path), "c", NodeId("n9"))
+    held.save_with(stage=MEMBER, accepted=PROPOSAL)
+    held.release()
+    assert run("quarantine", "lost", str(tmp_path), "--yes").exit_code == 0
+    log, recovered = Wal.open(OsFiles(), str(tmp_path / "wal"), WalSettings(), held.identity.directory)
+    log.close()
+    assert (recovered.is_new, recovered.has_lost_track) == (False, True)
 
 
 def test_a_running_node_and_a_strange_directory_are_refused_in_one_line(run: Run, data: Path) -> None:
