@@ -189,6 +189,8 @@ class Forwarder:
     def sweep(self, now: float) -> None:
         """Expire, resend or fail the calls whose reply is no longer expected."""
         for number, forward in list(self._forwards.items()):
+            if number not in self._forwards:
+                continue  # the callback of an earlier call has led to `give_up`
             call, node = forward.call, forward.node
             if forward.doubt_at <= now:
                 # The node may hang while its links stay up.

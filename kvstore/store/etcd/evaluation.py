@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import operator
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -84,6 +85,8 @@ class Evaluation:
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
         self.deleted: dict[bytes, bytes] = {}
         """The last head of each deleted key."""
+        self._put_keys: list[bytes] = []
+        """The keys that the tree has put, sorted."""
         self._read_keys = self._read_bytes = 0
 
     def result_of(self, packed: Packed | Tree) -> Result:
@@ -185,6 +188,7 @@ class Evaluation:
         revision = self._tablet.revision + 1
         _, _, create_revision, version = (0, 0, revision, 0) if old is None else records.unpack_head(old)
         self.writes[key] = records.pack_head(revision, create_revision, version + 1, value, attributes)
+        insort(self._put_keys, key)
         return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
 
     def _delete(self, delete: Delete) -> Packed:
@@ -228,7 +232,8 @@ class Evaluation:
     def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         writes = self.writes
         stored = ((key[1:], head) for key, head in self._tablet.scan(keys.HEAD + start, keys.HEAD + end))
-        written = sorted((key, head) for key, head in writes.items() if head and start <= key < end)
+        put_keys = self._put_keys[bisect_left(self._put_keys, start) : bisect_left(self._put_keys, end)]
+        written = [(key, head) for key in put_keys if (head := writes[key])]
         last = None
         # Of two equal keys, `merge` yields the written one first.
         for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):

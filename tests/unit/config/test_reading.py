@@ -184,6 +184,11 @@ def test_what_kubernetes_sets_for_a_service_is_left_alone_whatever_its_name(serv
     assert parse(**of_the_service) == parse()
 
 
+def test_an_unknown_variable_about_etcd_is_only_warned_of() -> None:
+    message = parse(KVSTORE_ETCD_ENDPOINTS="etcd:2379").warnings()
+    assert any("KVSTORE_ETCD_ENDPOINTS sets nothing" in each for each in message)
+
+
 def test_a_misspelt_variable_that_nobody_else_would_set_is_warned_of() -> None:
     message = parse(KVSTORE_SHARD="64", KVSTORE_TIMEOUT_REQUEST_S="2").warnings()
     assert "environment variable KVSTORE_SHARD sets nothing: did you mean KVSTORE_SHARDS?" in message
