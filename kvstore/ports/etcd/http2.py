@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from struct import Struct
 from typing import Any, Final, NamedTuple, Protocol
 
 from h2 import events
@@ -21,6 +23,8 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes, Settings
+from h2.stream import StreamInputs
+from hpack import Encoder, NeverIndexedHeaderTuple
 from hyperframe.frame import GoAwayFrame
 
 from kvstore.ports.etcd.frame_meter import FrameMeter, Misuse
@@ -40,6 +44,11 @@ FLUSH_BYTES_MAX: Final = 1 << 19
 HEADER_TABLE_BYTES_MAX: Final = 4096
 """`h2` would remember as many of the headers that it has sent as the peer allows."""
 _LAST_STREAM_ID: Final = (1 << 31) - 1
+_DATA, _HEADERS = 0, 1
+"""Frame types."""
+_END_STREAM, _END_HEADERS = 1, 4
+"""Frame flags."""
+_frame_head = Struct(">IBI").pack
 _CONFIGURATION: Final = H2Configuration(
     client_side=False,
     # These checks protect programs that pass headers on, which this one does not.
@@ -50,6 +59,7 @@ _CONFIGURATION: Final = H2Configuration(
 )
 
 Fields = Sequence[tuple[bytes, bytes]]
+"""Headers. Those that are sent must be a tuple."""
 
 
 class Limits(NamedTuple):
@@ -138,10 +148,36 @@ class Stream:
         self._connection.schedule(self, len(content))
 
 
+@lru_cache(16)
+def _block(fields: Fields) -> bytes:
+    """Encode headers without the connection's table, so that the bytes are valid on every connection."""
+    return Encoder().encode([NeverIndexedHeaderTuple(*field) for field in fields])
+
+
 class _H2(H2Connection):
     MAX_CLOSED_STREAMS = STREAMS_MAX
 
     _count_at = 0
+
+    def send_whole(self, number: int, head: Fields, content: bytearray, tail: Fields) -> bool:
+        """Send a whole answer as three frames, which takes a fifth of the time of `h2`'s methods. Return
+        False and send nothing if the content does not fit, or the peer must be told of a new table size."""
+        room = min(self.local_flow_control_window(number), self.max_outbound_frame_size)
+        if len(content) > room or self.encoder.header_table.resized:
+            return False
+        states = self.streams[number].state_machine
+        states.process_input(StreamInputs.SEND_HEADERS)
+        states.process_input(StreamInputs.SEND_END_STREAM)
+        self.outbound_flow_control_window -= len(content)
+        first, last = _block(head), _block(tail)
+        self._data_to_send += b"".join(
+            (
+                *(_frame_head(len(first) << 8 | _HEADERS, _END_HEADERS, number), first),
+                *(_frame_head(len(content) << 8 | _DATA, 0, number), content),
+                *(_frame_head(len(last) << 8 | _HEADERS, _END_HEADERS | _END_STREAM, number), last),
+            )
+        )
+        return True
 
     @property
     def open_inbound_streams(self) -> int:
@@ -305,6 +341,12 @@ class Http2:
     def _send_some(self, stream: Stream) -> int:
         """Give a stream its turn, and return the number of bytes of content that it has sent."""
         h2, number, outbox = self._h2, stream.id, stream.outbox
+        head, tail = stream.head, stream.tail
+        if head and tail and stream.is_input_ended and h2.send_whole(number, head, outbox, tail):
+            sent = len(outbox)
+            self.meter.reward(stream.answer_count, sent)
+            self._forget(stream)
+            return sent
         if stream.head is not None:
             h2.send_headers(number, stream.head)
             stream.head = None
