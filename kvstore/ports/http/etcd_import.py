@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -12,7 +12,7 @@ from kvstore.wire import bodies
 
 
 class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
-    items: list[tuple[bytes, bytes]]
+    items: list[Annotated[list[bytes], msgspec.Meta(min_length=2, max_length=2)]]
     """Each is a key, as etcd's clients see it, and its value."""
 
 
@@ -36,5 +36,5 @@ async def etcd_import(exchange: Exchange) -> None:
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
     request = exchange.request
     body = bodies.decode(EtcdKeys, request.headers, request.body, 'an object like {"items": [[KEY, VALUE]]}')
-    await exchange.service.etcd.imports.put(exchange, body.items)
+    await exchange.service.etcd.imports.put(exchange, [(key, value) for key, value in body.items])
     exchange.reply(Imported(imported=len(body.items)))

@@ -30,8 +30,8 @@ from kvstore.types import LogIndex, ShardId
 if TYPE_CHECKING:
     from kvstore.store.machine import Machine
 
-SLICE_RECORDS_MAX: Final = 256
-SLICE_BYTES_MAX: Final = 32 << 10
+SLICE_RECORDS_MAX: Final = 128
+SLICE_BYTES_MAX: Final = 16 << 10
 """A slice ends with the record that reaches either bound. It then takes about two milliseconds."""
 FIRST_INDEX: Final = LogIndex(1)
 """A child starts as if from a snapshot at this index. At index 0, its leader would take the empty log for the
