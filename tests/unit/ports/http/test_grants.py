@@ -108,6 +108,7 @@ ROWS: dict[str, Row] = {
     "cached_delete": Row("/v1/caches/pages/a", "cache pages", "cache page"),
     "metrics": Row("/metrics", "metrics", "limit"),
     "txn": Row("/v1/txn", "write app/", "write apq/", {"then": [OP]}),
+    "etcd_import": Row("/v1/etcd/import", "etcd-write a", "etcd-write b", {"items": [["YQ==", ""]]}),
     # The operations of these routes are authorized one by one; see the tests below.
     "incr": Row("/v1/kv/app/1?op=incr", ANY_USER),
     "batch": Row("/v1/batch", ANY_USER, None, {"ops": [OP]}),
