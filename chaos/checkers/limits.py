@@ -9,7 +9,8 @@ A counter is `{"at_ms", "after_ms", "rate", "spent", "revision"}`, with times in
 the cost admitted after `after_ms`, including this check, and is capped at the rate. A refused check of
 several counters may be charged to some of them until it is refunded. A check that arrived before a policy
 existed left no record there, so a late duplicate may be charged, once. The argument has `"has_copies": true`
-if the check was sent more than once.
+if the check was sent more than once. It has `"undone": N` if N attempts without an identity failed, each of
+which may have been charged to some of its several counters until it was refunded.
 """
 
 from __future__ import annotations
@@ -76,9 +77,14 @@ def check_limits(history: Iterable[Operation]) -> list[str]:
     seen: dict[tuple[str, str], list[Observed]] = {}
     loose: dict[tuple[str, str], list[MaybeCharged]] = {}
     for operation in history:
-        if operation.kind not in ("check", "peek") or operation.outcome == "refused":
+        if operation.kind not in ("check", "peek"):
             continue
         cost, subjects = operation.argument["cost"], operation.argument["subjects"]
+        if (undone := operation.argument.get("undone", 0)) and len(subjects) > 1:
+            for each in subjects.items():
+                loose.setdefault(each, []).append(MaybeCharged(operation.invoked, undone * cost))
+        if operation.outcome == "refused":
+            continue
         result = operation.result if operation.outcome == "ok" else None
         is_charge = operation.kind == "check"
         is_loose = result is None or (not result["allowed"] and len(subjects) > 1)

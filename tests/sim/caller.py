@@ -146,6 +146,7 @@ class Attempt:
         self.number = 0
         self.copies = 0
         """The number of delayed duplicates that were sent, whose answers are ignored."""
+        self.refusal_count = 0
         self.is_over = False
         self.was_unknown = False
         self.node = NodeId("")
@@ -194,6 +195,7 @@ class Attempt:
             self._retry_or_end("unknown", not self.is_write or caller.is_identified)
         elif response.status in (429, 503, 507):
             caller.cluster.states["disk full"] += response.status == 507
+            self.refusal_count += 1
             self._retry_or_end("unknown" if self.was_unknown else "refused", True)
         else:
             self._end("ok", response)

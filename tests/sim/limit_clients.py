@@ -45,6 +45,8 @@ class LimitClient(Caller):
 
         def done(outcome: Outcome, response: Response | None) -> None:
             operation.argument["has_copies"] = attempt.number + attempt.copies > 1
+            if not self.is_identified:
+                operation.argument["undone"] = attempt.refusal_count
             self._record(operation, outcome, response)
 
         body = json.dumps({**who, "cost": cost}).encode()

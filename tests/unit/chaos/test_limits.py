@@ -47,6 +47,19 @@ def before_the_policy(at_ms: int, *, has_copies: bool = True) -> Operation:
     return operation
 
 
+def after_a_failed_attempt(at_ms: int, spent: int, subjects: dict[str, str]) -> Operation:
+    operation = check(at_ms, spent)
+    operation.argument.update(undone=1, subjects=subjects)
+    return operation
+
+
+def test_a_failed_attempt_counts_until_its_refund_only_with_several_counters() -> None:
+    """Seed 260: one shard charged, the other had no leader, and the retry came before the refund."""
+    assert check_limits([after_a_failed_attempt(5, 2, {"api": "ann", "ip": "::1"})]) == []
+    assert check_limits([after_a_failed_attempt(5, 3, {"api": "ann", "ip": "::1"})])
+    assert check_limits([after_a_failed_attempt(5, 2, {"api": "ann"})])
+
+
 RIGHT = {
     "a late copy meets a new policy (seeds 222, 361)": [before_the_policy(0), check(5, 2)],
     "to the limit and on": [

@@ -29,7 +29,8 @@ from tests.support.http_socket import get, problem_of, status_of
 NOW = 1_700_000_000
 CLAIMS = {"sub": "ann", "iss": "https://id", "aud": "api", "exp": NOW + 100, "tier": "gold", "scope": ["a"]}
 RSA_KEY = rsa.generate_private_key(65537, 2048)
-EC_KEY = ec.generate_private_key(ec.SECP256R1())
+EC_KEY = ec.derive_private_key(12345, ec.SECP256R1())
+"""Not random: older versions of PyJWT write an invalid JWK if a coordinate begins with a zero byte."""
 JWKS = json.dumps(
     {
         "keys": [
