@@ -50,6 +50,7 @@ def before_the_policy(at_ms: int, *, has_copies: bool = True) -> Operation:
 def after_a_failed_attempt(at_ms: int, spent: int, subjects: dict[str, str]) -> Operation:
     operation = check(at_ms, spent)
     operation.argument.update(undone=1, subjects=subjects)
+    operation.invoked = 0.0
     return operation
 
 
