@@ -67,6 +67,9 @@ class Server:
         members = json.loads(self.patronictl("list", "-f", "json"))
         return {each["Member"]: (each["Role"], each["State"]) for each in members}
 
+    def new_leaders(self):
+        return [each["New Leader"] for each in json.loads(self.patronictl("history", "-f", "json"))]
+
     def wait_until_primary(self):
         eventually(lambda: urllib.request.urlopen(f"http://{self._api}/primary", timeout=10).close() is None)
         eventually(lambda: self.sql("select pg_is_in_recovery()") == ["f"])
@@ -101,5 +104,6 @@ def test_patroni_switches_over_and_fails_over_when_the_lease_ends(store, tmp_pat
         first.sql("insert into steps values (3)")
         assert first.sql("select * from steps") == ["1", "2", "3"]
         eventually(lambda: first.states() == {"first": leader})
-        timelines = json.loads(first.patronictl("history", "-f", "json"))
-        assert [each["New Leader"] for each in timelines] == ["second", "first"], "no other change of leader"
+        # Patroni writes its history one loop after the promotion.
+        eventually(lambda: first.new_leaders()[-1:] == ["first"])
+        assert first.new_leaders() == ["second", "first"], "no other change of leader"
