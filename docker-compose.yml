@@ -13,7 +13,7 @@ services:
     build: .
     hostname: n1
     command: ["--node", "n1"]
-    # Published to this machine only: TLS and authentication are off until you turn them on (docs/security.md).
+    # Published to this machine only: TLS and authentication are off until you turn them on (docs/operations/security.md).
     ports: ["127.0.0.1:${KVSTORE_N1_PORT:-7401}:7401"]
     volumes: ["n1:/data"]
   n2:

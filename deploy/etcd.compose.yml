@@ -1,4 +1,4 @@
-# Opens the etcd port of the three nodes (docs/etcd.md):
+# Opens the etcd port of the three nodes (docs/guides/etcd.md):
 #   docker compose -f docker-compose.yml -f deploy/etcd.compose.yml up -d
 x-cluster: &cluster ["./deploy/cluster.etcd.compose.yaml:/etc/kvstore/cluster.yaml:ro"]
 

@@ -1,4 +1,4 @@
-"""The basic terms of `docs/glossary.md` as types, and the functions that build and parse replica ids."""
+"""The basic terms of `docs/reference/glossary.md` as types, and how replica ids are built and parsed."""
 
 from functools import lru_cache
 from typing import NewType

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains which values can change later, and how to add and remove nodes.
+# docs/operations/kubernetes.md explains which values can change later, and how to add and remove nodes.
 image:
   repository: kvstore        # built with the Dockerfile, in a registry that your machines reach
   tag: ""                    # default: the chart's appVersion
@@ -13,7 +13,7 @@ store:
   founders: 3                # pods that found the cluster together; never changes
   replication: 3             # copies of each shard at the founding; odd, at most `founders`
   shards: auto               # or a power of two. Later, `kvctl cluster set` changes shards and replication
-  etcd: false                # open port 2379 for etcd's clients (docs/etcd.md)
+  etcd: false                # open port 2379 for etcd's clients (docs/guides/etcd.md)
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
   environment: []            # such as KVCTL_TOKEN from a Secret, which joining pods need if authentication is on
@@ -31,7 +31,7 @@ store:
 gateway:
   enabled: false
   replicas: 2
-  config: {}                 # gateway.yaml: backends, routes, pages (docs/gateway.md); changes need no restart
+  config: {}                 # gateway.yaml: backends, routes, pages (docs/reference/gateway.md); changes need no restart
   environment: []            # such as KVGATEWAY_PASSPORT_KEYS from a Secret
   tls: {secret: ""}          # a Secret with tls.crt and tls.key; if set, callers must use TLS
   service: {type: ClusterIP, port: 80}

@@ -1,4 +1,4 @@
-"""gateway.yaml as frozen structs. `docs/gateway.md` explains each setting."""
+"""gateway.yaml as frozen structs. `docs/reference/gateway.md` explains each setting."""
 
 from __future__ import annotations
 

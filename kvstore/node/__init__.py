@@ -1,1 +1,1 @@
-"""A member of the cluster: its replicas, its log and its links to peers (`docs/architecture.md`)."""
+"""A member of the cluster: its replicas, log and links to peers (`docs/internals/architecture.md`)."""

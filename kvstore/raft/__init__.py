@@ -20,7 +20,7 @@ that the core returns. Reading order:
 A write: `leader.propose` appends the entry; `replication.flush` sends it while `output.take_ready` hands it
 to the disk; followers reply after their sync; `leader.on_append_reply` finds a quorum and commits.
 
-Caveats, each explained in `docs/raft.md`:
+Caveats, each explained in `docs/internals/raft.md`:
 
 - A configuration takes effect when it is applied, not when it is appended.
 - A leader lease must be shorter than `election_ticks_min - 1` ticks, on the slowest clock of the cluster.

@@ -15,7 +15,8 @@ that an old segment can be dropped.
     dump.py           an offline, readable listing of the log
 
 The replica host writes the records of one pass of its loop as one batch. An acknowledged batch survives any
-crash, and damage on the disk is reported, never skipped silently. The format is in `docs/data_on_disk.md`.
+crash, and damage on the disk is reported, never skipped silently. The format is in
+`docs/internals/data_on_disk.md`.
 
 Not covered: scrubbing of old segments (bit rot is found at the next start or relocation), and a disk that
 acknowledges a sync and then drops the data.

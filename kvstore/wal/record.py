@@ -6,8 +6,8 @@ A replica is identified by its shard and its *incarnation*, which numbers the sh
 A record belongs to one replica, except for `ClockRecord` and `Inventory`, which belong to the node. Its
 fixed-width row in the batch's table has type, replica, number, term, index and the payload's length and
 checksum; the payload is msgpack. `number` counts the records ever written for the replica, so a gap shows
-that a damaged part of the log held records of this replica. The format is in `docs/data_on_disk.md`. Type
-codes are never reused.
+that a damaged part of the log held records of this replica. The format is in
+`docs/internals/data_on_disk.md`. Type codes are never reused.
 """
 
 import struct

@@ -45,7 +45,7 @@ def test_every_block_of_the_page_does_what_the_page_says(environment, tmp_path):
             "ETCDCTL_ENDPOINTS": cluster.etcd["n1"],
             "OLD": old.address,
         }
-        follow("docs/etcd.md", Demo((), (), environment | variables), tmp_path, lambda block: True)
+        follow("docs/guides/etcd.md", Demo((), (), environment | variables), tmp_path, lambda block: True)
         in_order = ("get", "--prefix", "old/", "--sort-by", "MODIFY")
         assert etcdctl(cluster.etcd["n1"], *in_order).stdout == etcdctl(old.address, *in_order).stdout != ""
 

@@ -30,14 +30,14 @@ from tests.support.pages import (
 
 PAGES = (
     "README.md",
-    "docs/http.md",
-    "docs/client.md",
-    "docs/cache.md",
-    "docs/experiments.md",
-    "docs/kvctl.md",
-    "docs/limited_apps.md",
-    "docs/gateway.md",
-    "docs/gateway_callers.md",
+    "docs/reference/http.md",
+    "docs/reference/client.md",
+    "docs/reference/cache.md",
+    "docs/reference/experiments.md",
+    "docs/reference/kvctl.md",
+    "docs/guides/limited_apps.md",
+    "docs/reference/gateway.md",
+    "docs/reference/gateway_callers.md",
 )
 LANGUAGES = {"sh": SHELL, "python": PYTHON}
 LEFT_OUT = {
@@ -141,7 +141,7 @@ def test_every_block_of_the_page_does_what_the_page_says(demo: Demo, page: str, 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network in which the page's ports are free")
 def test_one_node_grows_as_its_page_says(environment: dict[str, str], tmp_path: Path) -> None:
     with private_network() as within:
-        follow("docs/growth.md", Demo((), within, environment), tmp_path, lambda block: True)
+        follow("docs/operations/growth.md", Demo((), within, environment), tmp_path, lambda block: True)
     assert "has no effect" not in "".join(each.read_text() for each in tmp_path.glob("n?.log"))
 
 

@@ -76,7 +76,7 @@ def test_each_test_has_an_empty_node(tmp_path):
 
 @pytest.mark.slow
 def test_the_example_of_the_page_passes(tmp_path):
-    (example,) = blocks_of((ROOT / "docs/pytest.md").read_text())
+    (example,) = blocks_of((ROOT / "docs/guides/pytest.md").read_text())
     options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
     output, _ = start_pytest(tmp_path, example.text, *options, "-W", "error").communicate()
     assert " 7 passed in " in output, output

@@ -90,8 +90,8 @@ class Outcome(msgspec.Struct):
 
 class Scenario:
     """`fault_s`: seconds of clients and faults together, before the healing. `raft_trace` receives a line for
-    every Raft event of all nodes (docs/trace.md). With `tablets_root`, tablets use RocksDB in that real
-    directory (`real_tablets.py`)."""
+    every Raft event of all nodes (docs/internals/trace.md). With `tablets_root`, tablets use RocksDB in that
+    real directory (`real_tablets.py`)."""
 
     def __init__(
         self,

@@ -26,7 +26,8 @@ def test_every_link_inside_the_documentation_leads_somewhere() -> None:
 
 def test_every_page_is_in_the_reading_order() -> None:
     index = (ROOT / "docs" / "README.md").read_text(encoding="utf-8")
-    pages = {page.name for page in (ROOT / "docs").glob("*.md")} - {"README.md"}
+    folders = ("guides", "operations", "reference", "internals")
+    pages = {f"{name}/{page.name}" for name in folders for page in (ROOT / "docs" / name).glob("*.md")}
     assert {page for page in pages if f"({page})" not in index} == set()
 
 

@@ -150,7 +150,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "state_hash")
     if differing:
-        step = "replace the replica that differs from the others: docs/operations.md, Replicas that differ"
+        step = "replace the replica that differs from the others: docs/operations/repair.md"
         return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
 

@@ -25,8 +25,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     """An iterator of changes: `async for change in kv.watch(...)`. The watch starts when the first change is
     requested. `async with kv.watch(...) as changes:` starts it at once, and closes it after the block.
 
-    It survives failures of nodes and connections without gaps or duplicates (`docs/client.md`). No change is
-    lost if a wait is cancelled."""
+    It survives failures of nodes and connections without gaps or duplicates (`docs/reference/client.md`). No
+    change is lost if a wait is cancelled."""
 
     _driver: Driver
     _is_over = False

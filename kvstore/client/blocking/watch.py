@@ -29,8 +29,8 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
     """An iterator of changes: `for change in kv.watch(...)`. The watch starts when the first change is
     requested. `with kv.watch(...) as changes:` starts it at once, and closes it after the block.
 
-    It survives failures of nodes and connections without gaps or duplicates (`docs/client.md`). One thread
-    iterates; any thread may `close()` it."""
+    It survives failures of nodes and connections without gaps or duplicates (`docs/reference/client.md`). One
+    thread iterates; any thread may `close()` it."""
 
     _driver: Driver
 

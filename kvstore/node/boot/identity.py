@@ -1,9 +1,9 @@
 """The file `identity`, which records a data directory's node, cluster and progress through the first boot.
 
 The file is written before any other and is replaced atomically. It holds `KVID`, a CRC32C of the rest (big
-endian) and a `DirectoryIdentity` in MessagePack (`docs/data_on_disk.md`). A directory without the file counts
-as new only if it is empty, so a node that lost the file but kept its log cannot pass as new (pitfall 20 in
-docs/pitfalls.md).
+endian) and a `DirectoryIdentity` in MessagePack (`docs/internals/data_on_disk.md`). A directory without the
+file counts as new only if it is empty, so a node that lost the file but kept its log cannot pass as new
+(pitfall 20 in docs/pitfalls.md).
 
 The format version is 1 + the directory's minimum feature level. So even a release that predates feature
 levels refuses a directory that is too new for it.

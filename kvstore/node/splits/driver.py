@@ -2,7 +2,7 @@
 
 The steps follow from the state of the replicas and from the meta shard's record of the splits, not from
 events. So it does not matter whether a seal arrives by the log, with a snapshot or is found at a start, and
-nothing is remembered over a restart. `docs/splits.md` describes the whole procedure.
+nothing is remembered over a restart. `docs/internals/splits.md` describes the whole procedure.
 """
 
 from __future__ import annotations

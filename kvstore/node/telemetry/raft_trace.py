@@ -1,4 +1,4 @@
-"""Writes a line of JSON for every Raft event, if `KVSTORE_RAFT_TRACE` names a file (docs/trace.md).
+"""Writes a line of JSON for every Raft event, if `KVSTORE_RAFT_TRACE` names a file (docs/internals/trace.md).
 
 Tracing is off by default and then costs nothing. When it is on, each event costs one unbuffered write.
 """

@@ -5,7 +5,7 @@ A tablet is the database of one replica.
 Each tablet is its own database, so a snapshot is a directory of hard links and dropping a replica deletes a
 directory. The write-ahead log is off, because the Raft log replays what a crash has lost. There is only one
 column family: without that log RocksDB flushes families separately, and a crash could leave the data and the
-applied index at different entries (`docs/data_on_disk.md`, Tablets).
+applied index at different entries (`docs/internals/data_on_disk.md`, Tablets).
 
 The binding holds the GIL during reads and writes, so they run on the event loop in small batches. It releases
 the GIL in `flush`, `checkpoint` and background work. It raises bare `Exception`, so this module catches that.

@@ -1,4 +1,4 @@
-"""The values of a tablet's records. See `keys.py` for their keys, and `docs/data_on_disk.md`.
+"""The values of a tablet's records. See `keys.py` for their keys, and `docs/internals/data_on_disk.md`.
 
 A tablet is the database of one replica. A head is the record of a key's newest version. The shard clock is
 the replicated time that log entries carry.
