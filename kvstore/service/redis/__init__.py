@@ -1,0 +1,1 @@
+"""What Redis' clients can do. `service.Redis` has the operations."""

@@ -1,0 +1,49 @@
+"""What a connection hands to the service: the commands that it has received, in their order.
+
+A batch travels to the shard's leader as it is, so these structs are wire format.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+STEPS_MAX: Final = 1000
+WINDOW: Final = 16
+"""The database whose keys are the store's ordinary keys."""
+
+Command = Annotated[list[bytes], Meta(min_length=1)]
+"""The name, in any case, and the arguments."""
+
+
+class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    key: bytes
+    revision: Annotated[int, Meta(ge=0)]
+    """What `Redis.revision` gave when the client sent WATCH."""
+
+
+class Multi(msgspec.Struct, frozen=True):
+    """The commands between MULTI and EXEC. Its reply is that of EXEC."""
+
+    commands: list[Command]
+    watches: list[Watch] = []
+    """Keys of the batch's database."""
+
+
+Step = Command | Multi
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True):
+    """A command that may block must be the only step of its batch."""
+
+    database: Annotated[int, Meta(ge=0, le=WINDOW)]
+    protocol: Literal[2, 3]
+    steps: Annotated[list[Step], Meta(min_length=1, max_length=STEPS_MAX)]
+    receivers: dict[bytes, int] = {}
+    """What PUBLISH answers, by channel: the number of subscribers on the caller's node. The default is 0."""
+    may_publish: bool = True
+    """Whether the caller's grants let a script publish."""
+    home: bytes = b""
+    """In the window: a key of the shard that has all keys of the batch."""

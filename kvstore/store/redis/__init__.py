@@ -1,0 +1,1 @@
+"""Stores the effects of Redis commands. The commands themselves run at the leader (`service/redis/`)."""
