@@ -66,6 +66,11 @@ class Caller:
         if not self.rights.may_cache(name):
             self.refuse(self, f"cache {printable(name.encode())}")
 
+    def database(self, number: int) -> None:
+        """Require the grant for a Redis database."""
+        if not self.rights.may_use_database(number):
+            self.refuse(self, f"redis {number}")
+
     def use(self, feature: str) -> None:
         """Require a grant that has no scope, such as `admin` or `metrics`."""
         if not self.rights.may(feature):

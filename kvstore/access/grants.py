@@ -16,9 +16,15 @@ ADMIN: Final = "admin"
 OF_ETCD: Final = ("etcd-read", "etcd-write")
 SCOPED: Final = ("read", "write", "lock", "cache", *OF_ETCD)
 """Kinds of grant that take a scope: a prefix of keys, of lock names or of etcd's keys, or a cache's name."""
+REDIS_DATABASES: Final = 16
+PUBSUB: Final = "redis-pubsub"
+OF_REDIS: Final = ("redis", PUBSUB)
+"""`redis N` allows all commands in database N. Over HTTP neither grant allows anything."""
+_DATABASE_NAMES: Final = frozenset(str(number) for number in range(REDIS_DATABASES))
 _READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
 """Maps reserved key prefixes to the unscoped grant, like `limit`, that allows reading them."""
-PLAIN: Final = (*(kind for kind in dict.fromkeys(_READABLE_WITH.values()) if kind != ADMIN), "metrics", ADMIN)
+_OF_FEATURES: Final = [kind for kind in dict.fromkeys(_READABLE_WITH.values()) if kind != ADMIN]
+PLAIN: Final = (*_OF_FEATURES, PUBSUB, "metrics", ADMIN)
 
 RESERVED_PREFIXES: Final = tuple(RESERVED)
 _ANSWERS: Final = b"_gateway/answers/"
@@ -40,11 +46,14 @@ def parse_grant(text: object, at: str = "a grant") -> Grant:
         kind, _, scope = text.strip("\r\n").partition(" ")
         if kind in SCOPED and (kind != "cache" or scope) and scope.isprintable():
             return Grant(kind, scope)
+        if kind == "redis" and scope in _DATABASE_NAMES:
+            return Grant(kind, scope)
         if kind in PLAIN and not scope.strip():
             return Grant(kind)
     raise InvalidArgument(
         f"{at} must be one of 'read PREFIX', 'write PREFIX', 'lock PREFIX', 'cache NAME', "
-        f"'etcd-read PREFIX', 'etcd-write PREFIX', {', '.join(map(repr, PLAIN))}, got {text!r:.80}"
+        f"'etcd-read PREFIX', 'etcd-write PREFIX', 'redis N' (0 to {REDIS_DATABASES - 1}), "
+        f"{', '.join(map(repr, PLAIN))}, got {text!r:.80}"
     )
 
 
@@ -54,6 +63,7 @@ class Rights:
 
     __slots__ = (
         "_caches",
+        "_databases",
         "_documents",
         "_features",
         "_locks",
@@ -67,7 +77,7 @@ class Rights:
 
     def __init__(self, grants: Iterable[Grant], reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> None:
         self.reserved = reserved
-        scopes: dict[str, list[bytes]] = {kind: [] for kind in (*SCOPED, *PLAIN)}
+        scopes: dict[str, list[bytes]] = {kind: [] for kind in (*SCOPED, "redis", *PLAIN)}
         for kind, scope in grants:
             scopes[kind].append(scope.encode())
         self.is_admin = bool(scopes[ADMIN])
@@ -92,6 +102,7 @@ class Rights:
         """The readable keys that hold the definitions of the granted caches. These are not prefixes."""
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
         self._caches = frozenset(scopes["cache"])
+        self._databases = frozenset(map(int, scopes["redis"]))
 
     def may_read(self, key: bytes) -> bool:
         if key[:1] == b"_" and key.startswith(self.reserved):
@@ -126,6 +137,9 @@ class Rights:
 
     def may_cache(self, name: str) -> bool:
         return self.is_admin or name.encode() in self._caches
+
+    def may_use_database(self, number: int) -> bool:
+        return self.is_admin or number in self._databases
 
     def may(self, feature: str) -> bool:
         """Whether the rights include a grant without a scope, which must be one of `PLAIN`."""

@@ -101,8 +101,8 @@ def _apply_environment(
             value = conversion.convert_scalar(text, wanted, source, "", is_text=True)
             conversion.override(tree, path, value, file)
             variables[path] = variable
-        elif section == "etcd":
-            # Not an error: programs use names like KVSTORE_ETCD_ENDPOINTS for their own purposes.
+        elif section in ("etcd", "redis"):
+            # Not an error: programs use names like KVSTORE_ETCD_ENDPOINTS and KVSTORE_REDIS_URL themselves.
             unused.append(f"{variable} sets nothing: {conversion.no_such_setting(key, SECTIONS[section])}")
         elif section in SECTIONS:
             raise ConfigError(source, "", conversion.no_such_setting(key, SECTIONS[section]))

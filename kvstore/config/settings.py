@@ -32,6 +32,7 @@ class NodeConfig(SettingsGroup, frozen=True):
     client: Address
     peer: Address
     resp: Address | None = None
+    """Where Redis' clients reach the node. Without it, the node has no Redis port."""
     etcd: Address | None = None
     """Where etcd's clients reach the node. Without it, the node has no etcd port."""
     host: Annotated[str, Meta(max_length=255)] = ""
@@ -219,6 +220,19 @@ class EtcdSettings(SettingsGroup, frozen=True):
     ] = 1_000_000
 
 
+class RedisSettings(SettingsGroup, frozen=True):
+    """Settings of the Redis port. They also count on a node without the port, which may lead a database."""
+
+    reply_bytes_max: Annotated[
+        int, Meta(ge=KIB, le=8 * MIB), "bytes of the reply to one Redis command, MULTI or script"
+    ] = 8 * MIB
+    write_bytes_max: Annotated[
+        int, Meta(ge=KIB, le=8 * MIB), "bytes that one Redis command, MULTI or script may send or write"
+    ] = 8 * MIB
+    script_ms_max: Annotated[Millis, "milliseconds that a Lua script may run; its shard waits for it"] = 1000
+    script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 64 * MIB
+
+
 class TlsFiles(SettingsGroup, frozen=True):
     """PEM files. Paths are relative to the configuration file, and `{node}` stands for the node's id."""
 
@@ -260,6 +274,7 @@ class Config(SettingsGroup, frozen=True):
     snapshot: Snapshot = Snapshot()
     placement: PlacementSettings = PlacementSettings()
     etcd: EtcdSettings = EtcdSettings()
+    redis: RedisSettings = RedisSettings()
     tls: Tls = Tls()
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
@@ -305,11 +320,6 @@ class Config(SettingsGroup, frozen=True):
             found.append(
                 f"{self.file}: tls: allow_plain has no effect without client or peer: this node has no TLS"
             )
-        found += [
-            f"{self.file}: nodes[{number}].resp: this version does not serve RESP; nothing listens there"
-            for number, each in enumerate(self.nodes)
-            if each.resp is not None
-        ]
         return found
 
 
@@ -324,6 +334,7 @@ SECTIONS: dict[str, type[SettingsGroup]] = {
     "snapshot": Snapshot,
     "placement": PlacementSettings,
     "etcd": EtcdSettings,
+    "redis": RedisSettings,
 }
 SINGLE_VALUES = ("cluster", "replication", "shards", "virtual_nodes")
 

@@ -137,6 +137,8 @@ SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
 ETCD_LEVEL: Final = 2
 """The level that has etcd's key space, and the address of the etcd port in a node's record."""
+REDIS_LEVEL: Final = 2
+"""The same for the Redis databases and the Redis port."""
 
 
 def release_for(level: int) -> str:

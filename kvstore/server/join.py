@@ -201,7 +201,7 @@ def _enter(
             "release": features.release,
             "feature_level": features.supported,
         }
-        # The node announces its etcd port later, when the cluster's feature level allows it.
+        # The node announces its etcd and Redis ports later, when the cluster's feature level allows it.
         del request["resp"], request["etcd"], request["bind"]
         answer, _ = _wait_for(contact, "POST", "/v1/nodes", request)
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)
@@ -212,7 +212,7 @@ def _enter(
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:
     """Validate the fields of a node. Raises `ConfigError`."""
-    for name in ("client", "peer", "etcd"):
+    for name in ("client", "peer", "resp", "etcd"):
         try:
             if fields.get(name) is not None:
                 split_address(fields[name])

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore import __version__
 from kvstore.config import Config, ConfigError, parse_config
-from kvstore.config.extras import has_etcd_extra
+from kvstore.config.extras import has_etcd_extra, has_redis_extra
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
 from kvstore.runtime.log_lines import LogLines
@@ -45,6 +45,7 @@ def run(arguments: Sequence[str]) -> int:
     joining = parser.add_argument_group("with --join")
     joining.add_argument("--client", metavar="HOST:PORT", help="for clients (default: a free port from 7401)")
     joining.add_argument("--peer", metavar="HOST:PORT", help="for nodes (default: a free port from 7501)")
+    joining.add_argument("--resp", metavar="HOST:PORT", help="for Redis' clients (default: no such port)")
     joining.add_argument("--etcd", metavar="HOST:PORT", help="for etcd's clients (default: no such port)")
     joining.add_argument("--bind", metavar="IP", help="listen there (default: where the addresses lead)")
     joining.add_argument("--host", metavar="LABEL", help="machine that it runs on (default: its name)")
@@ -68,7 +69,8 @@ def run(arguments: Sequence[str]) -> int:
     if options.join == "":
         parser.error("--join: expected HOST:PORT, found nothing")
     about_itself = {
-        name: getattr(options, name) for name in ("client", "peer", "etcd", "bind", "host", "zone", "weight")
+        name: getattr(options, name)
+        for name in ("client", "peer", "resp", "etcd", "bind", "host", "zone", "weight")
     }
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
@@ -107,6 +109,12 @@ def run(arguments: Sequence[str]) -> int:
         return FAILURE if problem else 0
     for warning in config.warnings():
         log.warning("%s", warning)
+    if any(each.resp is not None for each in config.nodes) and not has_redis_extra():
+        # Not an error: earlier releases start with such a file, and only scripts need the package.
+        log.warning(
+            "Lua scripts are refused in the Redis databases that this node leads: they need the package "
+            "lupa; in kvstore's source directory: pip install '.[redis]'"
+        )
     from kvstore.server import process
 
     return process.run(config, me, data)

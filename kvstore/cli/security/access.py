@@ -44,6 +44,8 @@ _ROLE_HELP = """Manage roles. A role is a list of grants:
   cache NAME                     the shared cache of that name
   etcd-read PREFIX               keys of the etcd port with this prefix; without PREFIX, all of them
   etcd-write PREFIX              the same, for puts and deletes
+  redis N                        all commands in database N of the Redis port, 0 to 15
+  redis-pubsub                   PUBLISH and SUBSCRIBE at the Redis port
   limit, experiment, gateway     use of that feature
   metrics                        /metrics
   admin                          everything

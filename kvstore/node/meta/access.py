@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.access import directory as directories
 from kvstore.access.caller import UNRESTRICTED, Caller, joiner_name
 from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
-from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD
+from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
@@ -271,11 +271,12 @@ class Access:
         """Raises: Unsupported, if a role has a grant that a node of an older release could not parse."""
         level = self._features.level
         for role, grants in directory.roles.items() if ETCD not in reserved_at(level) else ():
-            if any(grant.startswith(OF_ETCD) for grant in grants):
-                raise Unsupported(
-                    f"role {role}: {' and '.join(OF_ETCD)} need a later feature level than the cluster's, "
-                    f"{level}: once all nodes are upgraded, run `kvctl cluster upgrade`"
-                )
+            for kinds in (OF_ETCD, OF_REDIS):
+                if any(grant.startswith(kinds) for grant in grants):
+                    raise Unsupported(
+                        f"role {role}: {' and '.join(kinds)} need a later feature level than the cluster's, "
+                        f"{level}: once all nodes are upgraded, run `kvctl cluster upgrade`"
+                    )
 
     async def until_in_force(self) -> None:
         """Wait `IN_FORCE_S`, the time that connected nodes need to learn of the latest change."""

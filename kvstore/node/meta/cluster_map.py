@@ -72,6 +72,8 @@ class NodeRecord(msgspec.Struct, frozen=True):
     """The SHA-256 of the node's join token. It is cleared once the node runs."""
     etcd: str = ""
     """The address of the node's etcd port, if it has one. It is announced from feature level 2 on."""
+    resp: str = ""
+    """The same for the Redis port."""
 
 
 def is_expected(record: NodeRecord) -> bool:
@@ -101,10 +103,11 @@ decode_splits = msgspec.json.Decoder(Splits).decode
 
 
 def encode(record: _Record) -> bytes:
-    """A node without an etcd port has the same record as in releases that lack the field."""
+    """A node without an etcd or Redis port has the same record as in releases that lack these fields."""
     fields = msgspec.to_builtins(record)
-    if isinstance(record, NodeRecord) and not record.etcd:
-        del fields["etcd"]
+    for port in ("etcd", "resp") if isinstance(record, NodeRecord) else ():
+        if not fields[port]:
+            del fields[port]
     return msgspec.json.encode(fields)
 
 

@@ -44,9 +44,12 @@ def test_nodes_on_one_host_are_warned_about() -> None:
     assert parse_config(TEXT).warnings() == []
 
 
-def test_a_resp_address_is_warned_about_while_nothing_listens_there() -> None:
-    config = parse_config(TEXT.replace("zone: b", "zone: b, resp: '127.0.0.1:6402'"))
-    assert "nodes[1].resp" in config.warnings()[0]
+def test_a_variable_that_programs_use_for_redis_is_only_warned_about() -> None:
+    variables = {"KVSTORE_REDIS_URL": "redis://db", "KVSTORE_REDIS_SCRIPT_MS_MAX": "50"}
+    config = parse_config(TEXT, environment=variables)
+    assert config.redis.script_ms_max == 50
+    (warning,) = config.warnings()
+    assert "KVSTORE_REDIS_URL sets nothing" in warning
 
 
 def test_the_example_in_the_repository_is_valid_and_warns_of_nothing() -> None:
