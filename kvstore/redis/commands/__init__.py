@@ -1,0 +1,5 @@
+"""The commands, a module for each family. Importing a module enters its commands in `kvstore.redis.table`."""
+
+from kvstore.redis.commands import connection, hashes, keys, sets, strings
+
+__all__ = ["connection", "hashes", "keys", "sets", "strings"]

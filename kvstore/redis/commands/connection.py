@@ -1,0 +1,56 @@
+"""Commands that need no key. Those without a handler are answered by the connection."""
+
+from kvstore.redis.database import Database
+from kvstore.redis.replies import Reply, Status
+from kvstore.redis.table import NO_KEYS, Arguments, command, declare, wrong_arity
+
+
+@command("ping", -1, "", NO_KEYS)
+def ping(database: Database, arguments: Arguments) -> Reply:
+    if len(arguments) > 1:
+        raise wrong_arity("ping")
+    return arguments[0] if arguments else Status(b"PONG")
+
+
+@command("echo", 2, "", NO_KEYS)
+def echo(database: Database, arguments: Arguments) -> Reply:
+    return arguments[0]
+
+
+@command("time", 1, "readonly", NO_KEYS)
+def time(database: Database, arguments: Arguments) -> Reply:
+    seconds, milliseconds = divmod(database.records.wall_ms, 1000)
+    return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
+
+
+@command("publish", 3, "write pubsub", NO_KEYS)
+def publish(database: Database, arguments: Arguments) -> Reply:
+    channel, message = arguments
+    database.count_write(len(channel) + len(message))
+    return database.records.publish(channel, message)
+
+
+declare("hello", -1, "noscript no_auth")
+declare("auth", -2, "noscript no_auth")
+declare("quit", -1, "noscript no_auth")
+declare("reset", 1, "noscript no_auth")
+declare("select", 2, "noscript no_multi")
+declare("info", -1, "noscript")
+declare("client|id", 2, "noscript")
+declare("client|setname", 3, "noscript")
+declare("client|getname", 2, "noscript")
+declare("client|setinfo", 4, "noscript")
+declare("client|info", 2, "noscript")
+declare("client|list", -2, "noscript")
+declare("command|count", 2, "noscript")
+declare("command|docs", -2, "noscript")
+declare("config|get", -3, "noscript")
+declare("multi", 1, "noscript")
+declare("exec", 1, "noscript")
+declare("discard", 1, "noscript")
+declare("watch", -2, "noscript", (1, -1, 1))
+declare("unwatch", 1, "noscript")
+declare("subscribe", -2, "noscript pubsub no_multi")
+declare("psubscribe", -2, "noscript pubsub no_multi")
+declare("unsubscribe", -1, "noscript pubsub no_multi")
+declare("punsubscribe", -1, "noscript pubsub no_multi")

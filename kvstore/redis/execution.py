@@ -1,0 +1,69 @@
+"""Runs one command, or one MULTI."""
+
+from collections.abc import Sequence
+from typing import cast
+
+import kvstore.redis.commands  # noqa: F401 - fills the table
+from kvstore.redis.calls import call
+from kvstore.redis.database import Database
+from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
+from kvstore.redis.replies import Reply, Status, TooLarge, encode, encode_in_pieces
+from kvstore.redis.table import Arguments
+
+
+def run_command(
+    database: Database, words: Arguments, resume: bytes = b""
+) -> Work[bytes | Blocked | Unfinished]:
+    """Returns the encoded reply. A command that fails leaves no writes."""
+    database.written_bytes, database.is_atomic, database.resume = 0, False, resume
+    mark = database.records.mark()
+    try:
+        outcome = yield from call(database, words)
+        if isinstance(outcome, Blocked | Unfinished):
+            return outcome
+        return (yield from _encode(database, outcome, 0))
+    except TooLarge as error:
+        database.records.undo(mark)
+        return encode(error.reply, database.protocol)
+
+
+def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work[bytes]:
+    """Returns the encoded reply of EXEC. The caller has checked the watches.
+
+    In place of a command there may be its encoded reply, if the connection has answered it. A command that fails does
+    not undo the others, unless it passes a limit: then nothing is written, and the reply is that error.
+    """
+    database.written_bytes, database.is_atomic, database.resume = 0, True, b""
+    mark = database.records.mark()
+    parts = [b"*%d\r\n" % len(commands)]
+    size_bytes = len(parts[0])
+    try:
+        for words in commands:
+            if isinstance(words, bytes):
+                parts.append(words)
+            else:
+                reply = cast("Reply", (yield from call(database, words)))
+                parts.append((yield from _encode(database, reply, size_bytes)))
+            size_bytes += len(parts[-1])
+            database.check_reply(size_bytes)
+            yield from database.pace(1)
+    except TooLarge as error:
+        database.records.undo(mark)
+        return encode(error.reply, database.protocol)
+    return b"".join(parts)
+
+
+def _encode(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
+    """`size_bytes` of the limit are taken already."""
+    if type(reply) in (bytes, int, Status):
+        encoded = encode(reply, database.protocol)
+        database.check_reply(size_bytes + len(encoded))
+        return encoded
+    pieces: list[bytes] = []
+    for piece in encode_in_pieces(reply, database.protocol):
+        size_bytes += len(piece)
+        database.check_reply(size_bytes)
+        if pieces:
+            yield PAUSE
+        pieces.append(piece)
+    return b"".join(pieces)
