@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from chaos import etcd_caller
+from chaos import etcd_caller, redis_caller
 from chaos.catalogue import TARGETS, Target, all_faults_of, describe, faults_of, missing_for, misuse
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import check
@@ -52,7 +52,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     runs = commands.add_parser("run", help="break a cluster under load")
     runs.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed")
-    runs.add_argument("--port", choices=("http", "etcd"), default="http", help="that the clients use")
+    runs.add_argument("--port", choices=("http", "etcd", "redis"), default="http", help="of the clients")
     runs.add_argument("--nemesis", default="kill-leader,pause", help="separated by commas, or all, or none")
     runs.add_argument("--minutes", type=float, default=1.0, help="of faults")
     runs.add_argument("--target", type=_targets, default=("local",), help="separated by commas, or all")
@@ -131,21 +131,21 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def _misuse_of_port(options: argparse.Namespace) -> str | None:
-    if options.port == "etcd" and options.workload not in etcd_caller.WORKLOADS:
-        return (
-            f"--port etcd cannot run {options.workload}; use --workload {' or '.join(etcd_caller.WORKLOADS)}"
-        )
-    if options.port == "etcd" and "compose" in options.target:
-        return "the target compose has no etcd ports; use --target local or hosts"
+    port, workload = options.port, options.workload
+    if port == "http":
+        return "the workload queue needs --port redis" if workload == "queue" else None
+    if workload not in (possible := {"etcd": etcd_caller, "redis": redis_caller}[port].WORKLOADS):
+        return f"--port {port} cannot run {workload}; use --workload {' or '.join(possible)}"
+    if "compose" in options.target:
+        return f"the target compose has no {port} ports; use --target local or hosts"
     return None
 
 
 def _carry_out(
     options: argparse.Namespace, target_name: str, names: tuple[str, ...], plan: Plan, directory: Path
 ) -> Outcome:
-    has_etcd = plan.port == "etcd"
     with Target(
-        target_name, directory, names, options.nodes, options.shards, options.mutant, has_etcd
+        target_name, directory, names, options.nodes, options.shards, options.mutant, plan.port
     ) as target:
         target.cluster.start()
         target.cluster.wait_until_served(START_S)

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from chaos.faults.clocks import FakedClocks, can_fake_clocks
 from chaos.faults.containers import COMPOSE_NEMESES, Isolate, can_isolate
@@ -46,16 +46,17 @@ class Target:
         nodes: int,
         shards: int,
         mutant: str = "",
-        etcd: bool = False,
+        port: str = "http",
     ) -> None:
         self.cluster: Cluster
+        options: dict[str, Any] = {"shards": shards, "etcd": port == "etcd", "redis": port == "redis"}
         if kind == "compose":
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
         elif kind in NETWORKS:
             spare = max(0, Grow.NODES - nodes) if Grow.kind in names else 0
-            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, shards=shards, etcd=etcd)
+            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, **options)
         else:
-            self.cluster = LocalCluster(directory, nodes=nodes, shards=shards, etcd=etcd)
+            self.cluster = LocalCluster(directory, nodes, **options)
         if mutant and isinstance(self.cluster, LocalCluster):
             plant(self.cluster, mutant)
         self._disks: PoweredCluster | None = None

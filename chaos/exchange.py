@@ -6,8 +6,10 @@ decides whether to retry.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import NamedTuple, TypeVar
+
+_Answer = TypeVar("_Answer")
 
 
 class Reply(NamedTuple):
@@ -41,6 +43,16 @@ class Connection:
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._host}:{self._port}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         lines += [f"Content-Length: {len(body)}", "", ""]
+        request = "\r\n".join(lines).encode() + body
+        reply = await self.exchange(request, lambda reader: _read_reply(reader, method), timeout_s)
+        if reply.headers.get("connection", "").lower() == "close":
+            self.close()
+        return reply
+
+    async def exchange(
+        self, request: bytes, read: Callable[[asyncio.StreamReader], Awaitable[_Answer]], timeout_s: float
+    ) -> _Answer:
+        """Send a request of any protocol once, and return what `read` gives. Raises NotSent or Lost."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline):
@@ -50,10 +62,10 @@ class Connection:
         is_over = False
         try:
             async with asyncio.timeout_at(deadline):
-                writer.write("\r\n".join(lines).encode() + body)
-                reply = await _read_reply(reader, method)
-                is_over = reply.headers.get("connection", "").lower() != "close"
-                return reply
+                writer.write(request)
+                answer = await read(reader)
+                is_over = True
+                return answer
         except (OSError, TimeoutError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
             raise Lost(f"{type(error).__name__} {error}".strip()) from error
         finally:
@@ -89,18 +101,22 @@ class Connection:
         except (OSError, TimeoutError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
             raise Lost(f"{type(error).__name__} {error}".strip()) from error
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the next request uses the same connection as the last one."""
+        reader, writer = self._reader, self._writer
+        return reader is not None and writer is not None and not reader.at_eof() and not writer.is_closing()
+
     def close(self) -> None:
         if self._writer is not None:
             self._writer.transport.abort()
         self._reader = self._writer = None
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        if self._reader is not None and self._writer is not None:
-            # Reuse the connection unless it was closed since the last request.
-            if not self._reader.at_eof() and not self._writer.is_closing():
-                return self._reader, self._writer
+        if not self.is_open:
             self.close()
-        self._reader, self._writer = await asyncio.open_connection(self._host, self._port, limit=1 << 20)
+        if self._reader is None or self._writer is None:
+            self._reader, self._writer = await asyncio.open_connection(self._host, self._port, limit=1 << 20)
         return self._reader, self._writer
 
 

@@ -21,6 +21,7 @@ from chaos.etcd_caller import EtcdCaller
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.faults.processes import heal
 from chaos.history import History, Operation
+from chaos.redis_caller import RedisCaller
 from chaos.targets.cluster import Cluster, TargetError
 from chaos.workloads import WORKLOADS
 
@@ -43,7 +44,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     clients: int = 16
     port: str = "http"
-    """`http`, or `etcd` for a cluster with etcd ports."""
+    """`http`, or `etcd` or `redis` for a cluster with such ports."""
     quiet_s: float = 5.0
     """Length of the phases before and after the faults. It grows up to tenfold if the machine is too busy to
     complete enough operations."""
@@ -118,9 +119,11 @@ class _Run:
         self._workload = WORKLOADS[plan.workload]()
         self._rng = random.Random(plan.seed)
         self._nemeses = list(nemeses)
-        self._kind, self._addresses = (
-            (EtcdCaller, cluster.etcd) if plan.port == "etcd" else (Caller, cluster.client)
-        )
+        self._kind, self._addresses = {
+            "http": (Caller, cluster.client),
+            "etcd": (EtcdCaller, cluster.etcd),
+            "redis": (RedisCaller, cluster.redis),
+        }[plan.port]
         self._callers = [self._caller(number) for number in range(plan.clients)]
         # Clients that also write get stuck at a node that cannot commit. To catch stale reads there, each
         # node also gets a read-only client with a short timeout.

@@ -32,6 +32,8 @@ class Cluster:
         self.client = client
         self.etcd: dict[str, str] = {}
         """The address of each node's etcd port, if the nodes have one."""
+        self.redis: dict[str, str] = {}
+        """Likewise for the Redis port."""
         self.shards = shards
         """The number of shards at the founding. Splits may add more."""
         self.paused: set[str] = set()

@@ -38,7 +38,7 @@ class LocalCluster(Cluster):
 
     `settings` are sections of cluster.yaml (`{"timeouts": {...}}`), and `environment` holds variables for
     every node. `node_environment` and `prefix` (a command to run the node under) apply to single nodes.
-    With `etcd`, every node has an etcd port."""
+    With `etcd`, every node has an etcd port, and with `redis` a Redis port."""
 
     def __init__(
         self,
@@ -49,14 +49,16 @@ class LocalCluster(Cluster):
         environment: Mapping[str, str] | None = None,
         hosts: Sequence[str] | None = None,
         etcd: bool = False,
+        redis: bool = False,
     ) -> None:
         names = [f"n{number + 1}" for number in range(nodes)]
         addresses = list(hosts or ["127.0.0.1"] * nodes)
-        ports = free_ports(3 * nodes)
+        ports = free_ports(4 * nodes)
         client = {name: f"{addresses[i]}:{ports[2 * i]}" for i, name in enumerate(names)}
         super().__init__(directory, names, client, shards)
         self.peer = {name: f"{addresses[i]}:{ports[2 * i + 1]}" for i, name in enumerate(names)}
         self.etcd = {name: f"{addresses[i]}:{ports[2 * nodes + i]}" for i, name in enumerate(names) if etcd}
+        self.redis = {name: f"{addresses[i]}:{ports[-1 - i]}" for i, name in enumerate(names) if redis}
         self.environment = dict(environment or {})
         self.python_path = [PROJECT]
         self.node_environment: dict[str, dict[str, str]] = {name: {} for name in self.names}
@@ -80,6 +82,7 @@ class LocalCluster(Cluster):
         seeds = [
             {"id": name, "client": self.client[name], "peer": self.peer[name], "host": f"host-{name}"}
             | ({"etcd": self.etcd[name]} if self.etcd else {})
+            | ({"resp": self.redis[name]} if self.redis else {})
             for name in self.names
         ]
         return {
@@ -126,6 +129,7 @@ class LocalCluster(Cluster):
             addresses = ["--client", self.client[name], "--peer", self.peer[name], "--host", f"host-{name}"]
             own += ["--join", self._joined_at[name], *addresses]
             own += ["--etcd", self.etcd[name]] if self.etcd else []
+            own += ["--resp", self.redis[name]] if self.redis else []
         else:
             own += ["--config", str(self.config)]
         return [*self.prefix[name], *self.enter_command[name], *own]
@@ -138,7 +142,7 @@ class LocalCluster(Cluster):
         known = [*self.names, *self.removed]
         name = f"n{max(int(each.removeprefix('n')) for each in known) + 1}"
         seed = next(each for each in self.running() if not self.is_paused(each))
-        client, peer, etcd = free_ports(3)
+        client, peer, etcd, redis = free_ports(4)
         self.node_environment[name], self.prefix[name], self.enter_command[name] = {}, [], []
         host = self._place(name)
         self.peer[name], self.data[name] = f"{host}:{peer}", self.directory / name / "data"
@@ -146,6 +150,8 @@ class LocalCluster(Cluster):
         self.client[name] = f"{host}:{client}"
         if self.etcd:
             self.etcd[name] = f"{host}:{etcd}"
+        if self.redis:
+            self.redis[name] = f"{host}:{redis}"
         self.start(name)
         self.names.append(name)
         return name
@@ -169,6 +175,7 @@ class LocalCluster(Cluster):
                 self.names.remove(name)
                 del self.client[name], self._processes[name]
                 self.etcd.pop(name, None)
+                self.redis.pop(name, None)
         return list(self._leaving)
 
     def _variables(self, name: str) -> dict[str, str]:

@@ -70,10 +70,15 @@ def test_a_target_that_is_not_here_is_reported_as_not_done(
 
 @pytest.mark.parametrize(
     ("flags", "complaint"),
-    [("--workload bank", "cannot run bank"), ("--workload cas --target compose", "has no etcd ports")],
+    [
+        ("etcd --workload bank", "cannot run bank"),
+        ("etcd --workload cas --target compose", "has no etcd ports"),
+        ("redis --workload cas", "cannot run cas"),
+        ("http --workload queue", "needs --port redis"),
+    ],
 )
-def test_a_run_that_the_etcd_port_cannot_have_is_refused(flags, complaint, capsys) -> None:
-    assert main(["run", "--port", "etcd", *flags.split()]) == USAGE
+def test_a_run_that_its_port_cannot_have_is_refused(flags, complaint, capsys) -> None:
+    assert main(["run", "--port", *flags.split()]) == USAGE
     assert complaint in capsys.readouterr().err
 
 

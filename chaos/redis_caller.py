@@ -1,0 +1,108 @@
+"""A client of the chaos runs that uses the Redis port."""
+
+import asyncio
+from typing import Any
+
+from chaos.callers import BACKOFF_S, Caller, End
+from chaos.exchange import Lost, NotSent
+from chaos.history import Operation, Outcome
+from chaos.redis_requests import WAYS, Calls, Command, calls_of, outcome_of
+
+WORKLOADS = ("register", "counter", "queue")
+"""The workloads that need only the operations below."""
+
+
+class _Failed(Exception):
+    def __init__(self, outcome: Outcome, error: str) -> None:
+        self.outcome, self.error = outcome, error
+
+
+class RedisCaller(Caller):
+    """A Redis client cannot give its commands an identity, so it sends a write again only if it was certainly
+    not applied."""
+
+    async def put(
+        self, key: str, value: str, *, if_revision: int | None = None, if_absent: bool = False
+    ) -> Operation:
+        assert if_revision is None, "Redis has no revisions"
+        return await self.perform("put", key, {"value": value, **({"if_absent": True} if if_absent else {})})
+
+    async def delete(self, key: str) -> Operation:
+        return await self.perform("delete", key)
+
+    async def incr(self, key: str, by: int = 1) -> Operation:
+        return await self.perform("incr", key, {"by": by})
+
+    async def get(self, key: str) -> Operation:
+        return await self.perform("get", key)
+
+    async def perform(self, kind: str, key: str, argument: Any = None) -> Operation:
+        operation = self.begin(kind, key, argument)
+        deadline, error = self._now() + self.timeout_s, "deadline"
+        while self._now() < deadline:
+            if self._node not in self._endpoints:
+                self._node = self.choose_node()
+            node, calls = self._node, calls_of(kind, key, argument, self.rng.choice(WAYS))
+            try:
+                outcome, result = await self._attempt(node, calls, deadline)
+                return self._complete(operation, End(None, outcome, "", node), result)
+            except _Failed as failure:
+                # The connection may still watch a key.
+                self._connected(node).close()
+                self._node, error = self.choose_node(), failure.error
+                if failure.outcome == "unknown" and kind not in ("get", "lists"):
+                    return self._complete(operation, End(None, "unknown", error, node), None)
+            await asyncio.sleep(self.rng.uniform(*BACKOFF_S))
+        return self._complete(operation, End(None, "refused", error, self._node), None)
+
+    async def _attempt(self, node: str, calls: Calls, deadline: float) -> tuple[Outcome, Any]:
+        try:
+            reply = await self._send(node, next(calls), deadline, may_connect=True)
+            while True:
+                # A new connection would not have the watches of the old one.
+                reply = await self._send(node, calls.send(reply), deadline, may_connect=False)
+        except StopIteration as stop:
+            return stop.value[0], stop.value[1]
+
+    async def _send(self, node: str, commands: list[Command], deadline: float, may_connect: bool) -> Any:
+        connection, errors = self._connected(node), list[str]()
+
+        async def read(reader: asyncio.StreamReader) -> Any:
+            return [await _read_reply(reader, errors) for _ in commands][-1]
+
+        try:
+            if not (may_connect or connection.is_open):
+                raise NotSent("the connection was closed")
+            reply = await connection.exchange(b"".join(map(_packed, commands)), read, deadline - self._now())
+        except NotSent as failure:
+            raise _Failed("refused", f"not sent: {failure}") from None
+        except Lost as failure:
+            raise _Failed("unknown", f"lost: {failure}") from None
+        if not errors:
+            return reply
+        outcome = outcome_of(errors[0])
+        if outcome is None:
+            self.unexpected[f"{commands[-1][0]} {errors[0]}"] += 1
+        raise _Failed(outcome or "unknown", errors[0])
+
+
+def _packed(command: Command) -> bytes:
+    words = [word.encode() for word in command]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+async def _read_reply(reader: asyncio.StreamReader, errors: list[str]) -> Any:
+    """Reads RESP2. Errors, at any depth, are appended to `errors`."""
+    line = (await reader.readuntil(b"\r\n")).decode()
+    kind, text = line[0], line[1:-2]
+    if kind == "-":
+        errors.append(text)
+    if kind in "+-":
+        return text
+    if kind == ":":
+        return int(text)
+    if int(text) < 0:
+        return None
+    if kind == "$":
+        return (await reader.readexactly(int(text) + 2))[:-2].decode()
+    return [await _read_reply(reader, errors) for _ in range(int(text))]

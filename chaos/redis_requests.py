@@ -1,0 +1,72 @@
+"""The operations of a history as Redis commands. This does no I/O, so that the simulator can share it."""
+
+from collections.abc import Generator
+from typing import Any, Literal, get_args
+
+from chaos.history import Outcome
+
+STORED_PREFIX = "_redis/{db0}/"
+"""Where database 0 lies among the store's keys."""
+BLOCK_S = 0.2
+
+Command = tuple[str, ...]
+Calls = Generator[list[Command], Any, tuple[Outcome, Any]]
+"""Yields pipelines for one connection, and is sent the last reply of each, in RESP2 with strings as text.
+Returns the outcome and the result."""
+
+Way = Literal["alone", "multi", "watch", "script"]
+"""How a command is sent. Each way takes another path through the node."""
+WAYS: tuple[Way, ...] = get_args(Way)
+
+_SCRIPT = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+
+
+def outcome_of(error: str) -> Outcome | None:
+    """What the text of an error says about a write. None if no valid command may get it."""
+    if error.startswith(("TRYAGAIN", "OOM")) or "kvctl cluster upgrade" in error:
+        return "refused"
+    return "unknown" if error.startswith("ERR outcome unknown") else None
+
+
+def calls_of(kind: str, key: str, argument: Any, way: Way = "alone") -> Calls:
+    """The calls that perform an operation (`history.py`, `checkers/queues.py`). Only the last one changes
+    anything."""
+    if kind == "get":
+        value = yield from _call(way, "GET", key)
+        return "ok", None if value is None else {"value": value}
+    if kind == "delete":
+        return "ok", {"deleted": (yield from _call(way, "DEL", key))}
+    if kind == "incr" and way == "watch":
+        return "ok", {"value": (yield from _increment(key, argument["by"]))}
+    if kind == "incr":
+        return "ok", {"value": (yield from _call(way, "INCRBY", key, str(argument["by"])))}
+    if kind == "put" and argument.get("if_absent"):
+        is_set = yield from _call(way, "SETNX", key, argument["value"])
+        return ("ok", {"created": True}) if is_set else ("conflict", None)
+    if kind == "put":
+        return "ok", {"created": (yield from _call(way, "GETSET", key, argument["value"])) is None}
+    if kind == "push":
+        return "ok", (yield from _call(way, "RPUSH", key, argument))
+    if kind == "take":
+        return "ok", (yield [("BLMOVE", key, f"{key}-taken", "LEFT", "RIGHT", str(BLOCK_S))])
+    assert kind == "lists", kind
+    return "ok", (yield _multi(("LRANGE", f"{key}-taken", "0", "-1"), ("LRANGE", key, "0", "-1")))
+
+
+def _call(way: Way, name: str, key: str, *arguments: str) -> Generator[list[Command], Any, Any]:
+    if way == "multi":
+        return (yield _multi((name, key, *arguments)))[0]
+    if way == "script":
+        return (yield [("EVAL", _SCRIPT, "1", key, name, *arguments)])
+    return (yield [(name, key, *arguments)])
+
+
+def _increment(key: str, by: int) -> Generator[list[Command], Any, int]:
+    while True:
+        value = int((yield [("WATCH", key), ("GET", key)]) or 0) + by
+        if (yield _multi(("SET", key, str(value)))) is not None:
+            return value
+
+
+def _multi(*commands: Command) -> list[Command]:
+    return [("MULTI",), *commands, ("EXEC",)]
