@@ -1,1 +1,1 @@
-"""What Redis' commands mean, over the records of one database. Pure: storage, time and dice come from `Records`."""
+"""What Redis' commands mean, over one database's records. Pure: time and dice come from `Records`."""

@@ -1,7 +1,8 @@
-"""Numbers in arguments and values, read by Redis' rules."""
+"""Numbers and options in arguments, read by Redis' rules."""
 
 import math
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.redis.replies import CommandError
@@ -14,6 +15,7 @@ NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 
+OPTION_WORDS_MAX: Final = 100
 FLOAT_BYTES_MAX: Final = 5 * 1024 - 1
 FLOAT: Final = re.compile(
     rb"(?P<sign>[+-]?)(?:"
@@ -58,3 +60,15 @@ def double(word: bytes, error: str = NOT_A_FLOAT) -> float:
     if digits and (math.isinf(number) or (number == 0 and digits.strip(b"0."))):
         raise CommandError(error)
     return number
+
+
+def check_option_count(words: Sequence[bytes]) -> None:
+    """Options may be repeated, and are read without a pause."""
+    if len(words) > OPTION_WORDS_MAX:
+        raise CommandError(f"ERR the options have {len(words)} words, and the limit is {OPTION_WORDS_MAX}")
+
+
+def sum_of(number: int, increment: int) -> int:
+    if not INTEGER_MIN <= number + increment <= INTEGER_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    return number + increment

@@ -15,18 +15,20 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
     While `database.is_atomic`, the outcome is always a reply.
     """
     mark = database.records.mark()
-    database.reply_bytes = 0
+    database.reply_bytes, overdue_count = 0, len(database.overdue)
     try:
         command = lookup(words)
         if command.handler is None:
-            raise CommandError(
-                f"ERR '{command.name}' is a command of the connection, and is not allowed here"
-            )
+            raise CommandError(f"ERR '{command.name}' belongs to the connection, and is not allowed here")
         result = command.handler(database, words[command.name_words :])
         outcome = cast("Outcome", (yield from result) if isinstance(result, GeneratorType) else result)
     except TooLarge:
         raise
     except CommandError as error:
         database.records.undo(mark)
+        # The error may tell that a key is gone, so no later read may find it.
+        for name in database.overdue[overdue_count:]:
+            database.find(name)
+            yield from database.pace()
         return error.reply
     return outcome.reply_at_once if database.is_atomic and isinstance(outcome, Blocked) else outcome

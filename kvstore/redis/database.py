@@ -1,4 +1,4 @@
-"""Typed keys and the headers of collections, over the records of one database; and the bounds of a command."""
+"""Typed keys and the headers of collections, over one database's records; and the bounds of a command."""
 
 import struct
 from collections.abc import Iterator, Sequence
@@ -61,7 +61,7 @@ class Collection(Struct):
 
 
 class Database:
-    """Commands reach `records` only through this, which counts their work and bytes. One serves many steps in turn."""
+    """Commands reach `records` only through this, which counts their work and bytes."""
 
     def __init__(self, records: Records, limits: Limits, protocol: int = 2) -> None:
         self.records = records
@@ -71,6 +71,8 @@ class Database:
         """Inside a MULTI or a script."""
         self.resume = b""
         """See `Unfinished`."""
+        self.overdue: list[bytes] = []
+        """The names of the keys that `find` has deleted."""
         self.work = 0
         self.written_bytes = 0
         self.reply_bytes = 0
@@ -87,6 +89,7 @@ class Database:
         self.work += 1 + len(record[0]) // _UNIT_BYTES
         if record[1] is not None and record[1] <= self.records.now_ms:
             self.drop(key, record[0])
+            self.overdue.append(name)
             return None
         return record
 
@@ -138,7 +141,7 @@ class Database:
         return Collection(name, kind, id_, deadline_ms, size, removed, first, last, value[_HEADER.size :])
 
     def create(self, name: bytes, kind: Kind) -> Collection:
-        """An empty collection for a name that is free. Ids are not used twice, so no removed record lies in its way."""
+        """An empty collection for a free name. Its id is new, so no removed record lies in its way."""
         id_ = (int.from_bytes(self.get(layout.LAST_ID) or b"") + 1).to_bytes(layout.ID_BYTES)
         self.put(layout.LAST_ID, id_)
         return Collection(name, kind, id_)
@@ -147,7 +150,7 @@ class Database:
         return self.collection(name, kind) or self.create(name, kind)
 
     def save(self, header: Collection) -> None:
-        """Writes the header, or deletes it if the caller has deleted all members. A stream stays when it is empty."""
+        """Writes the header, or deletes it if the caller has deleted all members. An empty stream stays."""
         if header.size == 0 and header.kind != Kind.STREAM:
             self.delete(layout.key_of(header.name))
             return
@@ -199,7 +202,7 @@ class Database:
     # Bounds
 
     def pace(self, work: int = 0) -> Sequence[None]:
-        """`yield from` this in every loop whose length the user decides. `work` is what was done without records."""
+        """`yield from` this in every loop whose length the user decides. `work` was done without records."""
         self.work += work
         if self.work < SLICE_WORK_MAX:
             return ()
@@ -207,7 +210,7 @@ class Database:
         return (PAUSE,)
 
     def count_reply(self, size_bytes: int, count: int = 1) -> None:
-        """Notes `count` strings of `size_bytes` in all for the reply, to refuse one that is too large early."""
+        """Notes `count` strings of `size_bytes` in all for the reply, to refuse a large one early."""
         self.reply_bytes += size_bytes + count * _REPLY_OVERHEAD_BYTES
         self.check_reply(self.reply_bytes)
 

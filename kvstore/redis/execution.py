@@ -30,8 +30,8 @@ def run_command(
 def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work[bytes]:
     """Returns the encoded reply of EXEC. The caller has checked the watches.
 
-    In place of a command there may be its encoded reply, if the connection has answered it. A command that fails does
-    not undo the others, unless it passes a limit: then nothing is written, and the reply is that error.
+    In place of a command there may be its encoded reply, if the connection has answered it. A command that
+    fails does not undo the others, unless it passes a limit: then nothing is written, and that is the reply.
     """
     database.written_bytes, database.is_atomic, database.resume = 0, True, b""
     mark = database.records.mark()

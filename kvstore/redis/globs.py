@@ -1,4 +1,4 @@
-"""The patterns of KEYS, SCAN and PSUBSCRIBE: `*`, `?`, `[a-c]`, `[^a]`, and `\\` before a character as it is."""
+"""The patterns of KEYS, SCAN and PSUBSCRIBE: `*`, `?`, `[a-c]`, `[^a]`, and a backslash to escape."""
 
 import re
 from collections.abc import Callable
@@ -12,13 +12,13 @@ PATTERN_BYTES_MAX: Final = 1024
 
 @lru_cache(maxsize=256)
 def matcher(pattern: bytes) -> Callable[[bytes], object]:
-    """A test of names, which takes `len(pattern) * len(name)` steps at most. Raises `CommandError` for a long one."""
+    """A test that takes `len(pattern) * len(name)` steps at most. A long pattern raises `CommandError`."""
     if len(pattern) > PATTERN_BYTES_MAX:
         raise CommandError(f"ERR the pattern has {len(pattern)} bytes, and the limit is {PATTERN_BYTES_MAX}")
     first, *others = _between_stars(pattern)
     if not others:
         return re.compile(first, re.DOTALL).fullmatch
-    # The earliest place of each middle part is as good as any, so atomic groups lose no match and never backtrack.
+    # The earliest place of a middle part is as good as any, so atomic groups lose no match.
     middle = b"".join(b"(?>.*?%b)" % part for part in others[:-1] if part)
     # As in Redis, only the single star matches the empty name.
     not_empty = b"" if pattern == b"*" else b"(?=.)"
@@ -48,7 +48,7 @@ def _between_stars(pattern: bytes) -> list[bytes]:
 
 
 def _class(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """The class that begins at `at`, after its bracket, and where it ends. The end of the pattern closes it too."""
+    """The class whose bracket stands before `at`, and where it ends. The pattern's end closes it too."""
     is_negated = pattern[at : at + 1] == b"^"
     at += is_negated
     ranges = b""

@@ -1,6 +1,6 @@
 """The keys and values of a database's records, below its prefix.
 
-    k, hash, name           a key: its type, then the string or the header of a collection. It has the deadline.
+    k, hash, name           a key: its kind, then the string or a collection's header. It has the deadline.
     m, id, ...              a member of the collection with that id
     s, id, ...              a second order of its members: by score in a sorted set, by position in a set
     n                       the last id given to a collection

@@ -12,8 +12,8 @@ Row: TypeAlias = tuple[bytes, bytes, int | None]
 class Records(Protocol):
     """Keys are without the database's prefix. Reads see earlier writes, and also records that are overdue.
 
-    Where nothing may be written, `put`, `delete` and `publish` raise an exception of the runner's own. It passes
-    through the commands, which catch only `CommandError`.
+    Where nothing may be written, `put`, `delete` and `publish` raise an exception of the runner's own.
+    It passes through the commands, which catch only `CommandError`.
     """
 
     @property
@@ -37,7 +37,7 @@ class Records(Protocol):
     def delete(self, key: bytes, /) -> None: ...
 
     def publish(self, channel: bytes, message: bytes, /) -> int:
-        """Sends the message once the writes are committed. Returns the number of receivers to tell the caller."""
+        """Sends the message once the writes are committed. Returns the number of its receivers."""
 
     def random(self, below: int, /) -> int:
         """A number from 0 to `below - 1`."""

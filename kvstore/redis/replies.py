@@ -50,7 +50,7 @@ class Push(Struct, frozen=True):
     items: Sequence["Reply"]
 
 
-Reply: TypeAlias = "bytes | int | Sequence[Reply] | Status | Error | Double | Verbatim | NullArray | Map | Pairs | Set | Push | None"
+Reply: TypeAlias = "bytes | int | _Simple | Sequence[Reply] | Map | Pairs | Set | Push | None"
 
 OK: Final = Status(b"OK")
 NULL_ARRAY: Final = NullArray()

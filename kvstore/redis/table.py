@@ -71,7 +71,8 @@ def command(name: str, arity: int, flags: str, keys: KeyPositions = ONE_KEY) -> 
 def declare(
     name: str, arity: int, flags: str, keys: KeyPositions = NO_KEYS, handler: Handler | None = None
 ) -> None:
-    assert name.encode() not in COMMANDS and set(flags.split()) <= FLAGS.keys(), name
+    assert name.encode() not in COMMANDS, name
+    assert set(flags.split()) <= FLAGS.keys(), name
     container, _, subcommand = name.partition("|")
     if subcommand:
         _CONTAINERS.add(container.encode())
