@@ -75,6 +75,8 @@ class Database:
         """The names of the keys that `find` has deleted."""
         self.work = 0
         self.written_bytes = 0
+        self._counted_bytes: dict[bytes, int] = {}
+        """What each record has added to `written_bytes`."""
         self.reply_bytes = 0
 
     # Keys
@@ -171,11 +173,11 @@ class Database:
         return None if record is None else record[0]
 
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:
-        self.count_write(len(key) + len(value))
+        self.count_write(len(key) + len(value), key)
         self.records.put(key, value, deadline_ms)
 
     def delete(self, key: bytes) -> None:
-        self.count_write(len(key))
+        self.count_write(len(key), key)
         self.records.delete(key)
 
     def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False) -> list[Row]:
@@ -221,9 +223,17 @@ class Database:
                 "ask for less at a time"
             )
 
-    def count_write(self, size_bytes: int) -> None:
+    def count_write(self, size_bytes: int, key: bytes | None = None) -> None:
+        """A record reaches the log once however often it is written, so it counts with its largest size."""
         self.work += 1 + size_bytes // _UNIT_BYTES
-        self.written_bytes += size_bytes + _WRITE_OVERHEAD_BYTES
+        size_bytes += _WRITE_OVERHEAD_BYTES
+        if not self.written_bytes:
+            self._counted_bytes.clear()
+        if key is not None:
+            counted_bytes = self._counted_bytes.get(key, 0)
+            size_bytes = max(size_bytes - counted_bytes, 0)
+            self._counted_bytes[key] = counted_bytes + size_bytes
+        self.written_bytes += size_bytes
         self.check_write(self.written_bytes)
 
     def check_write(self, size_bytes: int) -> None:

@@ -6,6 +6,7 @@ record counts only if the tree has its item.
 """
 
 import struct
+from hashlib import blake2b
 from typing import Final
 
 from kvstore.redis.database import Collection, Database
@@ -14,6 +15,9 @@ from kvstore.redis.outcomes import Work
 from kvstore.redis.tree import Tree
 
 SCORE_BYTES: Final = 8
+NAMED_BYTES_MAX: Final = 256
+"""The key of a longer member's record has its start and a digest, and the value has all of it after the
+score. Celery stores whole results as members."""
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
@@ -28,12 +32,12 @@ class SortedSet:
         self.tree = Tree(database, header)
 
     def score(self, member: bytes) -> float | None:
-        packed = self.database.get(self._key(member))
-        return unpack_score(packed) if packed is not None and self.is_live(member, packed) else None
+        value = self.database.get(self._key(member))
+        return unpack_score(value) if value is not None and self.is_live(member, value) else None
 
-    def is_live(self, member: bytes, packed_score: bytes) -> bool:
-        """Whether the member's record counts."""
-        return not self.tree.has_garbage or self._has(packed_score + member)
+    def is_live(self, member: bytes, value: bytes) -> bool:
+        """Whether the member's record, which has this value, counts."""
+        return not self.tree.has_garbage or self._has(value[:SCORE_BYTES] + member)
 
     def rank(self, member: bytes, score: float) -> int:
         return self.tree.rank(pack_score(score) + member)
@@ -47,7 +51,7 @@ class SortedSet:
             self.tree.replace(rank, rank + 1)
         rank, packed = self.rank(member, score), pack_score(score)
         self.tree.replace(rank, rank, [packed + member])
-        self.database.put(self._key(member), packed)
+        self.database.put(self._key(member), packed + member if len(member) > NAMED_BYTES_MAX else packed)
 
     def remove(self, start: int, stop: int) -> None:
         """Removes the members with these ranks."""
@@ -60,7 +64,8 @@ class SortedSet:
     def _release(self, item: bytes) -> None:
         """The member may have been added again since the item became garbage."""
         member = item[SCORE_BYTES:]
-        if self.database.get(self._key(member)) == item[:SCORE_BYTES] and not self._has(item):
+        value = self.database.get(self._key(member)) or b""
+        if value[:SCORE_BYTES] == item[:SCORE_BYTES] and not self._has(item):
             self._delete(member)
 
     def _has(self, item: bytes) -> bool:
@@ -73,6 +78,8 @@ class SortedSet:
         self.header.removed += 1
 
     def _key(self, member: bytes) -> bytes:
+        if len(member) > NAMED_BYTES_MAX:
+            member = member[:NAMED_BYTES_MAX] + blake2b(member, digest_size=32).digest()
         return self.header.members + hashed(member)
 
 

@@ -19,7 +19,7 @@ from kvstore.redis.table import ALL_KEYS, TWO_KEYS, Arguments, command
 _POSITION_BYTES: Final = 6
 
 
-class _Members:
+class Members:
     """One set. A missing key is an empty set, which is created by the first `add`."""
 
     def __init__(self, database: Database, name: bytes) -> None:
@@ -88,16 +88,16 @@ class _Members:
 
 @command("sadd", -3, "write")
 def sadd(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _change(database, arguments, _Members.add)
+    return _change(database, arguments, Members.add)
 
 
 @command("srem", -3, "write")
 def srem(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _change(database, arguments, _Members.remove)
+    return _change(database, arguments, Members.remove)
 
 
-def _change(database: Database, arguments: Arguments, change: Callable[[_Members, bytes], bool]) -> Work[int]:
-    members = _Members(database, arguments[0])
+def _change(database: Database, arguments: Arguments, change: Callable[[Members, bytes], bool]) -> Work[int]:
+    members = Members(database, arguments[0])
     changed = 0
     for member in arguments[1:]:
         changed += change(members, member)
@@ -108,17 +108,17 @@ def _change(database: Database, arguments: Arguments, change: Callable[[_Members
 
 @command("scard", 2, "readonly")
 def scard(database: Database, arguments: Arguments) -> Reply:
-    return _Members(database, arguments[0]).size
+    return Members(database, arguments[0]).size
 
 
 @command("sismember", 3, "readonly")
 def sismember(database: Database, arguments: Arguments) -> Reply:
-    return int(arguments[1] in _Members(database, arguments[0]))
+    return int(arguments[1] in Members(database, arguments[0]))
 
 
 @command("smismember", -3, "readonly")
 def smismember(database: Database, arguments: Arguments) -> Work[Reply]:
-    members = _Members(database, arguments[0])
+    members = Members(database, arguments[0])
     answers = []
     for member in arguments[1:]:
         answers.append(int(member in members))
@@ -128,7 +128,7 @@ def smismember(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("smembers", 2, "readonly")
 def smembers(database: Database, arguments: Arguments) -> Work[Reply]:
-    members = _Members(database, arguments[0])
+    members = Members(database, arguments[0])
     database.count_reply(0, members.size)
     found: list[bytes] = []
     for page in members.pages():
@@ -140,12 +140,12 @@ def smembers(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("smove", 4, "write", TWO_KEYS)
 def smove(database: Database, arguments: Arguments) -> Reply:
-    source, member = _Members(database, arguments[0]), arguments[2]
+    source, member = Members(database, arguments[0]), arguments[2]
     if not source.size:
         return 0
     if arguments[0] == arguments[1]:
         return int(member in source)
-    target = _Members(database, arguments[1])
+    target = Members(database, arguments[1])
     if not source.remove(member):
         return 0
     target.add(member)
@@ -159,7 +159,7 @@ def spop(database: Database, arguments: Arguments) -> Work[Reply]:
     if len(arguments) > 2:
         raise CommandError(SYNTAX_ERROR)
     wanted = count(arguments[1]) if len(arguments) > 1 else 1
-    members = _Members(database, arguments[0])
+    members = Members(database, arguments[0])
     popped = []
     for _ in range(min(wanted, members.size)):
         member = members.at(database.records.random(members.size))
@@ -176,7 +176,7 @@ def srandmember(database: Database, arguments: Arguments) -> Work[Reply]:
     if len(arguments) > 2:
         raise CommandError(SYNTAX_ERROR)
     wanted = picks.parse_count(arguments[1]) if len(arguments) > 1 else 1
-    members = _Members(database, arguments[0])
+    members = Members(database, arguments[0])
     picked = []
     for position in picks.positions(database, members.size, wanted if members.size else 0):
         picked.append(members.at(position))
@@ -189,7 +189,7 @@ def srandmember(database: Database, arguments: Arguments) -> Work[Reply]:
 def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
     """The cursor is a position, and goes down. Members move only down, so none slips past it."""
     cursor = cursors.parse_cursor(arguments[1])
-    members = _Members(database, arguments[0])
+    members = Members(database, arguments[0])
     if not members.size:
         return [b"0", []]
     options = cursors.parse_options(arguments[2:])
@@ -212,28 +212,28 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
 # Several sets
 
 _Take = Callable[[bytes], object]
-_Operation = Callable[[Database, list[_Members], _Take], Work[None]]
+_Operation = Callable[[Database, list[Members], _Take], Work[None]]
 """Gives each member of the result to the function, perhaps more than once."""
 
 
-def _union(database: Database, sets: list[_Members], take: _Take) -> Work[None]:
+def _union(database: Database, sets: list[Members], take: _Take) -> Work[None]:
     for members in sets:
         yield from _select(database, members, [], take, is_in_others=True)
         yield from database.pace(1)
 
 
-def _intersection(database: Database, sets: list[_Members], take: _Take) -> Work[None]:
+def _intersection(database: Database, sets: list[Members], take: _Take) -> Work[None]:
     smallest = min(sets, key=lambda members: members.size)
     others = [members for members in sets if members is not smallest]
     return _select(database, smallest, others, take, is_in_others=True)
 
 
-def _difference(database: Database, sets: list[_Members], take: _Take) -> Work[None]:
+def _difference(database: Database, sets: list[Members], take: _Take) -> Work[None]:
     return _select(database, sets[0], sets[1:], take, is_in_others=False)
 
 
 def _select(
-    database: Database, members: _Members, others: list[_Members], take: _Take, *, is_in_others: bool
+    database: Database, members: Members, others: list[Members], take: _Take, *, is_in_others: bool
 ) -> Work[None]:
     """Takes the members that are in all of the others, or in none."""
     for page in members.pages():
@@ -252,7 +252,7 @@ def _combine(
 ) -> Work[list[bytes]]:
     sets = []
     for name in names:
-        sets.append(_Members(database, name))
+        sets.append(Members(database, name))
         yield from database.pace()
     result: dict[bytes, None] = {}
 

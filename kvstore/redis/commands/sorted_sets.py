@@ -1,25 +1,35 @@
 """Sorted sets."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, Literal, TypeAlias
 
-from kvstore.redis import pops
+from kvstore.redis import cursors, pops
 from kvstore.redis.arguments import FLOAT, SYNTAX_ERROR, count, double, integer
+from kvstore.redis.commands.sets import Members
 from kvstore.redis.database import Database
 from kvstore.redis.layout import Kind
 from kvstore.redis.outcomes import Blocked, Outcome, Work
-from kvstore.redis.replies import NULL_ARRAY, CommandError, Double, Pairs, Reply
+from kvstore.redis.records import Row
+from kvstore.redis.replies import NULL_ARRAY, CommandError, Double, Pairs, Reply, format_double
 from kvstore.redis.scores import SCORE_BYTES, SortedSet, unpack_score
 from kvstore.redis.table import Arguments, command
 from kvstore.redis.tree import positions
 
 _By: TypeAlias = Literal["rank", "score", "lex"]
+_Aggregate: TypeAlias = Callable[[float, float], float]
 _Span: TypeAlias = Callable[[SortedSet], tuple[int, int]]
 """Gives the first rank of a range, and the one after its last."""
 
+_HELD_OVERHEAD_BYTES: Final = 48
+"""Less than a member takes in the writes, beside its own bytes."""
 _ENDS: Final = (b"min", b"max")
+_AGGREGATES: Final[dict[bytes, _Aggregate]] = {
+    b"sum": lambda a, b: _zero_for_nan(a + b),
+    b"min": min,
+    b"max": max,
+}
 _ADD_OPTIONS: Final = (b"nx", b"xx", b"gt", b"lt", b"ch", b"incr")
 
 
@@ -40,7 +50,6 @@ def zadd(database: Database, arguments: Arguments) -> Work[Reply]:
     size, changed = zset.tree.size, 0
     score: float | None = None
     for given, member in zip(scores, words[1::2], strict=True):
-        database.check_member(member)
         old = zset.score(member)
         score = _new_score(old, given, options)
         if score is not None and score != old:
@@ -140,6 +149,25 @@ def _rank(database: Database, arguments: Arguments, reverse: bool) -> Reply:
         return None
     rank = zset.rank(member, score)
     return zset.tree.size - 1 - rank if reverse else rank
+
+
+@command("zscan", -3, "readonly")
+def zscan(database: Database, arguments: Arguments) -> Work[Reply]:
+    cursor, zset = cursors.parse_cursor(arguments[1]), _find(database, arguments[0])
+    if zset is None:
+        return [b"0", []]
+    options, walk = cursors.parse_options(arguments[2:]), cursors.Walk.of_members(database, zset.header)
+    found: list[bytes] = []
+
+    def take(row: Row) -> None:
+        key, value, _ = row
+        member = value[SCORE_BYTES:] or walk.name_of(key)
+        if cursors.matches(database, options.pattern, member) and zset.is_live(member, value):
+            found.extend((member, format_double(unpack_score(value))))
+            database.count_reply(len(member) + len(found[-1]), 2)
+
+    cursor = yield from walk.page(cursor, cursors.page_size(zset.tree.size, options), take)
+    return [b"%d" % cursor, found]
 
 
 # Ranges
@@ -369,6 +397,94 @@ def _pop_first(database: Database, pop: pops.MultiPop) -> Work[tuple[bytes, list
             return name, (yield from _flat(database, items, has_scores=True))
         yield from database.pace()
     return None
+
+
+# Unions and intersections
+
+
+def _store_keys(words: Arguments) -> Arguments:
+    return [words[1], *pops.counted_keys(2, words)]
+
+
+@command("zunionstore", -4, "write", _store_keys)
+def zunionstore(database: Database, arguments: Arguments) -> Work[Reply]:
+    return _combine(database, arguments, "zunionstore", is_union=True)
+
+
+@command("zinterstore", -4, "write", _store_keys)
+def zinterstore(database: Database, arguments: Arguments) -> Work[Reply]:
+    return _combine(database, arguments, "zinterstore", is_union=False)
+
+
+def _combine(database: Database, arguments: Arguments, name: str, is_union: bool) -> Work[Reply]:
+    source_count = integer(arguments[1])
+    if source_count < 1:
+        raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
+    if source_count > len(arguments) - 2:
+        raise CommandError(SYNTAX_ERROR)
+    sources = []
+    for key in arguments[2 : 2 + source_count]:
+        sources.append(_source(database, key))
+        yield from database.pace()
+    weights, aggregate = _combine_options(arguments[2 + source_count :], source_count)
+    scores: dict[bytes, float] = {}
+    size_bytes = 0
+    # The smallest first, as in Redis: the order of a sum decides how it is rounded.
+    for turn, at in enumerate(sorted(range(source_count), key=lambda at: sources[at][0])):
+        earlier, scores = scores, scores if is_union else {}
+        may_add = is_union or turn == 0
+        for member, score in sources[at][1]:
+            weighted = _zero_for_nan(weights[at] * score) if may_add else weights[at] * score
+            if member in earlier:
+                scores[member] = aggregate(earlier[member], weighted)
+            elif may_add:
+                scores[member] = weighted
+                size_bytes += len(member) + _HELD_OVERHEAD_BYTES
+                database.check_write(size_bytes)
+            yield from database.pace(1)
+    database.remove(arguments[0])
+    if scores:
+        target = SortedSet(database, database.create(arguments[0], Kind.ZSET))
+        for member, score in scores.items():
+            target.set(member, score, None)
+            yield from database.pace()
+        yield from target.save()
+    return len(scores)
+
+
+def _source(database: Database, name: bytes) -> tuple[int, Iterator[tuple[bytes, float]]]:
+    """The size of a sorted set, and its members with their scores. A plain set has the score 1."""
+    record = database.find(name)
+    if record is not None and record[0][0] == Kind.SET:
+        members = Members(database, name)
+        return members.size, ((member, 1.0) for page in members.pages() for member in page)
+    if (zset := _find(database, name)) is None:
+        return 0, iter(())
+    items = (item for _, run in zset.tree.runs(0, zset.tree.size) for item in run)
+    return zset.tree.size, ((item[SCORE_BYTES:], unpack_score(item)) for item in items)
+
+
+def _combine_options(words: Arguments, source_count: int) -> tuple[list[float], _Aggregate]:
+    weights, aggregate, at = [1.0] * source_count, _AGGREGATES[b"sum"], 0
+    while at < len(words):
+        option, at = words[at].lower(), at + 1
+        if option == b"weights" and at + source_count <= len(words):
+            weights = [
+                double(word, "ERR weight value is not a float") for word in words[at : at + source_count]
+            ]
+            at += source_count
+        elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
+            aggregate, at = _AGGREGATES[words[at].lower()], at + 1
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    return weights, aggregate
+
+
+def _zero_for_nan(score: float) -> float:
+    return 0.0 if math.isnan(score) else score
+
+
+# Shared
 
 
 def _flat(database: Database, items: list[bytes], has_scores: bool) -> Work[list[Reply]]:

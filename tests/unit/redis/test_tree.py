@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.redis import layout, tree
 from kvstore.redis.calls import call
+from kvstore.redis.execution import run_multi
 from kvstore.redis.layout import Kind
 from kvstore.redis.outcomes import finish
 from kvstore.redis.replies import Double, TooLarge
@@ -116,6 +117,11 @@ def test_members_in_garbage_are_gone_and_can_return(small_pages, seed):
             kept = {member: score for member, score in model.items() if score > limit}
             assert redis("ZREMRANGEBYSCORE", "k", 0, limit) == len(model) - len(kept)
             model = kept
+        cursor, scanned = redis("ZSCAN", "k", 0)
+        while cursor != b"0":
+            cursor, more = redis("ZSCAN", "k", cursor, "COUNT", 50)
+            scanned += more
+        assert sorted(scanned[::2]) == sorted(model)
         members = [b"%d" % number for number in range(150)]
         assert redis("ZMSCORE", "k", *members) == [Double(model[m]) if m in model else None for m in members]
     while opened(redis, Kind.ZSET).has_garbage:
@@ -214,6 +220,20 @@ def test_a_reply_that_is_too_large_is_refused_early(queue, words):
     with pytest.raises(TooLarge, match="reply_bytes_max"):
         queue(*words)
     assert queue.records.steps - steps < 20
+
+
+def test_a_page_that_a_transaction_rewrites_counts_once():
+    redis = MemoryRedis(write_bytes_max=60_000)
+    pushes = [[b"RPUSH", b"k", job(number)] for number in range(1000)]
+    assert finish(run_multi(redis.database, pushes)).endswith(b":1000\r\n")
+
+
+def test_a_long_member_is_not_part_of_a_key():
+    redis, one, other = MemoryRedis(), b"x" * 99_000 + b"1", b"x" * 99_000 + b"2"
+    assert redis("ZADD", "k", 2, one, 2, other) == 2
+    assert max(map(len, redis.records.rows)) < 400
+    assert redis("ZSCAN", "k", 0, "MATCH", "*2") == [b"0", [other, b"2"]]
+    assert [redis("ZRANK", "k", other), redis("ZREM", "k", one), redis("ZRANK", "k", other)] == [1, 1, 0]
 
 
 def test_stream_ids_rise_when_the_clock_falls():
