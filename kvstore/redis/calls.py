@@ -4,8 +4,8 @@ from types import GeneratorType
 from typing import cast
 
 from kvstore.redis.database import Database
-from kvstore.redis.outcomes import Blocked, Outcome, Work
-from kvstore.redis.replies import CommandError, TooLarge
+from kvstore.redis.outcomes import PAUSE, Blocked, Outcome, Work
+from kvstore.redis.replies import CommandError, Encoded, Reply, Status, TooLarge, encode, encode_in_pieces
 from kvstore.redis.table import Arguments, lookup
 
 
@@ -32,3 +32,19 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
             yield from database.pace()
         return error.reply
     return outcome.reply_at_once if database.is_atomic and isinstance(outcome, Blocked) else outcome
+
+
+def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
+    """`size_bytes` of the limit are taken already."""
+    if type(reply) in (bytes, int, Status, Encoded):
+        encoded = encode(reply, database.protocol)
+        database.check_reply(size_bytes + len(encoded))
+        return encoded
+    pieces: list[bytes] = []
+    for piece in encode_in_pieces(reply, database.protocol):
+        size_bytes += len(piece)
+        database.check_reply(size_bytes)
+        if pieces:
+            yield PAUSE
+        pieces.append(piece)
+    return b"".join(pieces)

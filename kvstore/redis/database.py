@@ -69,6 +69,10 @@ class Database:
         self.protocol = protocol
         self.is_atomic = False
         """Inside a MULTI or a script."""
+        self.has_run_script = False
+        """In this MULTI."""
+        self.keeps_scripts = True
+        """Only database 0 has the loaded scripts."""
         self.resume = b""
         """See `Unfinished`."""
         self.overdue: list[bytes] = []

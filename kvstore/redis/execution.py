@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import cast
 
 import kvstore.redis.commands  # noqa: F401 - fills the table
-from kvstore.redis.calls import call
+from kvstore.redis.calls import call, encode_paced
 from kvstore.redis.database import Database
-from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
-from kvstore.redis.replies import Reply, Status, TooLarge, encode, encode_in_pieces
+from kvstore.redis.outcomes import Blocked, Unfinished, Work
+from kvstore.redis.replies import Reply, TooLarge, encode
 from kvstore.redis.table import Arguments
 
 
@@ -21,7 +21,7 @@ def run_command(
         outcome = yield from call(database, words)
         if isinstance(outcome, Blocked | Unfinished):
             return outcome
-        return (yield from _encode(database, outcome, 0))
+        return (yield from encode_paced(database, outcome, 0))
     except TooLarge as error:
         database.records.undo(mark)
         return encode(error.reply, database.protocol)
@@ -34,6 +34,7 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
     fails does not undo the others, unless it passes a limit: then nothing is written, and that is the reply.
     """
     database.written_bytes, database.is_atomic, database.resume = 0, True, b""
+    database.has_run_script = False
     mark = database.records.mark()
     parts = [b"*%d\r\n" % len(commands)]
     size_bytes = len(parts[0])
@@ -43,7 +44,7 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
                 parts.append(words)
             else:
                 reply = cast("Reply", (yield from call(database, words)))
-                parts.append((yield from _encode(database, reply, size_bytes)))
+                parts.append((yield from encode_paced(database, reply, size_bytes)))
             size_bytes += len(parts[-1])
             database.check_reply(size_bytes)
             yield from database.pace(1)
@@ -51,19 +52,3 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
         database.records.undo(mark)
         return encode(error.reply, database.protocol)
     return b"".join(parts)
-
-
-def _encode(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
-    """`size_bytes` of the limit are taken already."""
-    if type(reply) in (bytes, int, Status):
-        encoded = encode(reply, database.protocol)
-        database.check_reply(size_bytes + len(encoded))
-        return encoded
-    pieces: list[bytes] = []
-    for piece in encode_in_pieces(reply, database.protocol):
-        size_bytes += len(piece)
-        database.check_reply(size_bytes)
-        if pieces:
-            yield PAUSE
-        pieces.append(piece)
-    return b"".join(pieces)

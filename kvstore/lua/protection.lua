@@ -1,0 +1,98 @@
+-- The globals that a script sees. Nothing that it can reach from them outlasts its run.
+--
+-- Lua 5.1 has no read-only tables. So a script gets empty stand-ins, whose metatables read from the real
+-- tables and refuse to write. `table.insert` ignores metatables, so the stand-ins are emptied after each run.
+
+local host = ...
+local READ_ONLY = "Attempt to modify a readonly table"
+local stand_ins = {}
+
+local function refuse_write() error(READ_ONLY, 2) end
+
+local function protect(real)
+  local stand_in = setmetatable({}, {__index = real, __newindex = refuse_write, __metatable = false})
+  stand_ins[stand_in] = true
+  return stand_in
+end
+
+local function refusing_stand_ins(write)
+  return function(target, ...)
+    if stand_ins[target] then error(READ_ONLY, 0) end
+    return write(target, ...)
+  end
+end
+
+-- A script must not survive its memory limit by catching the error.
+local function unless_out_of_memory(is_ok, ...)
+  if not is_ok and type((...)) == "string" and string.find((...), "not enough memory$") then
+    host.out_of_memory()
+  end
+  return is_ok, ...
+end
+
+-- As in Redis, `pcall` gives the text of an error reply, and not its table.
+local function with_error_text(is_ok, ...)
+  if not is_ok and type((...)) == "table" and type((...).err) == "string" then return false, (...).err end
+  return is_ok, ...
+end
+
+local globals = {_VERSION = _VERSION}
+for name in string.gmatch(
+  "assert error gcinfo getmetatable ipairs next pairs rawequal rawget select tonumber tostring type unpack", "%a+"
+) do
+  globals[name] = _G[name]
+end
+local environment = protect(globals)
+globals._G = environment
+globals.rawset = refusing_stand_ins(rawset)
+globals.setmetatable = refusing_stand_ins(setmetatable)
+
+function globals.pcall(...) return with_error_text(unless_out_of_memory(pcall(...))) end
+
+function globals.xpcall(...) return unless_out_of_memory(xpcall(...)) end
+
+function globals.collectgarbage(option, ...)
+  if option ~= nil and option ~= "collect" and option ~= "count" and option ~= "step" then
+    error("collectgarbage takes only 'collect', 'count' and 'step'", 2)
+  end
+  return collectgarbage(option, ...)
+end
+
+-- Lua does not verify bytecode, which could therefore read and write any memory.
+function globals.loadstring(source, name)
+  if string.byte(source) == 27 then return nil, "bytecode cannot be loaded" end
+  local compiled, problem = unless_out_of_memory(loadstring(source, name))
+  if not compiled then return nil, problem end
+  return setfenv(compiled, environment)
+end
+
+function globals.load(read, name)
+  local pieces = {}
+  for piece in read do
+    if piece == "" then break end
+    pieces[#pieces + 1] = piece
+  end
+  return globals.loadstring(table.concat(pieces), name or "=(load)")
+end
+
+local NOT_BUILT = {cmsgpack = true, struct = true, getfenv = true, setfenv = true}
+setmetatable(globals, {
+  __index = function(_, name)
+    if NOT_BUILT[name] then error("'" .. name .. "' is not available in this server's scripts", 2) end
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+  end,
+})
+
+local resume = coroutine.resume
+function coroutine.resume(...) return unless_out_of_memory(resume(...)) end
+string.dump = nil
+for _, name in ipairs({"coroutine", "math", "string", "table"}) do globals[name] = protect(_G[name]) end
+getmetatable("").__metatable = protect({__index = globals.string})
+
+local function clean()
+  for stand_in in next, stand_ins do
+    for key in next, stand_in do rawset(stand_in, key, nil) end
+  end
+end
+
+return {globals = globals, protect = protect, clean = clean, unless_out_of_memory = unless_out_of_memory}
