@@ -24,7 +24,7 @@ from kvstore.runtime.protocols import Runtime
 log = logging.getLogger(__name__)
 
 _QUICK_ANSWER_MS: Final = 1
-"""A script's next call mostly comes within microseconds. Waiting for it costs less than a turn of the loop."""
+"""A script's next call mostly comes within microseconds. To wait costs less than a turn of the loop."""
 _HOLD_S_MAX: Final = 0.004
 """After so long without a turn of the loop, answers come through the loop."""
 _FRAME_BYTES_MAX: Final = 9 << 20
@@ -32,7 +32,9 @@ _READ_BYTES: Final = 64 << 10
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 _INHERITED: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """Python may need these variables to start. Others may hold secrets."""
-_PROGRAM: Final = "import sys; sys.path[:] = sys.argv[2:]; from kvstore.lua.child import main; main(int(sys.argv[1]))"
+_PROGRAM: Final = (
+    "import sys; sys.path[:] = sys.argv[2:]; from kvstore.lua.child import main; main(int(sys.argv[1]))"
+)
 _decode: Final = msgpack.Decoder(Ready | Log | Call | Finished | Invalid | Killed).decode
 
 

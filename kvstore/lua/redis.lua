@@ -4,7 +4,7 @@ local host, protection, resp, random, cjson, bit = ...
 local globals, call_node = protection.globals, host.call
 local select, type = select, type
 local SCRIPT_NAME = "@user_script"
-local LOG_BYTES_MAX = 1024
+local LOG_BYTES_MAX, FRAMES_MAX = 1024, 2000
 local script_protocol
 
 local function fail(text) error({err = "ERR " .. text}) end
@@ -99,7 +99,7 @@ end
 local failed_line
 
 local function note_line(problem)
-  for level = 2, 100 do
+  for level = 2, FRAMES_MAX do
     local frame = debug.getinfo(level, "Sl")
     if not frame then break end
     if frame.source == SCRIPT_NAME then

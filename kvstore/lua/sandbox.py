@@ -1,4 +1,4 @@
-"""A Lua interpreter in which scripts reach nothing but `redis.call`. It limits their memory, but not their time."""
+"""A Lua interpreter whose only way out is `redis.call`. It limits a script's memory, but not its time."""
 
 from __future__ import annotations
 
@@ -123,7 +123,9 @@ def _prepared(source: bytes) -> bytes:
     Our libraries are Lua functions, and a tail call of one would lose the line that an error has to name."""
     if source.startswith(b"#!"):
         source = b"--" + source
-    return _STRING_COMMENT_OR_TAIL_CALL.sub(lambda found: b"return nil or" if found["tail_call"] else found[0], source)
+    return _STRING_COMMENT_OR_TAIL_CALL.sub(
+        lambda found: b"return nil or" if found["tail_call"] else found[0], source
+    )
 
 
 def _sha1hex(text: bytes) -> bytes:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from kvstore.config import Config, config_hash, split_address
+from kvstore.config.extras import has_redis_extra
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
 from kvstore.http.server import HttpLimits, HttpServer, TlsPort
@@ -50,6 +51,7 @@ from kvstore.types import NodeId
 
 if TYPE_CHECKING:
     from kvstore.server.etcd_listener import EtcdListener
+    from kvstore.service.redis.scripts import Interpreter
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +110,7 @@ class Server:
         view = NodeView(node, self._links)
         control = ClusterControl(node, view)
         api = build_api(node.router, view, control, config, self._runtime, node.watches, node.access)
+        api.service.backend.start_interpreter = self._start_interpreter
         self._files_problem = ""
         self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())
@@ -134,6 +137,11 @@ class Server:
         from kvstore.server.etcd_listener import EtcdListener
 
         return EtcdListener(service, self._http)
+
+    def _start_interpreter(self) -> Interpreter | None:
+        from kvstore.lua.process import LuaProcess
+
+        return LuaProcess(self._runtime, self._config.redis.script_bytes_max) if has_redis_extra() else None
 
     def _make_engines(self) -> Engines:
         storage = self._config.storage

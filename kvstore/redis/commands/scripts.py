@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. A handler yields requests to a Lua interpreter, and runs the commands that the script calls.
+"""EVAL and SCRIPT. A handler yields requests to a Lua interpreter, and runs the commands that it calls.
 
 Those that need it have the flag `write`, because only a shard's leader has an interpreter.
 """
@@ -101,7 +101,9 @@ def script_flush(database: Database, arguments: Arguments) -> Work[Reply]:
 def function_flush(database: Database, arguments: Arguments) -> Reply:
     """No function can be loaded, so there is nothing to delete."""
     if len(arguments) > 1:
-        raise CommandError("ERR unknown subcommand or wrong number of arguments for 'flush'. Try FUNCTION HELP.")
+        raise CommandError(
+            "ERR unknown subcommand or wrong number of arguments for 'flush'. Try FUNCTION HELP."
+        )
     if not _is_flush_mode(arguments):
         raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
     return OK

@@ -6,13 +6,15 @@ script, and ends when a script is killed or none has come for a while.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.redis.lua_messages import Call, Killed, LuaAnswer, LuaRequest, Resume
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.runtime.protocols import Runtime
-from kvstore.types import NodeId, ShardId
+from kvstore.types import ShardId
+
+if TYPE_CHECKING:
+    from kvstore.service.backend import Backend
 
 START_S_MAX: Final = 10.0
 IDLE_S_MAX: Final = 300.0
@@ -30,15 +32,9 @@ class Interpreter(Protocol):
 
 
 class Scripts:
-    """`start_interpreter` returns None if `lupa` is not installed."""
-
-    def __init__(
-        self, runtime: Runtime, me: NodeId, ms_max: int, start_interpreter: Callable[[], Interpreter | None]
-    ) -> None:
-        self._runtime = runtime
-        self._me = me
-        self._ms_max = ms_max
-        self._start_interpreter = start_interpreter
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
         self._hosted: dict[ShardId, _Timed] = {}
 
     def ask(self, shard: ShardId, request: LuaRequest) -> Promise[LuaAnswer]:
@@ -53,13 +49,15 @@ class Scripts:
         return spawn(self._start_and_ask(shard, request))
 
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
-        interpreter = self._start_interpreter()
+        interpreter = self._backend.start_interpreter()
         if interpreter is None:
             return Killed(
-                f"node {self._me} leads this database, and needs lupa for scripts. "
+                f"node {self._backend.view.me} leads this database, and needs lupa for scripts. "
                 "In kvstore's source directory there: pip install '.[redis]'"
             )
-        timed = self._hosted[shard] = _Timed(self._runtime, interpreter, self._ms_max)
+        timed = self._hosted[shard] = _Timed(
+            self._runtime, interpreter, self._backend.config.redis.script_ms_max
+        )
         timer = self._runtime.call_later(
             START_S_MAX, interpreter.kill, f"the Lua process did not start within {START_S_MAX:g} s"
         )
