@@ -62,7 +62,7 @@ class LuaProcess:
             self._send()
             if self._unsent and self._socket is not None:
                 self._loop.add_writer(self._socket, self._send_rest)
-            elif self.is_alive and self._may_hold() and self._poll.poll(_QUICK_ANSWER_MS):
+            elif self._socket is not None and self._may_hold() and self._poll.poll(_QUICK_ANSWER_MS):
                 self._receive()
         return self._answer
 

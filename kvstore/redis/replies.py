@@ -26,6 +26,12 @@ class Verbatim(Struct, frozen=True):
     text: bytes
 
 
+class Encoded(Struct, frozen=True):
+    """A reply that is in the connection's protocol already: the result of a script."""
+
+    text: bytes
+
+
 class NullArray(Struct, frozen=True):
     """Differs from `None` only in RESP2."""
 
@@ -50,7 +56,7 @@ class Push(Struct, frozen=True):
     items: Sequence["Reply"]
 
 
-Reply: TypeAlias = "bytes | int | _Simple | Sequence[Reply] | Map | Pairs | Set | Push | None"
+Reply: TypeAlias = "bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None"
 
 OK: Final = Status(b"OK")
 NULL_ARRAY: Final = NullArray()
@@ -115,6 +121,8 @@ def _open(reply: Reply, is_resp3: bool) -> tuple[bytes, Iterator[Reply] | None]:
             return b"+%b\r\n" % _one_line(text), None
         case Error(text):
             return b"-%b\r\n" % _one_line(text), None
+        case Encoded(text):
+            return text, None
         case NullArray():
             return b"_\r\n" if is_resp3 else b"*-1\r\n", None
         case Double(value):
