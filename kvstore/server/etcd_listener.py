@@ -5,11 +5,7 @@ Importing this module needs the extra `etcd`.
 
 from __future__ import annotations
 
-import asyncio
 import math
-import socket
-from contextlib import suppress
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -21,10 +17,8 @@ from kvstore.ports.etcd.frame_meter import PREFACE
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.json_api import JsonApi
+from kvstore.server.side_port import SideConnection, export_connections
 from kvstore.service.service import Service
-
-KEEPALIVE_S: Final = 30
-"""Connections may be idle for ever. After this time, TCP checks whether the peer's machine is still there."""
 
 
 class EtcdListener(HttpServer):
@@ -38,15 +32,7 @@ class EtcdListener(HttpServer):
         config, metrics = service.backend.config, service.backend.metrics
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self.grpc_connections: dict[http2.Http2, None] = {}
-        connections = metrics.gauge("kv_etcd_connections", "Open connections of the etcd port.")
-        dropped = metrics.counter(
-            "kv_etcd_connections_dropped_total", "Connections of the etcd port closed by a limit or an error."
-        )
-
-        def fill() -> None:
-            connections.of().value, dropped.of().value = self.connection_count, self.dropped
-
-        metrics.on_scrape(fill)
+        export_connections(self, metrics, "etcd")
 
     def _new_connection(self) -> Connection:
         return _EtcdConnection(self)
@@ -58,7 +44,7 @@ class EtcdListener(HttpServer):
         self.port.end_overdue_calls()
 
 
-class _EtcdConnection(Connection):
+class _EtcdConnection(SideConnection):
     """Passes the events of its transport to HTTP/2 between the preface and `hang_up`, and is an ordinary
     HTTP/1.1 connection otherwise. Implements `http2.Socket`."""
 
@@ -68,14 +54,6 @@ class _EtcdConnection(Connection):
         self._opening: bytes | None = b""
         """The input so far, while it may still become the preface."""
         self._http2: http2.Http2 | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        with suppress(OSError):
-            raw = transport.get_extra_info("socket")
-            raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            if hasattr(socket, "TCP_KEEPIDLE"):
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
-        super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
         if self._opening is not None:
@@ -147,21 +125,6 @@ class _EtcdConnection(Connection):
             self.since_s = self._listener.now_s
             transport.write(content)
 
-    def hold_input(self, is_held: bool) -> None:
-        if transport := self._open_transport():
-            (transport.pause_reading if is_held else transport.resume_reading)()
-
     def hang_up(self, *, is_dropped: bool) -> None:
-        self._listener.dropped += is_dropped
         self._leave_grpc()
-        self._is_refusing = self.is_lingering = True
-        if transport := self._open_transport():
-            transport.resume_reading()
-            try:
-                self._close_after_answer()
-            except OSError:
-                transport.abort()
-
-    def _open_transport(self) -> asyncio.Transport | None:
-        """uvloop raises on the use of a closed transport, but reports the loss only in its next turn."""
-        return None if self.transport is None or self.transport.is_closing() else self.transport
+        super().hang_up(is_dropped=is_dropped)

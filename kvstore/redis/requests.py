@@ -1,0 +1,190 @@
+"""Parses what Redis' clients send: arrays of bulk strings, and inline commands.
+
+The result does not depend on how the bytes are cut into pieces. Memory is used only for bytes that have
+arrived, never for a length that was announced.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+LINE_BYTES_MAX: Final = 65_536
+"""Of an inline command, and of a line that announces a length."""
+ARGUMENTS_MAX: Final = (1 << 31) - 1
+BULK_BYTES_MAX: Final = 512 << 20
+"""Above these two, a number is a protocol error, as in Redis. The parser's `bytes_max` is far lower."""
+UNTRUSTED_ARGUMENTS_MAX: Final = 10
+UNTRUSTED_BULK_BYTES_MAX: Final = 16_384
+ARGUMENT_BYTES: Final = 16
+"""What each argument counts beside its length, so that a limit in bytes also bounds their number."""
+
+_STAR: Final = ord("*")
+_COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENTS_MAX + 1)}
+_LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
+"""The usual lines, which need no further check."""
+_NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_WORD: Final = re.compile(
+    rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""", re.DOTALL
+)
+"""A word of an inline command. It may end with a part in quotes."""
+_ESCAPE: Final = re.compile(rb"\\(?:x([0-9A-Fa-f]{2})|(.))", re.DOTALL)
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class ProtocolError(Exception):
+    """The rest of the input cannot be read. The argument is Redis' text for the reason."""
+
+
+class Oversized(NamedTuple):
+    """A command above the limit. It was read to its end and dropped, so the connection can go on."""
+
+    byte_count: int
+
+
+class Parser:
+    """Call `take` until it returns None, and only then `feed` the next piece."""
+
+    __slots__ = (
+        "_arguments",
+        "_at",
+        "_buffer",
+        "_bytes_max",
+        "_length",
+        "_missing_bytes",
+        "_missing_count",
+        "_pieces",
+        "command_bytes",
+    )
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._buffer = b""
+        self._at = 0
+        self._arguments: list[bytes] = []
+        self._missing_count = 0
+        """Arguments that the present command still lacks."""
+        self._length = 0
+        self._missing_bytes = 0
+        self._pieces = bytearray()
+        """The length, the missing bytes and the start of an argument that spans several pieces."""
+        self.command_bytes = 0
+        """The size of the command that `take` has returned or is reading."""
+
+    @property
+    def is_inside_command(self) -> bool:
+        """Meaningful after `take` has returned None."""
+        return self._missing_count > 0 or self._at < len(self._buffer)
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the input that has arrived and has not been returned."""
+        unread = len(self._buffer) - self._at
+        if not self._missing_count or self.command_bytes > self._bytes_max:
+            return unread
+        return unread + self.command_bytes - self._missing_bytes
+
+    def feed(self, piece: bytes) -> None:
+        self._buffer, self._at = self._buffer[self._at :] + piece, 0
+        if not self._missing_bytes:
+            return
+        self._at = min(self._missing_bytes, len(piece))
+        self._missing_bytes -= self._at
+        if self.command_bytes <= self._bytes_max:
+            self._pieces += memoryview(piece)[: self._at]
+        if not self._missing_bytes:
+            # An empty argument stands for a dropped one, so that `take` sees that a command has begun.
+            self._arguments.append(bytes(memoryview(self._pieces)[: self._length]))
+            self._pieces = bytearray()
+            self._missing_count -= 1
+
+    def take(self, is_trusted: bool = True) -> list[bytes] | Oversized | None:
+        """Return the next command, or None if it has not arrived whole. A client that must still
+        authenticate is not trusted, and has tighter limits. Raises: ProtocolError."""
+        buffer, at = self._buffer, self._at
+        arguments, missing, size = self._arguments, self._missing_count, self.command_bytes
+        end, bytes_max = len(buffer), self._bytes_max
+        while not missing and not arguments:
+            if at == end:
+                self._buffer, self._at = b"", 0
+                return None
+            is_array = buffer[at] == _STAR
+            line_end = buffer.find(b"\r\n" if is_array else b"\n", at, at + LINE_BYTES_MAX)
+            if line_end < 0:
+                self._await_line(at, "mbulk count string" if is_array else "inline request")
+                return None
+            line = buffer[at:line_end]
+            if is_array:
+                at, size = line_end + 2, 0
+                missing = _COUNTS.get(line) or _count_of(line, is_trusted)
+            else:
+                at = line_end + 1
+                arguments += _words_of(line)
+                size = sum(map(len, arguments)) + ARGUMENT_BYTES * len(arguments)
+        while missing and not self._missing_bytes:
+            line_end = buffer.find(b"\r\n", at, at + LINE_BYTES_MAX)
+            if line_end < 0:
+                break
+            length = _LENGTHS.get(buffer[at:line_end])
+            if length is None:
+                length = _length_of(buffer[at : line_end + 1], is_trusted)
+            size += length + ARGUMENT_BYTES
+            start = line_end + 2
+            at = start + length + 2
+            if at > end:
+                self._length, self._missing_bytes, at = length, at - end, end
+                if size <= bytes_max:
+                    self._pieces += memoryview(buffer)[start:]
+            else:
+                missing -= 1
+                arguments.append(buffer[start : at - 2])
+        self._missing_count, self.command_bytes = missing, size
+        if missing:
+            if size > bytes_max:
+                arguments.clear()
+            self._await_line(at, "bulk count string")
+            return None
+        self._at, self._arguments = at, []
+        return arguments if size <= bytes_max else Oversized(size)
+
+    def _await_line(self, at: int, what: str) -> None:
+        if len(self._buffer) - at >= LINE_BYTES_MAX:
+            raise ProtocolError(f"too big {what}")
+        self._buffer, self._at = self._buffer[at:], 0
+
+
+def _count_of(line: bytes, is_trusted: bool) -> int:
+    if not _NUMBER.fullmatch(line, 1) or not -(1 << 63) <= (count := int(line[1:])) <= ARGUMENTS_MAX:
+        raise ProtocolError("invalid multibulk length")
+    if count > UNTRUSTED_ARGUMENTS_MAX and not is_trusted:
+        raise ProtocolError("unauthenticated multibulk length")
+    return max(count, 0)
+
+
+def _length_of(line: bytes, is_trusted: bool) -> int:
+    """`line` ends with its carriage return."""
+    if line[:1] != b"$":
+        shown = chr(line[0]) if 32 <= line[0] < 127 else " "
+        raise ProtocolError(f"expected '$', got '{shown}'")
+    if not _NUMBER.fullmatch(line[1:-1]) or not 0 <= (length := int(line[1:])) <= BULK_BYTES_MAX:
+        raise ProtocolError("invalid bulk length")
+    if length > UNTRUSTED_BULK_BYTES_MAX and not is_trusted:
+        raise ProtocolError("unauthenticated bulk length")
+    return length
+
+
+def _words_of(line: bytes) -> list[bytes]:
+    line = line.lstrip()
+    words, at = [], 0
+    while at < len(line):
+        word = _WORD.match(line, at)
+        if word is None:
+            raise ProtocolError("unbalanced quotes in request")
+        bare, in_double, in_single = word.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescaped, in_double) + in_single.replace(b"\\'", b"'"))
+        at = word.end()
+    return words
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    return bytes((int(escape[1], 16),)) if escape[1] else _ESCAPED.get(escape[2], escape[2])
