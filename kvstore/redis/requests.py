@@ -25,7 +25,8 @@ _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 """The usual lines, which need no further check."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _WORD: Final = re.compile(
-    rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""", re.DOTALL
+    rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""",
+    re.DOTALL,
 )
 """A word of an inline command. It may end with a part in quotes."""
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9A-Fa-f]{2})|(.))", re.DOTALL)

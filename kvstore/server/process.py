@@ -27,7 +27,7 @@ from kvstore.files import OsFiles
 from kvstore.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.watchdog import watch_log
-from kvstore.node.features import Features
+from kvstore.node.features import REDIS_LEVEL, Features
 from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
@@ -51,6 +51,7 @@ from kvstore.types import NodeId
 
 if TYPE_CHECKING:
     from kvstore.server.etcd_listener import EtcdListener
+    from kvstore.server.redis_listener import RedisListener
     from kvstore.service.redis.scripts import Interpreter
 
 log = logging.getLogger(__name__)
@@ -116,6 +117,7 @@ class Server:
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
         self._etcd = None if self._mine.etcd is None else self._make_etcd_port(api.service)
+        self._redis = None if self._mine.resp is None else self._make_redis_port(api.service)
         node.cluster_map.on_change.append(self._share_again)
         self._share_again()
         api.metrics.on_scrape(
@@ -142,6 +144,11 @@ class Server:
         from kvstore.lua.process import LuaProcess
 
         return LuaProcess(self._runtime, self._config.redis.script_bytes_max) if has_redis_extra() else None
+
+    def _make_redis_port(self, service: Service) -> RedisListener:
+        from kvstore.server.redis_listener import RedisListener
+
+        return RedisListener(service, self._http)
 
     def _make_engines(self) -> Engines:
         storage = self._config.storage
@@ -258,6 +265,8 @@ class Server:
         log.info("node %s serves clients on %s, peers on %s", self._me, self._mine.client, self._mine.peer)
         if self._etcd is not None:
             log.info("node %s serves etcd's clients on %s", self._me, self._mine.etcd)
+        if self._redis is not None and self._redis.addresses:
+            log.info("node %s serves Redis' clients on %s", self._me, self._mine.resp)
         async with asyncio.TaskGroup() as group:
             dialling = group.create_task(self._links.run())
             await self._stopping.wait()
@@ -286,13 +295,22 @@ class Server:
         if self._etcd is not None and self._mine.etcd is not None:
             tls = self._port_tls(self._certificates.etcd, ETCD_PLAIN_PATHS)
             ports.append(("etcd", self._mine.etcd, partial(self._etcd.start, tls=tls)))
+        if self._redis is not None and self._mine.resp is not None:
+            tls = self._port_tls(self._certificates.client, frozenset())
+            ports.append(("resp", self._mine.resp, partial(self._redis.start, tls=tls)))
         for name, address, listen in ports:
             host, port = split_address(address)
             try:
                 await listen(self._mine.bind or host, port)
             except OSError as error:
-                problem = error.strerror or str(error)
-                raise Fatal(f"cannot listen on {name} address {address}: {problem}") from error
+                problem = f"cannot listen on {name} address {address}: {error.strerror or error}"
+                if name != "resp" or not self._predates_redis():
+                    raise Fatal(problem) from error
+                log.error("%s; from feature level %d on, this stops the start", problem, REDIS_LEVEL)
+
+    def _predates_redis(self) -> bool:
+        """Earlier releases accept `resp` and listen nowhere. Their nodes must survive the upgrade."""
+        return bool(self._node.boot.identity.cluster_id) and self._features.level < REDIS_LEVEL
 
     async def _shut_down(self) -> int:
         self._end_if_failed()
@@ -304,10 +322,12 @@ class Server:
         await asyncio.sleep(HAND_OVER_S if self._node.host.peers else 0)
         if self._etcd is not None:
             self._etcd.port.stop()
+        if self._redis is not None:
+            self._redis.port.stop()
         self._node.watches.stop()
         self._node.router.end_waits()
         async with asyncio.TaskGroup() as group:
-            for server in filter(None, (self._http, self._etcd)):
+            for server in filter(None, (self._http, self._etcd, self._redis)):
                 group.create_task(server.stop(self._config.timeouts.stop_s))
         self._end_if_failed()
         self._node.stop()

@@ -27,7 +27,8 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Multi(msgspec.Struct, frozen=True):
     """The commands between MULTI and EXEC. Its reply is that of EXEC."""
 
-    commands: list[Command]
+    commands: list[Command | bytes]
+    """A command that the connection has answered itself is here as its encoded reply."""
     watches: list[Watch] = []
     """Keys of the batch's database."""
 

@@ -1,0 +1,156 @@
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH. A transaction stays in the connection until EXEC."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from kvstore.ports.redis.handlers import ANSWERED, HANDLERS, Answered, handles
+from kvstore.ports.redis.pipeline import commands_of
+from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply, encode
+from kvstore.redis.requests import ARGUMENT_BYTES
+from kvstore.redis.table import Arguments, Command
+from kvstore.runtime.promises import Promise
+from kvstore.service.redis.batch import WINDOW, Multi, Watch
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.connection import Connection
+
+_QUEUED: Final = b"+QUEUED\r\n"
+_DISCARDED: Final = "EXECABORT Transaction discarded because of"
+
+
+class Transaction:
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.clear()
+
+    def clear(self) -> None:
+        self.is_open = False
+        self.commands: list[list[bytes] | bytes] = []
+        """A command that the connection answers itself is here as its reply."""
+        self.has_errors = False
+        self.watches: dict[tuple[int, bytes], int] = {}
+        """The revision of each watched key, by database and key."""
+        self.is_watch_broken = False
+        """A WATCH has failed. Its client may have sent EXEC already, which must not run unguarded."""
+        self.byte_count = 0
+
+    def on_refused(self, name: bytes, error: CommandError) -> Reply:
+        """Note that a command was not accepted, and return its reply. `name` is empty if it is unknown."""
+        if name == b"exec":
+            self.clear()
+            return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))
+        self.has_errors = self.is_open
+        if name == b"watch" and not error.reply.text.startswith(b"ERR wrong number"):
+            self.is_watch_broken = True
+        return error.reply
+
+    async def queue(self, command: Command, words: list[bytes], byte_count: int) -> None:
+        connection = self._connection
+        queued: list[bytes] | bytes = words
+        try:
+            if "no_multi" in command.flags:
+                raise CommandError("ERR Command not allowed inside a transaction")
+            if command.name == "publish":
+                byte_count += len(words[1])  # The batch repeats the channel with its number of receivers.
+            elif command.handler is None:
+                queued = await self._answer(command, words)
+                byte_count = len(queued) + ARGUMENT_BYTES
+            self.grow(byte_count)
+        except CommandError:
+            self.has_errors = True
+            raise
+        self.commands.append(queued)
+        connection.pipeline.add_reply(_QUEUED)
+
+    def grow(self, byte_count: int) -> None:
+        """Raises `CommandError` if the commands and watches would pass their limit."""
+        connection, total = self._connection, self.byte_count + byte_count
+        if total > connection.port.backend.config.redis.write_bytes_max:
+            raise connection.too_large("transaction", total)
+        self.byte_count = total
+
+    async def _answer(self, command: Command, words: list[bytes]) -> bytes:
+        """Such commands change nothing, or else they would have the flag `no_multi`."""
+        connection = self._connection
+        try:
+            reply = await HANDLERS[command.name](connection, words[command.name_words :])
+        except CommandError as error:
+            reply = error.reply
+        assert not isinstance(reply, Answered)
+        return encode(reply, connection.protocol)
+
+
+@handles("multi")
+async def multi(connection: Connection, arguments: Arguments) -> Reply:
+    if connection.transaction.is_open:
+        raise CommandError("ERR MULTI calls can not be nested")
+    connection.transaction.is_open = True
+    return OK
+
+
+@handles("exec")
+async def execute(connection: Connection, arguments: Arguments) -> Reply | Answered:
+    transaction = connection.transaction
+    if not transaction.is_open:
+        raise CommandError("ERR EXEC without MULTI")
+    try:
+        if transaction.has_errors:
+            raise CommandError(f"{_DISCARDED} previous errors.")
+        if transaction.is_watch_broken:
+            return NULL_ARRAY
+        if any(database != connection.database for database, _ in transaction.watches):
+            raise CommandError(f"{_DISCARDED}: a watched key is in another database")
+        step = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
+        connection.authorize(commands_of(step))
+        connection.pipeline.add(step, transaction.byte_count)
+        return ANSWERED
+    finally:
+        transaction.clear()
+
+
+@handles("discard")
+async def discard(connection: Connection, arguments: Arguments) -> Reply:
+    if not connection.transaction.is_open:
+        raise CommandError("ERR DISCARD without MULTI")
+    connection.transaction.clear()
+    return OK
+
+
+@handles("watch")
+async def watch(connection: Connection, keys: Arguments) -> Reply:
+    transaction, database = connection.transaction, connection.database
+    if transaction.is_open:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    new = [key for key in dict.fromkeys(keys) if (database, key) not in transaction.watches]
+    try:
+        transaction.grow(sum(len(key) + ARGUMENT_BYTES for key in new))
+        revision = None
+        for key in new:
+            # The keys of the window lie in different shards.
+            if revision is None or database == WINDOW:
+                revision = await _revision(connection, key)
+            transaction.watches[database, key] = revision
+    except CommandError:
+        transaction.is_watch_broken = True
+        raise
+    return OK
+
+
+def _revision(connection: Connection, key: bytes) -> Promise[int]:
+    promise: Promise[int] = Promise()
+
+    def done(revision: int | None, error_reply: bytes | None) -> None:
+        promise.settle(revision, CommandError(error_reply[1:-2]) if error_reply else None)
+
+    home = key if connection.database == WINDOW else b""
+    connection.flush()
+    connection.port.service.redis.revision(connection.new_context(), connection.database, done, home)
+    return promise
+
+
+@handles("unwatch")
+async def unwatch(connection: Connection, arguments: Arguments) -> Reply:
+    if not connection.transaction.is_open:
+        connection.transaction.clear()
+    return OK

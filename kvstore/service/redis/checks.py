@@ -1,0 +1,90 @@
+"""Decides which Redis commands a caller may send. Failed checks raise `CommandError`, with Redis' codes.
+
+A command's keys and sizes are checked where it runs. The window checks `read` and `write` itself.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from kvstore.access.caller import UNRESTRICTED, Caller
+from kvstore.access.grants import ADMIN, PUBSUB
+from kvstore.access.tokens import token_in
+from kvstore.errors import Denied, KvError, Unauthenticated
+from kvstore.node.features import REDIS_LEVEL
+from kvstore.node.meta.access import Credentials
+from kvstore.redis.replies import CommandError
+from kvstore.redis.table import Command
+from kvstore.service.backend import Backend
+from kvstore.service.redis.batch import WINDOW
+
+ANY_USER: Final = b"default"
+"""The name that clients send with a password if they were given no name."""
+
+
+class Checks:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._access = backend.access
+        self._guard = backend.guard
+
+    def check_level(self) -> None:
+        """Clients retry after LOADING, and a new cluster raises its level just after it begins to serve."""
+        if (level := self._backend.view.feature_level()) < REDIS_LEVEL:
+            raise CommandError(
+                f"LOADING the Redis port needs feature level {REDIS_LEVEL}, and the cluster has {level}: "
+                "once all nodes are upgraded, run `kvctl cluster upgrade`"
+            )
+
+    async def authenticate(self, credentials: Credentials) -> Caller:
+        try:
+            return await self._access.authenticate(credentials)
+        except KvError as error:
+            raise CommandError(f"TRYAGAIN {error.detail}") from error
+
+    async def log_in(self, before: Credentials, user: bytes, password: bytes) -> Credentials:
+        """Return the credentials for a connection's later commands. The password is a token. Unless
+        authentication is on, any password is accepted."""
+        authorization = f"Bearer {password.decode('latin-1')}"
+        is_token = token_in(authorization) is not None
+        caller = await self.authenticate((authorization if is_token else "", "", before[2]))
+        if is_admitted(caller) and (not is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
+            return (authorization, *before[1:]) if is_token else before
+        with suppress(Unauthenticated):
+            self._guard.admit(caller)  # Logs the refusal.
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+
+    def check(self, caller: Caller, database: int, command: Command) -> None:
+        flags = command.flags
+        if caller is UNRESTRICTED or "no_auth" in flags:
+            return
+        try:
+            self._guard.admit(caller)
+            if "admin" in flags:
+                caller.use(ADMIN)
+            elif "pubsub" in flags:
+                caller.use(PUBSUB)
+            elif database != WINDOW and (command.family != "connection" or command.name == "watch"):
+                caller.database(database)
+        except Unauthenticated:
+            raise CommandError("NOAUTH Authentication required.") from None
+        except Denied as denied:
+            raise CommandError(
+                f"NOPERM this user has no permissions to run the '{command.name}' command: it needs the "
+                f"grant '{denied.fields['grant']}'"
+            ) from None
+
+
+def is_restricted(caller: Caller) -> bool:
+    """Whether a missing grant leads to a refusal."""
+    return caller is not UNRESTRICTED and not caller.is_observed
+
+
+def is_admitted(caller: Caller) -> bool:
+    """Whether the caller may send other commands than those that authenticate."""
+    return bool(caller.name) or not is_restricted(caller)
+
+
+def may_publish(caller: Caller) -> bool:
+    return caller.is_observed or caller.rights.may(PUBSUB)
