@@ -40,7 +40,7 @@ def run(arguments: Sequence[str]) -> int:
         metavar="HOST:PORT",
         help="add this node to the running cluster with a node at this client address; started again, go on",
     )
-    parser.add_argument("--node", required=True, metavar="ID", help="which node this is")
+    parser.add_argument("--node", metavar="ID", help="which node this is; optional only with --check")
     parser.add_argument("--data", metavar="DIR", help="data directory (default: data/ID)")
     joining = parser.add_argument_group("with --join")
     joining.add_argument("--client", metavar="HOST:PORT", help="for clients (default: a free port from 7401)")
@@ -54,11 +54,21 @@ def run(arguments: Sequence[str]) -> int:
     joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
     joining.add_argument("--token", help="as `kvctl node add` prints it (default: KVCTL_TOKEN)")
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
-    parser.add_argument(
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument(
         "--probe", action="store_true", help="ask the running node: exit code 0 if it is ready"
+    )
+    instead.add_argument(
+        "--check", action="store_true", help="check --config and start nothing: exit code 0 if it is valid"
     )
     parser.add_argument("--version", action="version", version=f"kvstored {__version__}")
     options = parser.parse_args(arguments)
+    if options.node is None and not options.check:
+        parser.error("the following arguments are required: --node")
+    if options.check and options.config is None:
+        parser.error("--check goes with --config")
+    if options.node is None and options.data is not None:
+        parser.error("--data goes with --node")
     logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
     if not __debug__:
         print("kvstored: refuses to run without assertions (python -O)", file=sys.stderr)  # noqa: T201
@@ -79,7 +89,7 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--token goes with --join")
     if given and not options.join:
         parser.error(f"--{min(given)} goes with --join; with --config, set it in the file")
-    me = NodeId(options.node)
+    me = NodeId(options.node or "")
     data = options.data or join("data", me)
     if options.data == "":
         log.warning("--data is empty: the data directory is %s", os.path.abspath(data))
@@ -91,10 +101,15 @@ def run(arguments: Sequence[str]) -> int:
         else:
             with open(options.config, "rb") as file:
                 content = file.read()
-            is_founded = options.probe or _is_founded(data)
+            is_founded = options.probe or (options.node is not None and _is_founded(data))
             config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
-        if config.node(me).etcd is not None:
+        if options.node is not None and config.node(me).etcd is not None:
             _require_etcd_extra(config.file)
+        warnings = config.warnings()
+        if options.check and options.node is not None:
+            from kvstore.server.check import warnings_for
+
+            warnings += warnings_for(config, me, data)
     except OSError as error:
         print(f"kvstored: {error.filename}: {error.strerror}", file=sys.stderr)  # noqa: T201
         return USAGE
@@ -107,7 +122,7 @@ def run(arguments: Sequence[str]) -> int:
         if problem := probe.unreadiness(config.node(options.node)):
             print(f"kvstored: {problem}", file=sys.stderr)  # noqa: T201
         return FAILURE if problem else 0
-    for warning in config.warnings():
+    for warning in warnings:
         log.warning("%s", warning)
     if any(each.resp is not None for each in config.nodes) and not has_redis_extra():
         # Not an error: earlier releases start with such a file, and only scripts need the package.
@@ -115,6 +130,11 @@ def run(arguments: Sequence[str]) -> int:
             "Lua scripts are refused in the Redis databases that this node leads: they need the package "
             "lupa; in kvstore's source directory: pip install '.[redis]'"
         )
+    if options.check:
+        from kvstore.server.check import summary
+
+        print(summary(config, me or None, data))  # noqa: T201
+        return 0
     from kvstore.server import process
 
     return process.run(config, me, data)

@@ -143,6 +143,45 @@ def refuse_removed(identity: DirectoryIdentity, path: str) -> None:
         )
 
 
+def peek(files: Files, path: str, cluster: str, node: NodeId, config_file: str) -> DirectoryIdentity | None:
+    """Refuse what `DataDirectory.open` would refuse, without locking or writing. Returns None for a directory
+    that is not in use yet."""
+    file = join(path, FILE)
+    if not files.exists(file):
+        if files.exists(path):
+            _require_empty(files, path)
+        return None
+    identity = decode_identity(files.read(file), file)
+    if identity.is_unused:
+        return None
+    _require_owner(identity, path, cluster, node, config_file)
+    return identity
+
+
+def _require_empty(files: Files, path: str) -> None:
+    strange = [name for name in files.list(path) if name not in _HARMLESS]
+    if strange:
+        raise DirectoryRefused(
+            f"data directory {path} has no identity but is not empty ({', '.join(strange[:3])}): "
+            "it is not this program's, or its identity file was lost"
+        )
+
+
+def _require_owner(
+    identity: DirectoryIdentity, path: str, cluster: str, node: NodeId, config_file: str
+) -> None:
+    if identity.cluster != cluster:
+        raise DirectoryRefused(
+            f"data directory {path} belongs to cluster {identity.cluster!r}, "
+            f"but {config_file} names {cluster!r}"
+        )
+    if identity.node != node:
+        raise DirectoryRefused(
+            f"data directory {path} belongs to node {identity.node}, but this process is node {node}"
+        )
+    refuse_removed(identity, path)
+
+
 class DataDirectory:
     """A locked data directory and its identity. All methods block."""
 
@@ -188,12 +227,7 @@ class DataDirectory:
     ) -> DirectoryIdentity:
         file = join(path, FILE)
         if not files.exists(file):
-            strange = [name for name in files.list(path) if name not in _HARMLESS]
-            if strange:
-                raise DirectoryRefused(
-                    f"data directory {path} has no identity but is not empty ({', '.join(strange[:3])}): "
-                    "it is not this program's, or its identity file was lost"
-                )
+            _require_empty(files, path)
             identity = DirectoryIdentity(VERSION, cluster, node, files.entropy(16))
             files.write_atomic(file, encode_identity(identity))
             return identity
@@ -205,16 +239,7 @@ class DataDirectory:
             )
             identity = msgspec.structs.replace(identity, cluster=cluster, node=node)
             files.write_atomic(file, encode_identity(identity))
-        if identity.cluster != cluster:
-            raise DirectoryRefused(
-                f"data directory {path} belongs to cluster {identity.cluster!r}, "
-                f"but {config_file} names {cluster!r}"
-            )
-        if identity.node != node:
-            raise DirectoryRefused(
-                f"data directory {path} belongs to node {identity.node}, but this process is node {node}"
-            )
-        refuse_removed(identity, path)
+        _require_owner(identity, path, cluster, node, config_file)
         return identity
 
     def save(self, identity: DirectoryIdentity) -> None:

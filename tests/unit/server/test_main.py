@@ -182,3 +182,35 @@ def test_what_has_no_effect_is_warned_of(
     config.write_text(CONFIG + more)
     assert command.run(["--config", str(config), "--node", "n1", *options]) == 7
     assert warning in caplog.text
+
+
+def test_check_starts_and_writes_nothing(
+    config: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    calls = started(monkeypatch)
+    monkeypatch.chdir(config.parent)
+    assert command.run(["--config", str(config), "--check"]) == 0
+    assert command.run(["--config", str(config), "--check", "--node", "n1"]) == 0
+    assert capsys.readouterr().out.count("is valid") == 2
+    assert (calls, list(config.parent.iterdir())) == ([], [config])
+
+
+def test_check_names_what_would_stop_the_start(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    data = str(config.parent / "data")
+    running = DataDirectory.open(OsFiles(), data, "demo", "n1")
+    running.save_with(stage=MEMBER)
+
+    def check(text: str, node: str = "n1") -> tuple[int, str]:
+        config.write_text(text)
+        code = command.run(["--config", str(config), "--check", "--node", node, "--data", data])
+        return code, capsys.readouterr().err
+
+    assert check(CONFIG)[0] == 0, "the node's lock is not in the way"
+    for (code, text), expected in (
+        (check(CONFIG + "limitz: {}"), (2, "limitz")),
+        (check(CONFIG, "n2"), (2, "n2")),
+        (check(CONFIG.replace("demo", "other")), (1, "belongs to cluster 'demo'")),
+        (check(CONFIG + "tls: {client: {certificate: a.crt, key: a.key}}"), (1, "a.crt")),
+    ):
+        assert (code, expected[1] in text) == (expected[0], True), text
+    running.release()
