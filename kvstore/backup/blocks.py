@@ -48,16 +48,26 @@ class Block(NamedTuple):
 
 
 def read(file: IO[bytes], name: str) -> Iterator[Block]:
-    """Yield all blocks from the file's position on, including the empty last block.
+    """Yield all blocks of a file, including the empty last block.
 
     Raises: Corrupt, if a block is damaged or missing, or if bytes follow the last block."""
-    at = file.tell()
+    at = 0
+    for block in read_part(file, name):
+        at += len(block.packed)
+        yield block
+    if file.read(1):
+        raise Corrupt(f"{name}: something follows its end at byte {at}")
+
+
+def read_part(stream: IO[bytes], name: str) -> Iterator[Block]:
+    """Yield the blocks of one file in a stream of several. Raises: Corrupt."""
+    at = 0
     while True:
-        head = file.read(_HEAD.size)
+        head = stream.read(_HEAD.size)
         if len(head) < _HEAD.size:
             raise Corrupt(f"{name}: it ends at byte {at + len(head)}, in the middle")
         length, checksum = _HEAD.unpack(head)
-        content = file.read(length) if length <= BLOCK_BYTES_MAX else b""
+        content = stream.read(length) if length <= BLOCK_BYTES_MAX else b""
         if len(content) != length or _checksum(content) != checksum:
             raise Corrupt(f"{name}: damaged between byte {at} and {at + _HEAD.size + length}")
         try:
@@ -67,9 +77,7 @@ def read(file: IO[bytes], name: str) -> Iterator[Block]:
         yield Block(rows, head + content)
         at += len(head) + length
         if not rows:
-            break
-    if file.read(1):
-        raise Corrupt(f"{name}: something follows its end at byte {at}")
+            return
 
 
 class Sum:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Annotated, Final
+from typing import Annotated, Final, Self
 
 import msgspec
 
+from kvstore.backup.blocks import Sum
 from kvstore.errors import Corrupt, Unsupported
 
 FORMAT: Final = 2
@@ -27,6 +28,9 @@ class BackupFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     bytes: int = 0
     sha256: str = ""
 
+    def with_sum(self, found: Sum) -> Self:
+        return msgspec.structs.replace(self, rows=found.rows, bytes=found.bytes, sha256=found.sha256)
+
 
 class ShardFile(BackupFile, frozen=True, forbid_unknown_fields=True, kw_only=True):
     shard: int
@@ -35,7 +39,7 @@ class ShardFile(BackupFile, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     clock_ms: int
 
 
-class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     format: int
     release: str
     """The release that wrote the backup."""
@@ -46,6 +50,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     leases: BackupFile
     records: BackupFile
     shards: Annotated[list[ShardFile], msgspec.Meta(min_length=1)]
+    missing: list[int | str] = []
+    """The shards that a partial backup lacks: numbers, or "meta". Releases without partial backups refuse
+    the field."""
 
     @property
     def parts(self) -> list[BackupFile]:

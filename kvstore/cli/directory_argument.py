@@ -19,12 +19,12 @@ class LocalDirectory(click.Path):
     If the directory is only read (`is_written` is false), such a name is accepted when the directory exists.
     """
 
-    def __init__(self, *, is_written: bool) -> None:
-        super().__init__(file_okay=False, path_type=Path)
+    def __init__(self, *, is_written: bool, may_be_file: bool = False) -> None:
+        super().__init__(file_okay=may_be_file, path_type=Path)
         self._is_written = is_written
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if _NOT_LOCAL.match(str(value)) and (self._is_written or not Path(value).is_dir()):
+        if _NOT_LOCAL.match(str(value)) and (self._is_written or not (value and Path(value).exists())):
             self.fail(
                 "expected a local directory, not a URL, another host, an unexpanded ~, - or an empty name. "
                 "If a directory really has such a name, put ./ before it.",

@@ -6,21 +6,30 @@ has expired and the shard has split, the backup must begin again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Compacted, RevisionInFuture, ShardSealed, Unsupported
+from kvstore.errors import (
+    Compacted,
+    OutcomeUnknown,
+    ReadTimeout,
+    RevisionInFuture,
+    ShardSealed,
+    Unavailable,
+    Unsupported,
+)
 from kvstore.node.backup.cut import CutPoint, cut
 from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, RESERVED
-from kvstore.runtime.promises import Promise
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -39,6 +48,8 @@ SLICE_ITEMS: Final = 125
 """Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
 PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
+SERVES_S: Final = 5.0
+"""A partial backup leaves out a shard that does not answer for this long, which outlasts an election."""
 
 
 class CutShard(msgspec.Struct, frozen=True):
@@ -54,6 +65,8 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
     shards: list[CutShard]
     format: int = 1
     """2 if the etcd port is in use. Ask for the pages in this format."""
+    missing: list[int | str] = []
+    """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
 
 
 class BackupPage(msgspec.Struct, frozen=True):
@@ -70,19 +83,21 @@ class Backups:
         self._backend = backend
         self._router = backend.router
 
-    async def begin(self, context: Context, format_max: int = 1) -> Cut:
+    async def begin(self, context: Context, format_max: int = 1, *, is_partial: bool = False) -> Cut:
         """Raises: Unsupported, if the store has keys that the caller's newest format cannot hold."""
         context.caller.use(ADMIN)
-        points = await self._pinned_cut(context.deadline)
+        points, missing = await self._pinned_cut(context.deadline, is_partial)
         shards = [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
         if self._backend.view.feature_level() < RESERVED[ETCD].level:
-            return Cut(shards)
-        return Cut(shards, await self._format_for(shards, format_max, context.deadline))
+            return Cut(shards, missing=missing)
+        return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
 
     async def _format_for(self, shards: list[CutShard], format_max: int, deadline: float) -> int:
         router = self._router
         home = router.shard_of(PREFIX)
-        [shard] = (each for each in shards if home in router.shard_map.descendants_of(each.id))
+        shard = next((each for each in shards if home in router.shard_map.descendants_of(each.id)), None)
+        if shard is None:
+            return 1
         first = ("scan", PREFIX, PREFIX_END, {"revision": shard.revision, "limit": 1, "keys_only": True})
         with _unless_split(shard.id):
             has_keys = ScanPage(*(await router.read(shard.id, first, "linearizable", deadline)).value).rows
@@ -95,16 +110,38 @@ class Backups:
         # An open key space may have leases even if it has no keys.
         return min(format_max, 2) if has_keys or state.history_limits is not None else 1
 
-    async def _pinned_cut(self, deadline: float) -> dict[ShardId, CutPoint]:
-        router = self._router
+    async def _pinned_cut(
+        self, deadline: float, is_partial: bool
+    ) -> tuple[dict[ShardId, CutPoint], list[int | str]]:
+        """Returns the cut, and the shards that it leaves out."""
+        router, runtime = self._router, self._backend.runtime
+
+        async def serves(ask: Callable[[float], Awaitable[object]]) -> bool:
+            now = runtime.now()
+            try:
+                await ask(now + min(SERVES_S, (deadline - now) / 2) if is_partial else deadline)
+            except (Unavailable, ReadTimeout, OutcomeUnknown):
+                if not is_partial:
+                    raise
+                return False
+            return True
+
         while True:
+            read_meta = partial(router.read, META_SHARD, ("scan", b"", None, {"limit": 1}), "linearizable")
+            meta = spawn(serves(read_meta)) if is_partial else None
             # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
             pinned = await ask_shards(
-                router, router.shards(), lambda shard, _: self._pin(shard, None, deadline)
+                router, router.shards(), lambda shard, _: serves(partial(self._pin, shard, None))
             )
+            serving = [shard for shard, is_pinned in pinned.items() if is_pinned]
+            if not serving:
+                raise Unavailable("no shard serves, so there is nothing to back up")
+            missing: list[int | str] = [*sorted(pinned.keys() - serving)]
+            lacks_meta = meta is not None and not await meta
             # A shard splits only if the cut takes so long that its pin expires.
             with suppress(ShardSealed):
-                return await cut(router, self._backend.runtime, list(pinned), deadline)
+                points = await cut(router, runtime, serving, deadline, is_partial=bool(missing))
+                return points, [*missing, "meta"] if lacks_meta else missing
 
     async def keep_alive(self, context: Context, shard: ShardId, revision: int) -> None:
         """Keep a revision readable for another `PIN_MS`."""

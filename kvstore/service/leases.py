@@ -10,7 +10,15 @@ from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Conflict, Denied, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound
+from kvstore.errors import (
+    Conflict,
+    Denied,
+    IdempotencyMismatch,
+    InvalidArgument,
+    KvError,
+    LeaseNotFound,
+    NotFound,
+)
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
 from kvstore.node.replication.calls import ReadAnswer
@@ -150,19 +158,29 @@ class Leasing:
         return LeaseDetails(lease.ttl_ms, remaining_ms, sorted(keys[:limit]), has_more, answer.clock_ms)
 
     async def page(
-        self, context: Context, limit: int = PAGE_ITEMS, cursor: str | None = None
+        self,
+        context: Context,
+        limit: int = PAGE_ITEMS,
+        cursor: str | None = None,
+        only: ShardId | None = None,
     ) -> LeaseListing:
         """List the leases of all users, shard by shard. If the cursor's shard has split, the listing goes on
-        through the leases of all its descendants, merged by id."""
+        through the leases of all its descendants, merged by id. With `only`, no other shard is asked."""
         context.caller.use(ADMIN)
         _check_limit(limit, 1)
         if cursor is None:
             first, after = self._router.shard_map.shards[0], b""
         else:
             first, after = await self._position_in(context, cursor)
+        if only is not None:
+            if not await has_existed(self._router, only, context.deadline):
+                raise NotFound(f"there is no shard {only}")
+            if cursor is not None and first != only:
+                raise InvalidArgument("the cursor belongs to the listing of another shard")
+            first = only
         shard_map = self._router.shard_map
         last = shard_map.shards.index(shard_map.descendants_of(first)[-1])
-        shards = [first, *shard_map.shards[last + 1 :]]
+        shards = [first, *shard_map.shards[last + 1 :]] if only is None else [only]
         leases: list[LiveLease] = []
         next_cursor = None
 

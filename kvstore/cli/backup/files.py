@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
+from typing import IO
 
 from kvstore.backup import blocks, manifest
 from kvstore.backup.blocks import END_ROWS, Row, Sum
@@ -15,21 +16,14 @@ from kvstore.errors import Corrupt
 from kvstore.files import TEMPORARY, OsFiles
 
 
-class PartFile:
-    """A backup file being written. Data from an interrupted run is kept up to its last complete block."""
+class PartWriter:
+    """One file of a backup, while it is written to a stream."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, file: IO[bytes]) -> None:
         self.sum = Sum()
         self.last: Row | None = None
         self.is_finished = False
-        self._file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640), "r+b")
-        with suppress(Corrupt):
-            for block in blocks.read(self._file, path.name):
-                self.sum.add(block.packed, len(block.rows))
-                self.last = block.rows[-1] if block.rows else self.last
-                self.is_finished = not block.rows
-        self._file.truncate(self.sum.bytes)
-        self._file.seek(self.sum.bytes)
+        self._file = file
 
     def add(self, rows: Sequence[Row]) -> int:
         """Appends the rows as one block, and returns its size in bytes."""
@@ -40,17 +34,39 @@ class PartFile:
         return len(packed)
 
     def restart(self) -> None:
-        """Discards the data of an earlier run."""
+        """Discards the data of an earlier run. A stream has none."""
+
+    def finish(self) -> None:
+        self.add(END_ROWS)
+        self.is_finished = True
+
+    def close(self) -> None:
+        self._file.flush()
+
+
+class PartFile(PartWriter):
+    """One file in a directory. Data from an interrupted run is kept up to its last complete block."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640), "r+b"))
+        with suppress(Corrupt):
+            for block in blocks.read(self._file, path.name):
+                self.sum.add(block.packed, len(block.rows))
+                self.last = block.rows[-1] if block.rows else self.last
+                self.is_finished = not block.rows
+        self._file.truncate(self.sum.bytes)
+        self._file.seek(self.sum.bytes)
+
+    def restart(self) -> None:
         self.sum, self.last = Sum(), None
         self._file.truncate(0)
         self._file.seek(0)
 
     def finish(self) -> None:
         if not self.is_finished:
-            self.add(END_ROWS)
+            super().finish()
             self._file.flush()
             os.fsync(self._file.fileno())
-            self.is_finished = True
 
     def close(self) -> None:
         self._file.close()
@@ -77,11 +93,15 @@ def read_unfinished(directory: Path) -> Manifest | None:
 
 
 def _read(path: Path) -> Manifest:
-    found = manifest.decode(path.read_bytes(), path.name)
+    return dated(manifest.decode(path.read_bytes(), path.name), path.name)
+
+
+def dated(found: Manifest, name: str) -> Manifest:
+    """Returns the manifest if its time of creation can be read. Raises Corrupt."""
     with suppress(ValueError):
         if datetime.fromisoformat(found.created).tzinfo is not None:
             return found
-    raise Corrupt(f"{path.name}: created: expected a time in ISO 8601, with its zone")
+    raise Corrupt(f"{name}: created: expected a time in ISO 8601, with its zone")
 
 
 def write_unfinished(directory: Path, unfinished: Manifest) -> None:
@@ -96,9 +116,12 @@ def write_manifest(directory: Path, finished: Manifest) -> None:
     files.remove(str(directory / UNFINISHED))
 
 
-def drop_unfinished(directory: Path, unfinished: Manifest) -> None:
-    """Removes the files of an interrupted backup, and no others."""
-    for part in unfinished.parts:
+def remove(directory: Path, described: Manifest) -> None:
+    """Removes the files of a backup, and no others. It first becomes an unfinished one, so that an
+    interrupted removal leaves nothing that looks complete."""
+    with suppress(FileNotFoundError):
+        (directory / MANIFEST).replace(directory / UNFINISHED)
+    for part in described.parts:
         (directory / part.file).unlink(missing_ok=True)
     (directory / UNFINISHED).unlink(missing_ok=True)
 
@@ -116,7 +139,7 @@ def rows_of(directory: Path, part: BackupFile, on_block: Callable[[int, int], No
                 yield block.rows
     except FileNotFoundError:
         raise Corrupt(f"{part.file}: missing") from None
-    if (found.rows, found.bytes, found.sha256) != (part.rows, part.bytes, part.sha256):
+    if part.with_sum(found) != part:
         raise Corrupt(f"{part.file}: intact, but not the file that the manifest describes")
 
 

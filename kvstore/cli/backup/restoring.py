@@ -1,4 +1,4 @@
-"""Restores a verified backup into a cluster, through the steps of `POST /v1/restore`."""
+"""Restores a backup into a cluster, through the steps of `POST /v1/restore`."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
 from hashlib import sha256
 from itertools import chain, islice
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
-from kvstore.backup.manifest import BackupFile, Manifest, encode
+from kvstore.backup.manifest import BackupFile, encode
 from kvstore.cli import exit_codes
-from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, records, restore_step
+from kvstore.cli.backup.sources import Source, no_progress
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
@@ -39,10 +38,12 @@ USERS_KEY = b"access"
 
 
 class Restorer:
-    def __init__(self, driver: Driver, directory: Path, manifest: Manifest, progress: Progress) -> None:
+    """Reads its source once. Raises Corrupt if that is damaged, before the step that opens the store."""
+
+    def __init__(self, driver: Driver, source: Source, progress: Progress) -> None:
         self._driver = driver
-        self._directory = directory
-        self._manifest = manifest
+        self._source = source
+        self._manifest = source.manifest
         self._progress = progress
 
     def run(self, stored: Iterable[Item], rate: float | None) -> None:
@@ -51,12 +52,13 @@ class Restorer:
 
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
         self._check_format()
+        leases = list(filter(None, self._source.rows_of(self._manifest.leases, no_progress)))
         backup_records = list(self._rows(self._manifest.records))
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
         begun = self._begin()
         if begun["state"] == "open":
-            if merged != own or not self._holds_same_keys(stored):
+            if merged != own or not self._holds_same_keys(stored, leases):
                 raise Failure(
                     "this backup was restored here before, and the store has changed since: "
                     "nothing was restored",
@@ -76,7 +78,9 @@ class Restorer:
                     "upgrade the nodes and restore again, or restore into a cluster without users and roles; "
                     "`kvctl backup restore --abort` opens this one",
                 )
-            self._fill(begun["id"], rate)
+            self._fill(begun["id"], leases, rate)
+        else:
+            self._summary_of_keys(leases)
         self._driver.call(restore_step("end", id=begun["id"], rows=backup_records), None)
         kept = [f"user {name}" for name in own.users if own.users[name] != in_backup.users.get(name)]
         kept += [f"role {name}" for name in own.roles if name not in in_backup.roles]
@@ -105,13 +109,7 @@ class Restorer:
         step = restore_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms)
         return self._driver.call(step, None)
 
-    def _fill(self, restore_id: bytes, rate: float | None) -> None:
-        leases = [
-            rows
-            for rows in backup_files.rows_of(self._directory, self._manifest.leases, _no_progress)
-            if rows
-        ]
-
+    def _fill(self, restore_id: bytes, leases: list[list[Any]], rate: float | None) -> None:
         def send(step: str, rows: list[Any]) -> None:
             self._driver.call(restore_step(step, id=restore_id, rows=rows), None)
 
@@ -125,35 +123,39 @@ class Restorer:
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
-                for block in backup_files.rows_of(self._directory, part, on_block):
+                for block in self._source.rows_of(part, on_block):
                     for step, rows in _steps(block, part.clock_ms):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         sent.append(threads.submit(send, step, rows))
             for each in sent:
                 each.result()
+        self._source.finish()
         # Send the leases again, so that their TTLs count from the end of the restore.
         for rows in leases:
             send("leases", rows)
 
-    def _holds_same_keys(self, stored: Iterable[Item]) -> bool:
+    def _holds_same_keys(self, stored: Iterable[Item], leases: list[list[Any]]) -> bool:
         """Whether `stored`, the cluster's keys, are the backup's keys with the same values and content types.
         Locks and elections are ignored, and so are keys of the backup whose lease is not in it."""
-        leases = {None, *(row[0] for row in self._rows(self._manifest.leases))}
-        wanted = (row[:3] for part in self._manifest.shards for row in self._rows(part) if row[3] in leases)
+        count, digest = self._summary_of_keys(leases)
         found = (
             [item.key, item.value, item.content_type]
             for item in stored
             if not item.key.startswith((LOCKS, ELECTIONS))
         )
-        return _digest(wanted) == _digest(islice(found, self._manifest.keys + 1))
+        return (count, digest) == _summary(islice(found, count + 1))
+
+    def _summary_of_keys(self, leases: list[list[Any]]) -> tuple[int, int]:
+        """Reads the rest of the backup, and returns the `_summary` of the keys that a restore writes."""
+        ids = {None, *(row[0] for row in chain.from_iterable(leases))}
+        rows = (row for part in self._manifest.shards for row in self._rows(part))
+        summary = _summary(row[:3] for row in rows if row[3] in ids)
+        self._source.finish()
+        return summary
 
     def _rows(self, part: BackupFile) -> Iterator[list[Any]]:
-        return chain.from_iterable(backup_files.rows_of(self._directory, part, _no_progress))
-
-
-def _no_progress(row_count: int, byte_count: int) -> None:
-    """The `on_block` callback for files that do not count as progress."""
+        return chain.from_iterable(self._source.rows_of(part, no_progress))
 
 
 def _users(rows: Iterable[list[Any]]) -> Directory:
@@ -166,9 +168,13 @@ def _users(rows: Iterable[list[Any]]) -> Directory:
         ) from error
 
 
-def _digest(rows: Iterable[list[Any]]) -> int:
-    """Hashes the rows regardless of their order: a backup is sorted by shard, and a scan by key."""
-    return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row)).digest(), "big") for row in rows)
+def _summary(rows: Iterable[list[Any]]) -> tuple[int, int]:
+    """Counts and hashes the rows regardless of their order: a backup is sorted by shard, a scan by key."""
+    count = digest = 0
+    for row in rows:
+        count += 1
+        digest += int.from_bytes(sha256(msgspec.msgpack.encode(row)).digest(), "big")
+    return count, digest
 
 
 def _steps(block: list[Any], clock_ms: int) -> Iterator[tuple[str, list[Any]]]:

@@ -26,17 +26,23 @@ _REVISION: Final = Parameter("revision", "integer", "The shard's revision in the
 _FORMAT: Final = Parameter(
     "format", "integer", "The newest backup format that the caller writes; 1 by default."
 )
+_PARTIAL: Final = Parameter("partial", "boolean", "Leave out, and name, the shards that do not serve.")
 _RESTORE_DECODER: Final = msgspec.msgpack.Decoder(Restore)
 
 routes = Routes()
 
 
 @routes.add(
-    "POST", "/v1/backup", parameters=(_FORMAT,), answers={200: ("", Cut)}, errors=(410, 501, 503, 504)
+    "POST",
+    "/v1/backup",
+    parameters=(_FORMAT, _PARTIAL),
+    answers={200: ("", Cut)},
+    errors=(410, 501, 503, 504),
 )
 async def backup(exchange: Exchange) -> None:
     """Start a backup: choose a revision for each shard, such that no transaction is split."""
-    exchange.reply(await exchange.service.backups.begin(exchange, _format(exchange.query)))
+    query, backups = exchange.query, exchange.service.backups
+    exchange.reply(await backups.begin(exchange, _format(query), is_partial=api.flag_of(query, "partial")))
 
 
 @routes.add(

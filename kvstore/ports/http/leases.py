@@ -13,6 +13,7 @@ from kvstore.ports.http.kv import ttl_ms_of
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, Parameter, Routes
 from kvstore.service.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
 from kvstore.store.leases.ops import Renewal
+from kvstore.types import META_SHARD, ShardId
 from kvstore.wire import api
 from kvstore.wire.bodies import Duration, named_bytes
 
@@ -106,13 +107,21 @@ async def lease_grant(exchange: Exchange) -> None:
     parameters=(
         Parameter("limit", "integer", "Maximum number of leases in the answer."),
         Parameter("cursor", "string", "The `next` of the previous page."),
+        Parameter("shard", "integer", "List only the leases that this shard stores."),
     ),
     answers={200: ("A page.", Leases)},
+    errors=(404, 503, 504),
 )
 async def lease_list(exchange: Exchange) -> None:
     """List the leases, shard by shard."""
     limit = api.integer_of(exchange.query, "limit", 1, PAGE_ITEMS_MAX) or PAGE_ITEMS
-    page = await exchange.service.leases.page(exchange, limit, api.text_of(exchange.query, "cursor"))
+    cursor, shard = (
+        api.text_of(exchange.query, "cursor"),
+        api.integer_of(exchange.query, "shard", 0, META_SHARD - 1),
+    )
+    page = await exchange.service.leases.page(
+        exchange, limit, cursor, None if shard is None else ShardId(shard)
+    )
     rows = []
     for lease in page.leases:
         row = ListedLease(lease=lease.lease_id.decode(), ttl_ms=lease.ttl_ms, remaining_ms=lease.remaining_ms)

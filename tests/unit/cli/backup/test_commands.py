@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from random import Random
@@ -15,25 +14,10 @@ import msgpack
 import pytest
 from click.testing import Result
 
-from kvstore.cli.backup import commands as backup
+from kvstore.cli.backup import copying
 from kvstore.cli.backup import files as backup_files
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.unit.cli.conftest import Run
-
-
-@pytest.fixture
-def filled(run: Run, cluster: LiveCluster) -> LiveCluster:
-    cluster.fill({b"k%02d" % number: b"v" for number in range(40)})
-    run("lease", "grant", "90s", "--id", "w7")
-    run("put", "leased", "here", "--lease", "w7", "--content-type", "a/b")
-    return cluster
-
-
-@pytest.fixture
-def new() -> Iterator[LiveCluster]:
-    """An empty cluster to restore into."""
-    with LiveCluster() as made:
-        yield made
 
 
 def restore(run: Run, into: LiveCluster, directory: Path, *more: str) -> Result:
@@ -210,7 +194,7 @@ def test_a_restore_can_be_given_up(run: Run, filled: LiveCluster, new: LiveClust
 def test_shards_are_kept_alive_until_they_are_read(
     run: Run, filled: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "KEEPALIVE_S", 0.0)
+    monkeypatch.setattr(copying, "KEEPALIVE_S", 0.0)
     paths: list[str] = []
     filled.before = lambda seen: paths.append(seen.target.partition("?")[0])
     assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
@@ -302,9 +286,7 @@ def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveClust
     assert "stays closed" in refused.stderr
 
 
-@pytest.mark.parametrize(
-    "place", ["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "-", "~/b", ""]
-)
+@pytest.mark.parametrize("place", ["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "~/b", ""])
 def test_what_is_no_local_directory_does_not_become_one(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:

@@ -8,8 +8,10 @@ import pytest
 
 from kvstore.errors import NoLeader, Unavailable
 from kvstore.node.backup.cut import AGAIN_S, CutPoint, cut
+from kvstore.node.replication.calls import ReadAnswer
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.results import OK
+from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import PAUSE
 from kvstore.types import ShardId
 from tests.support.api_node import StubRuntime
@@ -39,7 +41,7 @@ class Desk:
 def test_every_shard_names_its_revision_and_goes_on() -> None:
     desk = Desk()
     found = desk.cut().result()
-    assert found == {shard: CutPoint(10 + shard, CLOCK_MS + shard) for shard in (X, Y, Z)}
+    assert found == {shard: CutPoint(10 + shard, CLOCK_MS + shard, 0) for shard in (X, Y, Z)}
     assert desk.ended() == [X, Y, Z]
 
 
@@ -94,3 +96,48 @@ def test_a_shard_without_a_leader_ends_it() -> None:
     with pytest.raises(NoLeader):
         desk.cut().result()
     assert desk.ended() == [X, Y, Z]
+
+
+def partial_cut(desk: Desk, txns: dict[ShardId, list[list[Any]]]) -> Promise[dict[ShardId, CutPoint]]:
+    """A cut of X and Y, whose lists of transactions come one row to a page."""
+
+    def read(shard: ShardId, query: Any, consistency: str, deadline: float) -> Promise[ReadAnswer]:
+        rest = [row for row in txns[shard] if row[0] > query[1]]
+        promise: Promise[ReadAnswer] = Promise()
+        desk.runtime.call_later(0.1, promise.resolve, ReadAnswer(shard, [None, rest[:1], len(rest) > 1], 0))
+        return promise
+
+    desk.shards.read = read  # type: ignore[attr-defined]
+    return spawn(cut(desk.shards, desk.runtime, (X, Y), desk.runtime.now() + 20, is_partial=True))  # type: ignore[arg-type]
+
+
+def test_a_partial_cut_leaves_out_a_transaction_that_waits_for_a_missing_shard() -> None:
+    desk = Desk()
+    desk.open[Y] = 1
+    found = partial_cut(desk, {X: [[b"a", COMMITTED, [], None]], Y: [[b"b", YES, [], None]]})
+    desk.runtime.run(1.5)
+    assert found.result()[Y] == CutPoint(10 + Y, CLOCK_MS + Y, 1)
+
+
+def test_a_partial_cut_waits_for_a_commit_that_only_one_of_its_shards_has() -> None:
+    desk = Desk()
+    desk.open[Y] = 1
+    txns = {X: [[b"a", COMMITTED, [], None], [b"b", COMMITTED, [], None]], Y: [[b"b", YES, [], None]]}
+    found = partial_cut(desk, txns)
+    desk.runtime.run(5.0)
+    assert not found.is_done
+    desk.open[Y] = 0
+    desk.runtime.run(AGAIN_S + 1.5)
+    assert found.result()[Y].prepared_count == 0
+
+
+def test_a_partial_cut_is_void_if_a_shard_decides_while_it_is_taken() -> None:
+    desk = Desk()
+    desk.open[Y] = 1
+    found = partial_cut(desk, {X: [[b"b", COMMITTED, [], None]], Y: [[b"b", COMMITTED, [], None]]})
+    desk.runtime.run(1.05)
+    desk.open[Y] = 0
+    desk.runtime.run(0.5)
+    assert not found.is_done
+    desk.runtime.run(AGAIN_S)
+    assert found.result()[Y].prepared_count == 0

@@ -1,0 +1,159 @@
+"""Copies a running cluster into the files of a backup."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from itertools import chain
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore import __version__
+from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.backup.pace import Pace
+from kvstore.cli.backup.files import PartWriter
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, page, records
+from kvstore.cli.progress import Progress
+from kvstore.client import api_calls, codec
+from kvstore.client.blocking.driver import Driver
+from kvstore.client.plan import ApiCall, Kind
+from kvstore.errors import Compacted
+
+KEEPALIVE_S = 30.0
+"""Interval between the requests that keep the backup's revisions from being compacted. After each request, a
+shard keeps its revision for four such intervals."""
+
+OpenPart = Callable[[BackupFile], PartWriter]
+
+
+class Copier:
+    def __init__(self, driver: Driver, pace: Pace, progress: Progress, *, is_partial: bool) -> None:
+        self.cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        self._driver = driver
+        self._is_partial = is_partial
+        self._pace = pace
+        self._progress = progress
+        self._unread = deque[ShardFile]()
+        self._keepalive_at = 0.0
+
+    def begin(self) -> Manifest:
+        """Asks the cluster for a consistent revision of every shard, and returns the unfinished manifest."""
+        cluster = self.cluster
+        target = codec.query(
+            "/v1/backup",
+            format=FORMAT if has_etcd(cluster) else None,
+            partial=1 if self._is_partial else None,
+        )
+        cut = self._driver.call(api_calls.fetch("POST", target), None)
+        shards = [
+            ShardFile(
+                f"shard-{row['id']}", shard=row["id"], revision=row["revision"], clock_ms=row["clock_ms"]
+            )
+            for row in cut["shards"]
+        ]
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        self._keepalive_at = time.monotonic() + KEEPALIVE_S
+        return Manifest(
+            cut.get("format", 1),
+            __version__,
+            cluster["name"],
+            cluster["id"],
+            now,
+            BackupFile(LEASES),
+            BackupFile(RECORDS),
+            shards,
+            cut.get("missing", []),
+        )
+
+    def copy(self, unfinished: Manifest, open_part: OpenPart) -> Manifest:
+        """Copies the leases, the cluster's own records (such as users) and all shards, and returns the final
+        manifest. Raises Compacted if a shard no longer has the revision that is being backed up."""
+        self._unread = deque(unfinished.shards)
+        self._sleep(0.0)
+        leases = self._copy_current(unfinished.leases, open_part, self._leases(unfinished))
+        own = iter(()) if "meta" in unfinished.missing else records(self._driver)
+        kept = self._copy_current(unfinished.records, open_part, own)
+        shards = []
+        while self._unread:
+            shards.append(self._copy_shard(self._unread[0], open_part, unfinished.format))
+            self._unread.popleft()
+        return replace(unfinished, leases=leases, records=kept, shards=shards)
+
+    def _sleep(self, seconds: float) -> None:
+        """Sleeps, while keeping the revisions of the shards not yet copied from being compacted."""
+        until = time.monotonic() + seconds
+        while True:
+            if time.monotonic() >= self._keepalive_at:
+                self._keep_alive()
+            left_s = until - time.monotonic()
+            if left_s <= 0:
+                return
+            time.sleep(min(left_s, KEEPALIVE_S))
+
+    def _keep_alive(self) -> None:
+        self._keepalive_at = time.monotonic() + KEEPALIVE_S
+
+        def renew(part: ShardFile) -> None:
+            target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
+            # Compacted is harmless if an earlier run has already copied this shard. If not, the error is
+            # raised again when the shard is copied.
+            with suppress(Compacted):
+                self._driver.call(ApiCall(Kind.REPEATABLE, "PUT", target, codec.content), None)
+
+        # In parallel: with hundreds of busy shards, sequential keepalives would leave no time to copy.
+        with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-keepalive") as threads:
+            list(threads.map(renew, self._unread))
+
+    def _copy_current(self, part: BackupFile, open_part: OpenPart, pages: Iterator[list[Any]]) -> BackupFile:
+        """Copies leases or records, which cannot be read as of an earlier revision. An interrupted copy
+        therefore cannot be resumed, and an unfinished file is started over."""
+        with closing(open_part(part)) as file:
+            if not file.is_finished:
+                file.restart()
+                for rows in filter(None, pages):
+                    file.add(rows)
+                    self._sleep(0.0)
+                file.finish()
+            return part.with_sum(file.sum)
+
+    def _leases(self, unfinished: Manifest) -> Iterator[list[Any]]:
+        """Yields pages of the current leases. A restore skips the keys of leases that are not among them."""
+        shards = [part.shard for part in unfinished.shards] if unfinished.missing else [None]
+        return chain.from_iterable(self._leases_of(shard, unfinished.format) for shard in shards)
+
+    def _leases_of(self, shard: int | None, backup_format: int) -> Iterator[list[Any]]:
+        cursor: str | None = None
+        while True:
+            target = codec.query("/v1/leases", cursor=cursor, shard=shard)
+            found = self._driver.call(api_calls.fetch("GET", target), None)
+            # Format 1 has no place for a lease that an etcd client has taken since the backup began.
+            listed = (each for each in found["leases"] if backup_format > 1 or each["lease"][0] != "{")
+            yield [_lease_row(each) for each in listed]
+            cursor = found.get("next")
+            if cursor is None:
+                return
+
+    def _copy_shard(self, part: ShardFile, open_part: OpenPart, backup_format: int) -> ShardFile:
+        with closing(open_part(part)) as file:
+            self._progress.add(file.sum.rows, file.sum.bytes)
+            after = None if file.last is None else file.last[0]
+            while not file.is_finished:
+                asked_at = time.monotonic()
+                rows, after = self._driver.call(page(part.shard, after, part.revision, backup_format), None)
+                took_s = time.monotonic() - asked_at
+                size = file.add(rows) if rows else 0
+                self._progress.add(len(rows), size)
+                if after is None:
+                    file.finish()
+                self._sleep(self._pace.rest_s(took_s, len(rows), size))
+            return part.with_sum(file.sum)
+
+
+def _lease_row(listed: dict[str, Any]) -> list[Any]:
+    row = [listed["lease"].encode(), listed["ttl_ms"]]
+    return [*row, listed["owner"].encode()] if "owner" in listed else row

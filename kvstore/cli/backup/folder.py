@@ -1,0 +1,89 @@
+"""A folder of backups, each in a directory that is named by its time: `kvctl backup create --keep`."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from pathlib import Path
+
+from kvstore.backup.manifest import MANIFEST, UNFINISHED, Manifest
+from kvstore.cli import exit_codes, output
+from kvstore.cli.backup import files
+from kvstore.cli.failures import Failure
+from kvstore.errors import Corrupt, Unsupported
+
+_TIME_FORMAT = "%Y-%m-%dT%H%M%SZ"
+_NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
+
+
+@contextmanager
+def new_directory(folder: Path) -> Iterator[Path]:
+    """Locks the folder against other runs, and makes the directory of its next backup."""
+    folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+    if (folder / MANIFEST).exists() or (folder / UNFINISHED).exists():
+        step = "with --keep, name the folder that holds all backups"
+        raise Failure(f"{folder} is a backup itself", exit_codes.USAGE, step)
+    # Lock a file, because NFS grants no exclusive lock on a directory.
+    with os.fdopen(os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660), "r+b") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Failure(f"another kvctl is writing a backup into {folder}") from None
+        now = datetime.now(UTC)
+        names = (folder / (now + timedelta(seconds=late)).strftime(_TIME_FORMAT) for late in count())
+        directory = next(each for each in names if not each.exists())
+        directory.mkdir(mode=0o750)
+        try:
+            yield directory
+        finally:
+            if not (directory / MANIFEST).exists():
+                # No later run resumes it, and repeated failures must not fill the disk.
+                _remove(directory, _manifest_in(directory))
+
+
+def prune(newest: Path, keep: int) -> list[Path]:
+    """Removes old backups of the same cluster from beside `newest`, and returns their directories.
+
+    The newest `keep` complete backups stay. Partial or damaged ones never displace those: they are counted
+    apart, and go once they are older than all of them. Directories that --keep has not named stay."""
+    cluster_id = files.read_manifest(newest).cluster_id
+    others = (each for each in newest.parent.iterdir() if _NAME.fullmatch(each.name) and each != newest)
+    whole_count = other_count = 0
+    removed = []
+    # The new backup comes first even if the clock has gone back.
+    for directory in (newest, *sorted(others, reverse=True)):
+        manifest = None if directory.is_symlink() else _manifest_in(directory)
+        if manifest is None or manifest.cluster_id != cluster_id:
+            continue
+        is_finished = (directory / MANIFEST).exists()
+        if is_finished and whole_count < keep:
+            if not manifest.missing and not files.incomplete(directory, manifest):
+                whole_count += 1
+                continue
+            if other_count < keep:
+                other_count += 1
+                continue
+        _remove(directory, manifest)
+        removed.append(directory)
+    return removed
+
+
+def _manifest_in(directory: Path) -> Manifest | None:
+    with suppress(Corrupt, Unsupported, OSError):
+        is_finished = (directory / MANIFEST).exists()
+        return files.read_manifest(directory) if is_finished else files.read_unfinished(directory)
+    return None
+
+
+def _remove(directory: Path, manifest: Manifest | None) -> None:
+    if manifest is not None:
+        files.remove(directory, manifest)
+    if any(directory.iterdir()):
+        output.warn(f"{directory} stays, because it has files that are no part of its backup")
+    else:
+        directory.rmdir()

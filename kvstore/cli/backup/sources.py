@@ -1,0 +1,117 @@
+"""Where a backup is read from: a directory, or a stream on stdin or in a file."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Protocol, TypeVar
+
+import click
+
+from kvstore.backup import stream
+from kvstore.backup.blocks import Row
+from kvstore.backup.manifest import UNFINISHED, BackupFile, Manifest
+from kvstore.cli import exit_codes
+from kvstore.cli.backup import files
+from kvstore.cli.failures import Failure
+from kvstore.errors import Corrupt, Unsupported
+
+_Read = TypeVar("_Read")
+
+OnBlock = Callable[[int, int], None]
+"""Gets the row count and the bytes of each block that is read."""
+
+
+class Source(Protocol):
+    """Read each of `manifest.parts` once, in order, and then call `finish`. Both raise Corrupt."""
+
+    manifest: Manifest
+
+    def rows_of(self, part: BackupFile, on_block: OnBlock) -> Iterator[list[Row]]: ...
+
+    def finish(self) -> None: ...
+
+    def damage(self, on_block: OnBlock) -> list[str]:
+        """Reads everything, and returns a message for each damaged file."""
+
+
+class DirectorySource:
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        try:
+            self.manifest = files.read_manifest(directory)
+        except FileNotFoundError:
+            step = f"finish it: kvctl backup create {directory}"
+            is_begun = (directory / UNFINISHED).exists()
+            found = "holds a backup that was not finished" if is_begun else "holds no backup"
+            raise Failure(
+                f"{directory} {found}", exit_codes.CHECK_FAILED, step if is_begun else None
+            ) from None
+
+    def rows_of(self, part: BackupFile, on_block: OnBlock) -> Iterator[list[Row]]:
+        return files.rows_of(self._directory, part, on_block)
+
+    def finish(self) -> None:
+        """Each file was checked against the manifest when it was read."""
+
+    def damage(self, on_block: OnBlock) -> list[str]:
+        return files.damage(self._directory, self.manifest, on_block)
+
+
+class StreamSource:
+    """Its manifest has sizes and checksums only after `finish`."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._reader = stream.Reader(file)
+        self.manifest = files.dated(self._reader.manifest, "first manifest")
+
+    def rows_of(self, part: BackupFile, on_block: OnBlock) -> Iterator[list[Row]]:
+        for block in self._reader.blocks_of(part):
+            on_block(len(block.rows), len(block.packed))
+            yield block.rows
+
+    def finish(self) -> None:
+        self.manifest = self._reader.finish()
+
+    def damage(self, on_block: OnBlock) -> list[str]:
+        try:
+            for part in self.manifest.parts:
+                for _ in self.rows_of(part, on_block):
+                    pass
+            self.finish()
+        except Corrupt as error:
+            return [str(error)]
+        return []
+
+
+def is_repeatable(path: Path | None) -> bool:
+    """Whether the backup can be read a second time. None stands for stdin."""
+    return path is not None and (path.is_file() or path.is_dir())
+
+
+@contextmanager
+def opened(path: Path | None) -> Iterator[Source]:
+    """Opens the backup at `path`, or on stdin if that is None. Raises Failure."""
+    if path is None:
+        stdin = sys.stdin.buffer
+        if stdin.isatty():
+            raise click.UsageError("- reads the backup from stdin, which is a terminal: pipe the backup in")
+        yield checked(lambda: StreamSource(stdin))
+    elif path.is_dir() or not path.exists():
+        yield checked(lambda: DirectorySource(path))
+    else:
+        with path.open("rb") as file:
+            yield checked(lambda: StreamSource(file))
+
+
+def checked(read: Callable[[], _Read]) -> _Read:
+    try:
+        return read()
+    except (Corrupt, Unsupported) as error:
+        raise Failure(str(error), exit_codes.CHECK_FAILED) from error
+
+
+def no_progress(row_count: int, byte_count: int) -> None:
+    """The `OnBlock` of files that do not count as progress."""

@@ -1,0 +1,76 @@
+"""`backup create --keep`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from kvstore.backup.manifest import MANIFEST, encode
+from kvstore.cli.backup import files, folder
+from tests.support.live_cluster import LiveCluster, problem
+from tests.unit.cli.conftest import Run
+
+
+def create(run: Run, where: Path, keep: int, *more: str) -> Path:
+    made = run("backup", "create", str(where), "--keep", str(keep), "-o", "json", *more)
+    assert made.exit_code == 0, made.stderr
+    return Path(json.loads(made.stdout)["directory"])
+
+
+def dated(run: Run, where: Path, year: int, **changes: object) -> Path:
+    directory = where / f"{year}-01-01T000000Z"
+    assert run("backup", "create", str(directory)).exit_code == 0
+    (directory / MANIFEST).write_bytes(encode(replace(files.read_manifest(directory), **changes)))
+    return directory
+
+
+def backups(where: Path) -> set[Path]:
+    return {each for each in where.iterdir() if each.is_dir()}
+
+
+def test_the_newest_stay(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
+    _, second = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
+    made = create(run, tmp_path, 2)
+    assert backups(tmp_path) == {second, made}
+    assert run("backup", "verify", str(made)).exit_code == 0
+
+
+def test_the_new_backup_stays_although_the_clock_has_gone_back(run: Run, tmp_path: Path) -> None:
+    dated(run, tmp_path, 2999)
+    assert {create(run, tmp_path, 1)} == backups(tmp_path)
+
+
+def test_only_its_own_backups_and_files_are_deleted(run: Run, tmp_path: Path) -> None:
+    run("backup", "create", str(tmp_path / "before-the-upgrade"))
+    foreign, noted = dated(run, tmp_path, 2001, cluster_id="another"), dated(run, tmp_path, 2002)
+    (noted / "notes.txt").write_text("mine")
+    made = create(run, tmp_path, 1)
+    assert backups(tmp_path) == {tmp_path / "before-the-upgrade", foreign, noted, made}
+    assert [each.name for each in noted.iterdir()] == ["notes.txt"]
+    assert run("backup", "verify", str(foreign)).exit_code == 0
+
+
+def test_partial_and_damaged_backups_displace_no_complete_one(run: Run, tmp_path: Path) -> None:
+    dated(run, tmp_path, 2000, missing=[9])
+    whole, damaged = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
+    (damaged / "shard-0").unlink()
+    partial = [dated(run, tmp_path, year, missing=[9]) for year in (2003, 2004)]
+    assert {whole, *partial, create(run, tmp_path, 2)} == backups(tmp_path)
+
+
+def test_a_failed_run_deletes_no_backup_and_leaves_no_files(
+    run: Run, filled: LiveCluster, tmp_path: Path
+) -> None:
+    old = dated(run, tmp_path, 2001)
+    filled.before = lambda seen: problem(403, "denied") if "/v1/backup/2" in seen.target else None
+    assert run("backup", "create", str(tmp_path), "--keep", "1").exit_code == 5
+    assert backups(tmp_path) == {old}
+
+
+def test_wrong_places_are_refused(run: Run, tmp_path: Path) -> None:
+    assert run("backup", "create", str(dated(run, tmp_path, 2001)), "--keep", "1").exit_code == 2
+    assert run("backup", "create", "-", "--keep", "1").exit_code == 2
+    with folder.new_directory(tmp_path):
+        assert "another kvctl" in run("backup", "create", str(tmp_path), "--keep", "1").stderr
