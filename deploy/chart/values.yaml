@@ -28,6 +28,19 @@ store:
     requests: {cpu: 500m, memory: 1Gi}
   pod: {}                    # merged into the pod's specification: nodeSelector, tolerations, affinity, ...
 
+backup:                      # a CronJob that runs `kvctl backup create --keep` onto a volume of its own
+  enabled: false
+  schedule: "0 3 * * *"
+  keep: 7
+  environment: []            # such as KVCTL_TOKEN from a Secret, if authentication is on
+  storage:
+    size: 20Gi
+    className: ""            # choose storage that does not fail together with the nodes' disks
+    existingClaim: ""        # use this claim instead of a new one
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  pod: {}
+
 gateway:
   enabled: false
   replicas: 2

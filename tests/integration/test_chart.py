@@ -22,6 +22,8 @@ from kvstore import __version__
 from kvstore.config import parse_config
 from kvstore.gateway.reading import parse
 from tests.support.certificates import Certificates
+from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
 from tests.support.pods import CHART, KUBELET, NAMESPACE, Pods, helm, rendered
 
 pytestmark = pytest.mark.skipif(
@@ -293,3 +295,27 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     nodes = [each["id"] for each in json.loads(kvctl(pods, "node", "ls", "-o", "json"))["nodes"]]
     assert [each for each in nodes if each.startswith("kvstore-1-")]
     assert kvctl(pods, "get", "greeting") == "hello"
+
+
+def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
+    made = rendered(backup={"enabled": True, "keep": 1})
+    assert made["PersistentVolumeClaim", "kvstore-backup"]["metadata"]["annotations"]
+    pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    [container] = pod["containers"]
+    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": CLIENTS}]
+    [mount] = container["volumeMounts"]
+    arguments = [str(tmp_path) if each == mount["mountPath"] else each for each in container["command"][1:]]
+    with LiveCluster() as cluster:
+        for _ in range(2):
+            assert run_kvctl(*arguments, "--endpoints", cluster.endpoints[0]).exit_code == 0
+    assert len(list(tmp_path.glob("*/manifest.json"))) == 1
+
+
+def test_the_backup_job_gets_the_authority_and_no_private_key() -> None:
+    made = rendered(backup={"enabled": True, "storage": {"existingClaim": "nfs"}}, store__tls={"secret": "t"})
+    assert ("PersistentVolumeClaim", "kvstore-backup") not in made
+    pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert pod["containers"][0]["env"][0]["value"] == f"https://{CLIENTS}"
+    claim, authority = pod["volumes"]
+    assert claim["persistentVolumeClaim"] == {"claimName": "nfs"}
+    assert authority["secret"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
