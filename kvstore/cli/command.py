@@ -195,15 +195,15 @@ class LazyGroup(click.Group):
         self, *arguments: Any, table: dict[str, tuple[str, str]] | None = None, **keywords: Any
     ) -> None:
         super().__init__(*arguments, **keywords)
-        self._table = table or {}
+        self.table = table or {}
 
     def list_commands(self, context: click.Context) -> list[str]:
-        return [*self._table, *super().list_commands(context)]
+        return [*self.table, *super().list_commands(context)]
 
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
-        if name not in self._table:
+        if name not in self.table:
             return super().get_command(context, name)
-        location, short_help = self._table[name]
+        location, short_help = self.table[name]
         module, _, attribute = location.partition(":")
         found: click.Command = getattr(importlib.import_module(module), attribute)
         found.short_help = short_help
@@ -223,7 +223,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands without importing them."""
-        rows = [(name, line) for name, (_, line) in self._table.items()]
+        rows = [(name, line) for name, (_, line) in self.table.items()]
         for name, command in sorted(self.commands.items()):
             if not command.hidden:
                 rows.append((name, command.get_short_help_str(80)))
@@ -258,7 +258,8 @@ class Root(LazyGroup):
             raise failures.Quiet(exit_codes.OK) from None
         except OSError as error:
             # The error is from a local file or from stdout: network errors are raised as KvError.
-            output.abandon()
+            if error.filename is None:
+                output.abandon()
             raise failures.Failure(f"{error.filename or 'stdout'}: {error.strerror or error}") from error
 
 

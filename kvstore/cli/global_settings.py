@@ -72,6 +72,8 @@ class Settings:
     has_color: bool = True
     sources: dict[str, str] = field(default_factory=dict)
     """The option or environment variable that supplied each setting, like "--timeout" or "KVCTL_TIMEOUT"."""
+    kept: dict[tuple[object, ...], Client] | None = field(default=None, repr=False)
+    """In `kvctl shell`: the clients that stay open from one command to the next, by their settings."""
     _context: dict[str, Any] | None = field(default=None, repr=False)
 
     def form(self, default: str = "table") -> str:
@@ -141,14 +143,24 @@ class Settings:
     def _client(self, endpoints: list[str], *, is_long: bool) -> Client:
         from kvstore.client.blocking.client import Client
 
-        return Client(
-            *endpoints,
-            timeout=self.timeout(),
-            direct=is_long,
-            patient=is_long,
-            tls=self.tls(endpoints),
-            token=self.token(),
-        )
+        def make(kind: type[Client]) -> Client:
+            return kind(
+                *endpoints,
+                timeout=self.timeout(),
+                direct=is_long,
+                patient=is_long,
+                tls=self.tls(endpoints),
+                token=self.token(),
+            )
+
+        if self.kept is None or is_long:
+            return make(Client)
+        from kvstore.cli.kept_client import KeptClient
+
+        key = (*endpoints, self.timeout(), self.token(), *map(self._file, ("ca", "cert", "key")))
+        if key not in self.kept:
+            self.kept[key] = make(KeptClient)
+        return self.kept[key]
 
     def driver(self, default_s: float, *, is_long: bool) -> Driver:
         """Like `client`, but returns the lower-level driver, for calls that `Client` has no method for."""

@@ -34,6 +34,7 @@ _COMMANDS = {
     "explain": ("kvstore.cli.cluster.commands:explain", "Show where a key is stored."),
     "doctor": ("kvstore.cli.monitoring.doctor:doctor", "Check the cluster and suggest remedies."),
     "top": ("kvstore.cli.monitoring.top:top", "Show the load on nodes and shards, live."),
+    "debug": ("kvstore.cli.monitoring.debug:debug", "Collect status, metrics and stacks into one archive."),
     "bench": ("kvstore.cli.bench.command:bench", "Measure throughput and latency."),
     "auth": ("kvstore.cli.security.access:auth", "Turn authentication on or off."),
     "user": ("kvstore.cli.security.access:user", "Manage users and their tokens."),
@@ -41,6 +42,7 @@ _COMMANDS = {
     "cert": ("kvstore.cli.security.cert:cert", "Create and inspect TLS certificates."),
     "wal": ("kvstore.cli.cluster.wal:wal", "Inspect a node's write-ahead log, offline."),
     "quarantine": ("kvstore.cli.cluster.quarantine:quarantine", "Handle quarantined replicas, offline."),
+    "shell": ("kvstore.cli.shell.command:shell", "Type commands, with history and completion of keys."),
     "completion": ("kvstore.cli.completion:completion", "Print the shell completion script."),
 }
 

@@ -36,6 +36,7 @@ from kvstore.runtime.aio import AioRuntime
 from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
+from kvstore.runtime.stacks import sample_stacks
 from kvstore.server import certificates
 from kvstore.server.assembly import build_api
 from kvstore.server.scrape import scraper
@@ -224,6 +225,7 @@ class Server:
             release_memory=release_free_memory,
             observe=self._open_trace(),
             lacks_files=lambda: self._files_problem,
+            sample_stacks=sample_stacks,
         )
         return Node(
             self._config,

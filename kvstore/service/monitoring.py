@@ -54,6 +54,15 @@ class Info(TypedDict, total=False):
     replication: int
 
 
+class Diagnostics(TypedDict):
+    """`settings` are those in force. `stacks` counts how often each thread was seen at each place in the
+    code. Neither holds a key, a value or a secret."""
+
+    node: str
+    settings: dict[str, Any]
+    stacks: dict[str, int]
+
+
 class KeyLocation(NamedTuple):
     hash_tag: bytes
     hash_token: int
@@ -103,6 +112,11 @@ class Monitoring:
         """Return the node's metrics in the text format of Prometheus."""
         context.caller.use("metrics")
         return self._backend.metrics.exposition()
+
+    async def diagnostics(self, context: Context) -> Diagnostics:
+        context.caller.use(ADMIN)
+        settings = msgspec.to_builtins(self._backend.config)
+        return Diagnostics(node=self._view.me, settings=settings, stacks=await self._view.stacks())
 
     def info(self, context: Context) -> Info:
         self._backend.guard.require_user(context)

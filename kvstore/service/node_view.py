@@ -50,6 +50,7 @@ class NodeView:
         self._terms: dict[ShardId, int] = {}
         self._terms_stale_s = 0.0
         self._terms_leader: NodeId | None = None
+        self._stacks: Promise[dict[str, int]] | None = None
 
     # ---- routes ----------------------------------------------------------------------------------
 
@@ -276,6 +277,13 @@ class NodeView:
 
     def readiness(self) -> list[Check]:
         return self._node.health.readiness()
+
+    def stacks(self) -> Promise[dict[str, int]]:
+        """How often each stack of this process is seen in the next second. Concurrent callers share it."""
+        if self._stacks is None or self._stacks.is_done:
+            sampled = self._stacks = Promise()
+            self._host.runtime.in_thread(self._node.process.sample_stacks, sampled.settle, lane="stacks")
+        return self._stacks
 
     def facts(self) -> dict[str, Any]:
         """The fields of `monitoring.Info` that describe this node and its cluster."""

@@ -480,6 +480,9 @@ class StubCluster:
         torn = TornRow("00ff", [ShardId(1)], [ShardId(0)], ["a"], is_certain=True)
         return _known(RecoveryRow([lost] if step.dead else [], torn=[torn] if step.step == "settle" else []))
 
+    def stacks(self) -> Promise[dict[str, int]]:
+        return _known({})
+
     def facts(self) -> dict[str, Any]:
         return {"engine": "memory"}
 

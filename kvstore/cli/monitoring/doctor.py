@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,6 +18,9 @@ from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import doctor_checks, samples
 from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
 from kvstore.errors import Corrupt, Unsupported
+
+if TYPE_CHECKING:
+    from kvstore.client.blocking.client import Client
 
 INTERVAL_S = 1.0
 """Time between the two samples whose difference shows rates and trends."""
@@ -42,17 +46,12 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
       kvctl doctor -o json | jq '.checks[] | select(.state != "ok")'
       kvctl doctor --backups /backups || notify-somebody
     """
-    from kvstore.cli.monitoring import stored_patterns  # slow to import, and not needed for --help
-
     if backups is None:
         warn_unused("without --backups: no backup is checked", "age_s")
     with settings.client() as client:
-        before = samples.take(client, settings)
-        time.sleep(INTERVAL_S)
-        findings = doctor_checks.examine(before, samples.take(client, settings))
-        findings.append(stored_patterns.check(client))
-    if backups is not None:
-        findings.append(_newest_backup(backups, before.cluster.get("id"), age_s))
+        findings = findings_of(client, settings)
+        if backups is not None:
+            findings.append(_newest_backup(backups, client.fetch("GET", "/v1/cluster").get("id"), age_s))
     if settings.form() == "table":
         _print(findings, has_color=settings.has_color and output.is_terminal())
     else:
@@ -61,14 +60,24 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
         raise Quiet(exit_codes.CHECK_FAILED)
 
 
+def findings_of(client: Client, settings: Settings) -> list[Finding]:
+    from kvstore.cli.monitoring import stored_patterns  # slow to import, and not needed for --help
+
+    before = samples.take(client, settings)
+    time.sleep(INTERVAL_S)
+    return [*doctor_checks.examine(before, samples.take(client, settings)), stored_patterns.check(client)]
+
+
 def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:
-    """Checks the newest backup by its manifest and file sizes only; `backup verify` reads the content."""
+    """Checks the newest backup that is not partial, by its manifest and file sizes only."""
     own, unreadable, other_count = list[tuple[datetime, Path, Manifest]](), list[Path](), 0
     for directory in sorted(each.parent for each in backups.glob(f"*/{MANIFEST}")):
         try:
             manifest = read_manifest(directory)
         except (Corrupt, Unsupported, OSError):
             unreadable.append(directory)
+            continue
+        if manifest.missing:
             continue
         if manifest.cluster_id == cluster_id:
             own.append((datetime.fromisoformat(manifest.created), directory, manifest))

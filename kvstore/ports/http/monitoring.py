@@ -10,7 +10,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
 from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.service import cluster_state
-from kvstore.service.monitoring import Health, Info
+from kvstore.service.monitoring import Diagnostics, Health, Info
 from kvstore.wire import api
 from kvstore.wire.bodies import named_bytes
 
@@ -98,6 +98,12 @@ def explain(exchange: Exchange, encoded_key: str) -> None:
 def info(exchange: Exchange) -> None:
     """Show the version and the size limits."""
     exchange.reply(exchange.service.monitoring.info(exchange))
+
+
+@routes.add("GET", "/v1/debug", answers={200: ("", Diagnostics)}, errors=())
+async def debug(exchange: Exchange) -> None:
+    """Show this node's settings, and sample the stacks of its threads for a second."""
+    exchange.reply(await exchange.service.monitoring.diagnostics(exchange))
 
 
 @routes.add("GET", "/livez", **_PROBE)

@@ -143,6 +143,7 @@ CASES: dict[str, Case] = {
     "admin.rebuild": Case("admin", lambda s, c: s.admin.rebuild(c, SHARD, N2)),
     "monitoring.liveness": Case("admin", lambda s, c: s.monitoring.liveness(c, is_verbose=True)),
     "monitoring.readiness": Case("admin", lambda s, c: s.monitoring.readiness(c, is_verbose=True)),
+    "monitoring.diagnostics": Case("admin", lambda s, c: s.monitoring.diagnostics(c)),
     "monitoring.metrics": Case("metrics", lambda s, c: s.monitoring.metrics(c)),
     "monitoring.info": Case(ANY_USER, lambda s, c: s.monitoring.info(c)),
     "monitoring.routes": Case(ANY_USER, lambda s, c: s.monitoring.routes(c)),

@@ -59,6 +59,7 @@ ADMIN_ROUTES = {
     "backup_page": ("/v1/backup/0?revision=0", None),
     "backup_keepalive": ("/v1/backup/0/keepalive?revision=0", None),
     "restore": ("/v1/restore", None),
+    "debug": ("/v1/debug", None),
     "auth": ("/v1/auth", None),
     "auth_put": ("/v1/auth", {"mode": "on"}),
     "users": ("/v1/users", None),

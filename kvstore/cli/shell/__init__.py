@@ -1,0 +1,1 @@
+"""`kvctl shell`: kvctl's commands at a prompt."""
