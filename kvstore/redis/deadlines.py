@@ -1,4 +1,4 @@
-"""Times in arguments. Users speak of Unix time or of a time to live; records have deadlines on the shard clock."""
+"""Converts between the times that users give and the deadlines of records, which are on the shard clock."""
 
 from typing import Final
 

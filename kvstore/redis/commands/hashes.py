@@ -210,7 +210,7 @@ def _read_all(database: Database, name: bytes, render: Render) -> Work[list[byte
 
 
 def _some_fields(database: Database, header: Collection, count: int) -> Work[list[bytes]]:
-    """At least `count` fields if there are that many: neighbours in the order of hashes, from a random place."""
+    """`count` fields or more, if there are that many: neighbours by their hashes, from a random place."""
     count = min(max(count, _RANDOM_CANDIDATES), header.size)
     walk = Walk.of_members(database, header)
     fields: list[bytes] = []

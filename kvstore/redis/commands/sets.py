@@ -194,7 +194,7 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
         return [b"0", []]
     options = cursors.parse_options(arguments[2:])
     cursor = min(cursor or members.size, members.size)
-    found = []
+    found: list[bytes] = []
     for page in members.pages(
         max(cursor - cursors.page_size(members.size, options), 0), cursor, reverse=True
     ):

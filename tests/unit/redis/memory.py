@@ -14,7 +14,7 @@ class MemoryRecords:
 
     def __init__(self, seed=0):
         self.now_ms = 1_000_000
-        self.wall_offset_ms = 1_800_000_000_000
+        self.wall_offset_ms = 1_700_000_000_000
         self.rows = {}
         self.published = []
         self.steps = 0

@@ -1,0 +1,104 @@
+"""Sends the same random commands to two servers, and compares their replies."""
+
+from dataclasses import dataclass
+
+from kvstore.redis.table import COMMANDS
+from tests.integration.redis_comparison import families  # noqa: F401 - fills GENERATORS
+from tests.integration.redis_comparison.draws import ALL_KEYS, GENERATORS, Draw, exact, unordered
+from tests.unit.redis.memory import as_words
+
+_NONSENSE = [b"", b"nonsense", b"-1", b"1.5x", b"99999999999999999999"]
+_SCRIPTS = [
+    b"return redis.pcall(unpack(ARGV))",
+    b"return redis.call(unpack(ARGV))",
+    b"redis.setresp(3) return redis.pcall(unpack(ARGV))",
+]
+_READERS = {
+    b"string": ["get"],
+    b"hash": ["hgetall"],
+    b"set": ["smembers"],
+    b"list": ["lrange", 0, -1],
+    b"zset": ["zrange", 0, -1, "withscores"],
+    b"stream": ["xrange", "-", "+"],
+    b"none": ["exists"],
+}
+_SHOWN_COMMANDS_MAX = 15
+
+
+@dataclass
+class Sent:
+    words: list
+    normal: object = exact
+
+
+class Run:
+    """`real` and `ours` have the method `exchange` of `RespPeer`."""
+
+    def __init__(self, real, ours, seed, *, has_scripts):
+        self._real, self._ours, self._seed, self._has_scripts = real, ours, seed, has_scripts
+        self._draw = Draw(seed)
+        self._history = []
+        family_names = sorted({COMMANDS[name.encode()].family for name in GENERATORS})
+        # Each seed dwells on a few families, so that their keys grow.
+        favoured = self._draw.sample(family_names, 2)
+        self._generators, self._weights = [], []
+        for name, generator in sorted(GENERATORS.items()):
+            family = COMMANDS[name.encode()].family
+            if has_scripts or family != "scripts":
+                self._generators.append(generator)
+                self._weights.append(generator.weight * (6 if family in favoured else 1))
+
+    def compare(self, protocol, command_count):
+        for server in (self._real, self._ours):
+            assert server.exchange([[b"HELLO", b"%d" % protocol], [b"FLUSHDB"]])[1] == ("+", b"OK")
+        while len(self._history) < command_count:
+            step_count = self._draw.one(1, 1, 5, 30)
+            self._exchange([sent for _ in range(step_count) for sent in self._step()])
+        self._compare_contents()
+
+    def _step(self):
+        if not self._draw.chance(0.1):
+            return [self._command()]
+        queued = [self._command() for _ in range(self._draw.randint(0, 6))]
+        queued = [sent for sent in queued if sent.words[0].lower() != b"flushall"]
+
+        def normal(reply):
+            if reply[0] != "*" or len(reply[1]) != len(queued):
+                return reply
+            return [sent.normal(item) for sent, item in zip(queued, reply[1], strict=True)]
+
+        end = Sent([b"EXEC"], normal) if self._draw.chance(0.95) else Sent([b"DISCARD"])
+        return [Sent([b"MULTI"]), *(Sent(sent.words) for sent in queued), end]
+
+    def _command(self):
+        draw = self._draw
+        [generator] = draw.choices(self._generators, self._weights)
+        name = draw.one(str.upper, str.lower)(generator.name).split("|")
+        arguments = as_words(generator.arguments(draw, generator.name))
+        command = COMMANDS[generator.name.encode()]
+        if generator.may_spoil and "blocking" not in command.flags and draw.chance(0.08):
+            at = draw.randint(0, len(arguments))
+            arguments[at : at + draw.randint(0, 1)] = draw.maybe(draw.choice(_NONSENSE), probability=0.7)
+        words = [*as_words(name), *arguments]
+        if self._has_scripts and generator.in_scripts and command.family != "scripts" and draw.chance(0.1):
+            words = [b"EVAL", draw.choice(_SCRIPTS), b"0", *words]
+        return Sent(words, generator.normal)
+
+    def _compare_contents(self):
+        self._exchange([Sent([b"keys", b"*"], unordered)])
+        kinds = self._exchange([Sent([b"type", key]) for key in ALL_KEYS])
+        for key, (_, kind) in zip(ALL_KEYS, kinds, strict=True):
+            readers = [_READERS[kind], ["ttl"]]
+            self._exchange(
+                [Sent(as_words([name, key, *rest]), GENERATORS[name].normal) for name, *rest in readers]
+            )
+
+    def _exchange(self, pipeline):
+        commands = [sent.words for sent in pipeline]
+        expected, found = self._real.exchange(commands), self._ours.exchange(commands)
+        for sent, real, ours in zip(pipeline, expected, found, strict=True):
+            self._history.append(sent.words)
+            if real != ours and sent.normal(real) != sent.normal(ours):
+                before = "\n".join(map(str, self._history[-_SHOWN_COMMANDS_MAX:]))
+                raise AssertionError(f"seed {self._seed}, after\n{before}\nRedis: {real}\nours:  {ours}")
+        return expected
