@@ -56,6 +56,7 @@ class Push(Struct, frozen=True):
     items: Sequence["Reply"]
 
 
+_Simple: TypeAlias = Status | Error | Double | Verbatim | NullArray
 Reply: TypeAlias = "bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None"
 
 OK: Final = Status(b"OK")

@@ -13,10 +13,10 @@ ONLY_STRING = "string:only"
 
 
 def time_of(draw, per_second, origin_s):
-    """Far ahead, past or invalid."""
+    """Far ahead, or not above zero. Redis' DBSIZE would count a key that SET gave a time in the past."""
     if draw.chance(0.85):
         return (origin_s + draw.seconds()) * per_second
-    return draw.one(0, -5, "1.5", -(2**63), 2**63 // per_second * 1000, *([1000] if origin_s else []))
+    return draw.one(0, -5, "1.5", -(2**63), 2**63 // per_second * 1000)
 
 
 class _About:
