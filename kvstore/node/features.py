@@ -126,7 +126,7 @@ LEVELS: Final = (
     # Level 2 also introduces some fields of documents. `DocumentKind.levels_needed` lists them.
     Level(
         release="0.3.0",
-        messages=(peer.ShardsSealed,),
+        messages=(peer.ShardsSealed, peer.ForwardRedis),
         ops=commands.parts_of_level(2),
         queries=queries.names_of_level(2),
         meta_keys=(SPLITS_KEY,),

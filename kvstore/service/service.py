@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
@@ -19,6 +20,10 @@ from kvstore.service.restore import Restores
 from kvstore.service.txn import Txns
 from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
+from kvstore.wire import peer
+
+if TYPE_CHECKING:
+    from kvstore.service.redis.service import Redis
 
 
 class Service:
@@ -41,3 +46,11 @@ class Service:
         self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}
         """The service of each extension, by the prefix of its documents."""
+        backend.router.on_unlogged(peer.ForwardRedis, lambda *request: self.redis.on_forwarded(*request))
+
+    @cached_property
+    def redis(self) -> Redis:
+        """Imported at its first use. That may be another node's batch, for a shard that this node leads."""
+        from kvstore.service.redis.service import Redis
+
+        return Redis(self.backend)

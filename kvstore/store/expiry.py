@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.reserved import REDIS
 from kvstore.store import deadlines
 from kvstore.store.counters.apply import expire_counter
 from kvstore.store.etcd import leases as etcd_leases
@@ -25,6 +26,7 @@ from kvstore.store.leases.apply import expire_lease
 from kvstore.store.leases.ends import expire_tombstone
 from kvstore.store.locks.queue import expire_claim, expire_entry
 from kvstore.store.ops import applies
+from kvstore.store.redis.apply import note_dropped
 from kvstore.store.results import OK, Result
 from kvstore.store.txn.apply import expire_group, expire_refusal
 from kvstore.store.write_batch import WriteBatch
@@ -67,7 +69,10 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Result:
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
     if key in batch.intents.locks:
         return False
-    mvcc.remove(batch, key, CHANGE_EXPIRE)
+    head = batch.head(keys.HEAD + key)
+    mvcc.remove(batch, key, CHANGE_EXPIRE, head)
+    if head is not None and key.startswith(REDIS):
+        note_dropped(batch, key, head)
     return True
 
 

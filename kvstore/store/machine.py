@@ -42,7 +42,7 @@ from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.restore.apply import SETTLING, Restoring
-from kvstore.store.results import SEALED, CommandResult
+from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
@@ -307,6 +307,14 @@ class Machine:
             found = answer_size.read_heads(self._heads.get_all, query[1])
             return [None if head is None else records.item(head) for head in found]
         return queries.unpack(query).answer(self._engine, self._meta)
+
+    def head(self, record_key: bytes) -> bytes | None:
+        """Reads a head through the cache. Raises: Fatal or Corrupt if the tablet fails."""
+        return self._heads.get(record_key)
+
+    def first_result(self, identity: commands.RequestIdentity) -> Result | None:
+        """See `Sessions.first_result`."""
+        return self._sessions.first_result(identity)
 
     def check_size(self, command: bytes, ops: Sequence[Packed]) -> None:
         """Raises TooLarge if the command would read too many bytes of values (see `answer_size`). The leader

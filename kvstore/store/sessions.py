@@ -100,6 +100,19 @@ class Sessions:
             header is not None and identity.sequence < SessionHeader.unpack(header).floor
         )
 
+    def is_new(self, identity: RequestIdentity) -> bool:
+        """Whether the request has no stored result, and cannot have had one."""
+        session = self.find(identity)
+        return identity.sequence >= session.floor and identity.sequence not in session.kept
+
+    def first_result(self, identity: RequestIdentity) -> Result | None:
+        """The stored result of a request's first op: None if the request `is_new`, and SESSION_UNKNOWN if it
+        is forgotten. Call only between write batches."""
+        if not self.may_know(identity):
+            return None
+        record = self._engine.get(keys.result(identity.session, identity.sequence))
+        return [SESSION_UNKNOWN] if record is None else records.unpack_result(record)[2][0][1][0]
+
     def _load(self, session_id: bytes) -> Session:
         """Loads an uncached session from the engine. The engine's record is up to date, because every session
         that the current batch has changed is in the cache."""
@@ -162,8 +175,10 @@ class Sessions:
         batch.writes[keys.expiry(due_ms, session.session_id)] = b""
         self._next_due_ms = min(self._next_due_ms, due_ms)
 
-    def keep_decided(self, batch: WriteBatch, identity: TxnIdentity, result: Result) -> None:
-        """Stores the result of a committed transaction, even if that exceeds the caps."""
+    def keep_decided(
+        self, batch: WriteBatch, identity: RequestIdentity | TxnIdentity, result: Result
+    ) -> None:
+        """Stores the result of a request that has been carried out, even if that exceeds the caps."""
         session, sequence = self.find(identity), identity.sequence
         if not session.exists:
             self.open(batch, session)

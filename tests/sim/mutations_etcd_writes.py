@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.service.etcd.identities import Identities
+from kvstore.service.identities import Identities
 from tests.sim.plant import planted
 
 TESTS = "tests/sim/test_etcd_writes.py::"

@@ -143,6 +143,9 @@ class SimRuntime:
     def now(self) -> float:
         return max(self.world.now, self.busy_until) * self.rate + self.offset
 
+    def wall_s(self) -> float:
+        return 1_800_000_000 + self.world.now
+
     def block(self, lane: str) -> None:
         """Account for a blocking disk call. Outside a thread, it delays everything else on the loop."""
         if not self._is_in_thread:

@@ -520,6 +520,9 @@ class StubRuntime:
         self.time_s += self.tick_s
         return self.time_s
 
+    def wall_s(self) -> float:
+        return 1_800_000_000 + self.now()
+
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
         self._turns.append(lambda: callback(*args))
 

@@ -31,6 +31,9 @@ class FakeRuntime:
     def now(self) -> float:
         return self.time
 
+    def wall_s(self) -> float:
+        return 1_800_000_000 + self.time
+
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
         self.call_later(0.0, callback, *args)
 

@@ -107,12 +107,13 @@ class Forwarder:
         message: peer.PeerMessage
         if call.wait_until is not None:
             wait_s = min(call.wait_until - now, WAIT_SLICE_S)
-            wait_ms = max(0, int(wait_s * 1000))
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
-            message = peer.ForwardWait(number, call.shard, msgpack.packb(call.payload), wait_ms, timeout_ms)
-        elif call.shortcut is not None and call.shortcut.message is not None:
+        if call.shortcut is not None and call.shortcut.message is not None:
             call.stage = Stage.PROPOSED
             message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
+        elif call.wait_until is not None:
+            wait_ms = max(0, int(wait_s * 1000))
+            message = peer.ForwardWait(number, call.shard, msgpack.packb(call.payload), wait_ms, timeout_ms)
         elif call.is_write:
             call.stage = Stage.PROPOSED
             message = peer.ForwardWrite(number, call.shard, call.payload, call.identified, timeout_ms)
@@ -161,7 +162,8 @@ class Forwarder:
             else:
                 call.finish(Answer(call.shard, reply.result, reply.clock_ms))
             return
-        has_time = call.wait_until is not None and self._now() < call.wait_until - WAIT_SLACK_S
+        wait_until = None if call.is_unlogged else call.wait_until
+        has_time = wait_until is not None and self._now() < wait_until - WAIT_SLACK_S
         if has_time and call.done is not None and not queries.waiting(list(call.payload)).is_met(reply.value):
             self._dispatch(call)
         else:

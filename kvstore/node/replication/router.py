@@ -251,6 +251,13 @@ class Router:
         replica = self._host.replicas.get(shard)
         return replica if replica is not None and replica.core.is_voter else None
 
+    def hosts(self, replica: Replica) -> bool:
+        """Whether the replica is still in service on this node."""
+        return self._host.replicas.get(replica.shard) is replica and not self._host.is_stopped
+
+    def is_connected(self, node: NodeId) -> bool:
+        return node == self._host.me or self._transport.is_connected(node)
+
     def led_term(self, shard: ShardId) -> Term | None:
         """The term in which this node leads the shard, or None."""
         replica = self._host.replicas.get(shard)
@@ -310,7 +317,9 @@ class Router:
     def _at_leader(self, replica: Replica, call: Call) -> None:
         if replica.rests_since is not None:
             self._host.resting.wake(replica)
-        if call.is_unlogged:
+        if call.shortcut is not None and call.shortcut.is_deferred:
+            call.shortcut.answer(replica, call, replica.known_clock_ms)
+        elif call.is_unlogged:
             has_lease = replica.holds_lease(self._now())
             # The lease is not enough: a committed seal lets the children serve before it is applied here.
             if has_lease and replica.has_applied_all:

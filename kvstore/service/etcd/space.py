@@ -10,7 +10,7 @@ from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ETCD
 from kvstore.runtime.promises import Promise
 from kvstore.service.backend import Backend
-from kvstore.service.etcd.identities import Identities
+from kvstore.service.identities import Identities
 from kvstore.store import commands
 from kvstore.store.etcd.ops import EtcdOpen
 from kvstore.store.etcd.queries import State
@@ -29,7 +29,7 @@ class Space:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._router = backend.router
-        self._identities = Identities(backend)
+        self._identities = Identities(backend, "etcd", backend.config.sessions.window)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
         self._gathered: list[_Write] = []
         self._gathered_deadline = 0.0

@@ -37,7 +37,7 @@ Step = Command | Multi
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """A command that may block must be the only step of its batch."""
+    """The steps run in their order. Other batches may run between them."""
 
     database: Annotated[int, Meta(ge=0, le=WINDOW)]
     protocol: Literal[2, 3]

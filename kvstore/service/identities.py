@@ -1,4 +1,4 @@
-"""Numbers a node's writes for etcd's clients, which send no identity of their own.
+"""Numbers a node's writes for the clients of a port, which send no identity of their own.
 
 An identity is a session and a sequence number. A shard applies a write that has one at most once, so the
 router may send it again after a change of leader.
@@ -20,26 +20,28 @@ class _Session(msgspec.Struct):
 
 
 class Identities:
-    """A shard forgets the sequences of a session that are more than a window behind its newest one. So when
-    one write is slow, or very many are under way, further sessions are used."""
+    """A session's sequences in use span at most `window`, which must not exceed the shards' own: they forget
+    what lies further behind. So when one write is slow, or very many are under way, further sessions are used.
+    """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, port: str, window: int) -> None:
         self._fresh_bytes = backend.fresh_bytes
-        self._window = backend.config.sessions.window
-        self._principal = f"etcd port of {backend.view.me}".encode()[:PRINCIPAL_BYTES_MAX]
+        self._window = window
+        self._principal = f"{port} port of {backend.view.me}".encode()[:PRINCIPAL_BYTES_MAX]
         self._sessions: dict[bytes, _Session] = {}
+        self._with_room: dict[bytes, _Session] = {}
 
     def take(self) -> RequestIdentity:
         """The caller must `release` the identity when its write is answered or given up."""
-        for name, session in self._sessions.items():  # noqa: B007 - used after the loop
-            if session.next_sequence - session.acked_below < self._window:
-                break
+        if self._with_room:
+            name, session = self._with_room.popitem()
         else:
             name = self._fresh_bytes(16)
             session = self._sessions[name] = _Session()
         sequence = session.next_sequence
         session.next_sequence += 1
         session.in_use.add(sequence)
+        self._note_room(name, session)
         return RequestIdentity(name, sequence, 0, session.acked_below, None, None, self._principal)
 
     def release(self, identity: RequestIdentity) -> None:
@@ -47,3 +49,8 @@ class Identities:
         session.in_use.remove(identity.sequence)
         while session.acked_below < session.next_sequence and session.acked_below not in session.in_use:
             session.acked_below += 1
+        self._note_room(identity.session, session)
+
+    def _note_room(self, name: bytes, session: _Session) -> None:
+        if session.next_sequence - session.acked_below < self._window:
+            self._with_room[name] = session

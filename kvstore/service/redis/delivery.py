@@ -1,0 +1,126 @@
+"""Brings one parcel from the node that took its batches to a replica that runs it, and its answer back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ReadTimeout, ShardSealed, Unavailable
+from kvstore.node.replication.calls import Call, ReadAnswer
+from kvstore.service.backend import Backend
+from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Replies, unpack_answer, wait_slice_s
+from kvstore.service.redis.runner import Runner
+from kvstore.store import commands
+
+RETRY_S: Final = 0.05
+STORED_BYTES_MAX: Final = 16 << 10
+"""A larger answer is acknowledged at once, so that the shard does not keep it until the session's next use."""
+
+Done = Callable[[list[Replies] | KvError], None]
+
+
+class Delivery:
+    """Asks again, under the same identity, until `deadline`. Then `done` gets a `NotApplied` error if the parcel
+    has surely not run, and otherwise `OutcomeUnknown`. `key` routes it."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        runner: Runner,
+        parcel: Parcel,
+        key: bytes,
+        deadline: float,
+        done: Done,
+    ) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self._runner = runner
+        self._parcel = parcel
+        self._key = key
+        self._done: Done | None = done
+        self._remembered_s = backend.config.sessions.lifetime_s / 2
+        """No copy may be sent once the shard could have forgotten the answer of an earlier one."""
+        self._sent_at = self._runtime.now()
+        self._deadline = min(deadline, self._sent_at + self._remembered_s)
+        self._is_doubtful = False
+        self._is_waiting = False
+        self._call: Call | None = None
+
+    def send(self) -> None:
+        if self._done is None:
+            return
+        now = self._runtime.now()
+        if now >= self._deadline:
+            self._fail(Unavailable("the shard's leader was not reached in time"))
+            return
+        self._sent_at = now
+        call = self._call = self._runner.call_for(self._parcel, self._key, self._deadline, self._on_answer)
+        call.is_doubtful = self._is_doubtful
+        if self._is_waiting:
+            call.wait_until = self._deadline
+        self._runner.start(call)
+
+    def cancel(self) -> None:
+        """Ends the wait of a blocking command. `done` gets an error."""
+        identity = self._parcel.identity
+        if self._done is None or identity is None:
+            return
+        if self._call is not None:
+            self._call.done = None
+        deadline = self._runtime.now() + self._backend.config.timeouts.request_s
+        self._runner.start(self._runner.call_for(Cancel(identity), self._key, deadline, _ignore))
+        self._finish(OutcomeUnknown("the wait was cancelled"))
+
+    def _on_answer(self, answer: ReadAnswer | None, error: BaseException | None) -> None:
+        if answer is None:
+            assert isinstance(error, KvError), error
+            self._on_error(error)
+            return
+        try:
+            outcome = unpack_answer(answer.value)
+        except (msgspec.MsgspecError, TypeError):
+            self._finish(OutcomeUnknown("the leader's answer could not be read"))
+            return
+        if isinstance(outcome, Ran):
+            if len(answer.value) > STORED_BYTES_MAX:
+                self._acknowledge(answer)
+            self._finish(outcome.replies)
+            return
+        parcel, config = self._parcel, self._backend.config
+        batch = msgspec.structs.replace(parcel.batches[0], steps=[outcome.command])
+        parcel.batches = [batch]
+        self._is_waiting = True
+        patience_s = wait_slice_s(config) + config.timeouts.request_s
+        self._deadline = min(self._runtime.now() + patience_s, self._sent_at + self._remembered_s)
+        self.send()
+
+    def _on_error(self, error: KvError) -> None:
+        self._is_doubtful |= self._parcel.identity is not None and not isinstance(error, NotApplied)
+        is_passing = isinstance(error, OutcomeUnknown | Unavailable | ReadTimeout | ShardSealed)
+        if is_passing and self._runtime.now() + RETRY_S < self._deadline:
+            self._runtime.call_later(RETRY_S, self.send)
+        else:
+            self._fail(error)
+
+    def _fail(self, error: KvError) -> None:
+        self._finish(OutcomeUnknown(error.detail) if self._is_doubtful or self._is_waiting else error)
+
+    def _finish(self, outcome: list[Replies] | KvError) -> None:
+        done, self._done, self._call = self._done, None, None
+        if done is not None:
+            done(outcome)
+
+    def _acknowledge(self, answer: ReadAnswer) -> None:
+        identity = self._parcel.identity
+        if identity is not None:
+            command = commands.encode(
+                msgspec.structs.replace(identity, acked_below=identity.sequence + 1), ()
+            )
+            deadline = self._runtime.now() + self._backend.config.timeouts.request_s
+            self._backend.router.write_then(answer.shard, command, True, deadline, _ignore, self._key)
+
+
+def _ignore(answer: object, error: BaseException | None) -> None:
+    pass

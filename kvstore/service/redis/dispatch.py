@@ -1,0 +1,195 @@
+"""Packs the batches of this node's connections into parcels, and turns their outcomes into replies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvstore.errors import DiskFull, KvError, NotApplied, OutcomeUnknown, TooLarge, TxnConflict, Unavailable
+from kvstore.redis.table import COMMANDS
+from kvstore.service.backend import Backend
+from kvstore.service.identities import Identities
+from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
+from kvstore.service.redis.delivery import Delivery
+from kvstore.service.redis.parcel import BATCHES_MAX, NotRun, Parcel, Replies, pack
+from kvstore.service.redis.runner import Runner
+from kvstore.service.redis.steps import OOM, STEP_BYTES_MAX, error_reply
+from kvstore.store.redis.space import prefix_of
+
+PARCEL_BYTES_MAX: Final = 512 << 10
+"""Only a parcel with a single step is larger."""
+PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05}
+"""Before a batch that could not run is sent again."""
+
+
+class Mode(Enum):
+    READS = 0
+    WRITES = 1
+    WAITS = 2
+
+
+class Job(msgspec.Struct, eq=False):
+    """A batch, from its arrival to its replies."""
+
+    batch: Batch
+    mode: Mode
+    byte_count: int
+    began_s: float
+    deadline: float
+    done: Callable[[list[bytes]], None] | None
+    delivery: Delivery | None = None
+    """Only that of a command that may wait."""
+
+    def cancel(self) -> None:
+        self.done = None
+        if self.delivery is not None:
+            self.delivery.cancel()
+
+    def answer(self, replies: list[bytes]) -> None:
+        done, self.done, self.delivery = self.done, None, None
+        if done is not None:
+            done(replies)
+
+    def fail(self, error: KvError) -> None:
+        self.answer([reply_for(error)] * len(self.batch.steps))
+
+
+class Dispatch:
+    def __init__(self, backend: Backend, runner: Runner) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self._runner = runner
+        # Each parcel under way has a session to itself, so a wait of any length holds back no other result.
+        self._identities = Identities(backend, "Redis", 1)
+        self._gathered: dict[tuple[bytes, Mode], list[Job]] = {}
+
+    def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> Callable[[], None]:
+        """See `Redis.run`."""
+        mode, count = _first_run(batch.steps)
+        while True:
+            if count < len(batch.steps):
+                batch = msgspec.structs.replace(batch, steps=batch.steps[:count])
+            byte_count = len(pack(batch))
+            if byte_count <= PARCEL_BYTES_MAX or count == 1:
+                break
+            count //= 2
+        job = Job(batch, mode, byte_count, self._runtime.now(), deadline, done)
+        if byte_count > STEP_BYTES_MAX:
+            job.fail(
+                TooLarge(f"the command or MULTI has {byte_count} bytes, and the limit is {STEP_BYTES_MAX}")
+            )
+        else:
+            self._gather(job)
+        return job.cancel
+
+    def _gather(self, job: Job) -> None:
+        if not self._gathered:
+            self._runtime.call_soon(self._send_gathered)
+        key = job.batch.home if job.batch.database == WINDOW else prefix_of(job.batch.database)
+        self._gathered.setdefault((key, job.mode), []).append(job)
+
+    def _send_gathered(self) -> None:
+        gathered, self._gathered = self._gathered, {}
+        for (key, mode), all_jobs in gathered.items():
+            jobs: list[Job] = []
+            byte_count = 0
+            for job in all_jobs:
+                if job.done is None and mode is Mode.WAITS:
+                    continue
+                is_full = len(jobs) == BATCHES_MAX or byte_count + job.byte_count > PARCEL_BYTES_MAX
+                if jobs and (is_full or mode is Mode.WAITS):
+                    self._send(key, mode, jobs, byte_count)
+                    jobs, byte_count = [], 0
+                jobs.append(job)
+                byte_count += job.byte_count
+            if jobs:
+                self._send(key, mode, jobs, byte_count)
+
+    def _send(self, key: bytes, mode: Mode, jobs: list[Job], byte_count: int) -> None:
+        identity = None if mode is Mode.READS else self._identities.take()
+        batches = [job.batch for job in jobs]
+        parcel = Parcel(
+            self._backend.view.me, identity, batches, byte_count, jobs[0].began_s, mode is Mode.WAITS
+        )
+        deadline = max(job.deadline for job in jobs)
+        delivery = Delivery(
+            self._backend, self._runner, parcel, key, deadline, partial(self._on_end, parcel, jobs)
+        )
+        if mode is Mode.WAITS:
+            jobs[0].delivery = delivery
+        delivery.send()
+
+    def _on_end(self, parcel: Parcel, jobs: list[Job], outcome: list[Replies] | KvError) -> None:
+        if parcel.identity is not None:
+            self._identities.release(parcel.identity)
+        if not isinstance(outcome, KvError) and len(outcome) != len(jobs):
+            outcome = OutcomeUnknown("the leader's answer does not fit the commands")
+        for position, job in enumerate(jobs):
+            if isinstance(outcome, KvError):
+                job.fail(outcome)
+            elif isinstance(replies := outcome[position], NotRun):
+                job.batch = parcel.batches[position]
+                self._send_again(job, replies)
+            else:
+                job.answer(replies)
+
+    def _send_again(self, job: Job, reason: NotRun) -> None:
+        now = self._runtime.now()
+        if reason is NotRun.FLUSHING:
+            # A flush ends by itself, so commands wait for it however long it takes.
+            if job.done is None:
+                return
+            job.deadline = now + self._backend.config.timeouts.request_s
+        elif now >= job.deadline:
+            is_locked = reason is NotRun.LOCKED
+            job.fail(
+                TxnConflict("a transaction holds a key")
+                if is_locked
+                else Unavailable("the shard is too busy")
+            )
+            return
+        if reason is NotRun.WRITES:
+            job.mode = Mode.WRITES
+        if reason in PAUSE_S:
+            self._runtime.call_later(PAUSE_S[reason], self._gather, job)
+        else:
+            self._gather(job)
+
+
+def reply_for(error: BaseException) -> bytes:
+    if isinstance(error, DiskFull):
+        return error_reply(OOM)
+    if isinstance(error, OutcomeUnknown):
+        return error_reply(f"ERR outcome unknown: {error}")
+    return error_reply(
+        f"{'TRYAGAIN' if isinstance(error, NotApplied) and error.retryable else 'ERR'} {error}"
+    )
+
+
+def _first_run(steps: list[Step]) -> tuple[Mode, int]:
+    """How many of the first steps can travel together, and how. A command that may block travels alone."""
+    mode = Mode.READS
+    for count, step in enumerate(steps):
+        own = _mode_of(step)
+        if own is Mode.WAITS:
+            return (mode, count) if count else (own, 1)
+        if own is Mode.WRITES:
+            mode = own
+    return mode, len(steps)
+
+
+def _mode_of(step: Step) -> Mode:
+    if isinstance(step, Multi):
+        only_reads = all(isinstance(each, bytes) or _mode_of(each) is Mode.READS for each in step.commands)
+        return Mode.READS if only_reads and not step.watches else Mode.WRITES
+    command = COMMANDS.get(step[0].lower())
+    if command is None:
+        return Mode.WRITES
+    flags = command.flags
+    if "blocking" in flags:
+        return Mode.WAITS
+    return Mode.WRITES if "write" in flags or "pubsub" in flags or command.family == "scripts" else Mode.READS

@@ -1,0 +1,46 @@
+"""Runs batches that only read, at any replica."""
+
+from __future__ import annotations
+
+from kvstore.errors import KvError, Unavailable
+from kvstore.node.replication.calls import Call, ReadAnswer
+from kvstore.node.replication.replica import Replica
+from kvstore.redis.outcomes import Work
+from kvstore.runtime.promises import then
+from kvstore.service.backend import Backend
+from kvstore.service.redis.parcel import Parcel, Ran, Replies, pack
+from kvstore.service.redis.steps import Steps
+from kvstore.store.kv.queries import Revisions
+
+
+def read(backend: Backend, replica: Replica, call: Call) -> None:
+    """Answers the call of a parcel from one revision of `replica`, after a linearizable read of that."""
+
+    def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+        if error is not None:
+            call.fail(error)
+        elif answer is None or answer.shard != replica.shard:
+            call.fail(Unavailable(f"shard {replica.shard} has split"))
+        elif replica.machine.revision < Revisions(*answer.value).newest:
+            # This replica has lost touch with its group, and another node has answered.
+            backend.router.dispatch(call)
+        else:
+            steps = Steps(backend, replica)
+            then(steps.drive(_run(steps, call.payload)), on_ran)
+
+    def on_ran(ran: Ran | None, error: BaseException | None) -> None:
+        if error is None:
+            call.finish(ReadAnswer(replica.shard, pack(ran), replica.known_clock_ms))
+        else:
+            call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
+
+    backend.router.read_then(
+        replica.shard, ("revision",), "linearizable", call.deadline, on_read, None, call.key
+    )
+
+
+def _run(steps: Steps, parcel: Parcel) -> Work[Ran]:
+    replies: list[Replies] = []
+    for batch in parcel.batches:
+        replies.append((yield from steps.run(batch)))
+    return Ran(replies)

@@ -1,0 +1,106 @@
+"""The keys of a replica at one revision, with uncommitted writes on top.
+
+The replica goes on applying entries while commands pause. After each pause the snapshot reads the change log,
+and remembers the versions that were replaced. That costs as much as the new changes, however long the history
+of the keys is.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
+
+from sortedcontainers import SortedSet
+
+from kvstore.errors import Unavailable
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import BLANK_KEY, HEAD_BYTES, unpack_head
+from kvstore.store.redis.ops import Record
+
+
+class Snapshot:
+    """Keys are those of the store. Reads raise `Fatal` if the tablet fails."""
+
+    def __init__(self, router: Router, replica: Replica) -> None:
+        self._router = router
+        self.replica = replica
+        self.machine = replica.machine
+        self.revision = self._followed_to = replica.machine.revision
+        self.writes: dict[bytes, Record | None] = {}
+        self._replaced: dict[bytes, bytes | None] = {}
+        """The heads at `revision` of the keys that have changed since."""
+        self._differing: SortedSet | None = None
+        """All keys that were ever in `writes` or `_replaced`. The first scan makes it."""
+
+    def catch_up(self) -> None:
+        """Call this after every pause. Raises: Unavailable if the replica can no longer serve the snapshot."""
+        machine, replica = self.machine, self.replica
+        is_there = self._router.hosts(replica) and replica.machine is machine and machine.seal is None
+        if not is_there or machine.is_closed or machine.compacted > self._followed_to + 1:
+            raise Unavailable(f"the replica of shard {replica.shard} changed while the command ran")
+        if machine.revision == self._followed_to:
+            return
+        for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
+            for revision, key, _, _, old in records.unpack_changes(int.from_bytes(record_key[1:]), record):
+                if key != BLANK_KEY and key not in self._replaced:
+                    head = machine.engine.get(keys.old(revision, key)) if old is True else old or None
+                    self._replaced[key] = head
+                    if self._differing is not None:
+                        self._differing.add(key)
+        self._followed_to = machine.revision
+
+    def head(self, key: bytes) -> bytes | None:
+        """The key's head at `revision`, without `writes`."""
+        if key in self._replaced:
+            return self._replaced[key]
+        return self.machine.head(keys.HEAD + key)
+
+    def get(self, key: bytes) -> Record | None:
+        return self.writes[key] if key in self.writes else record_of(self.head(key))
+
+    def write(self, key: bytes, record: Record | None) -> None:
+        self.writes[key] = record
+        if self._differing is not None:
+            self._differing.add(key)
+
+    def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
+        """Finish with the iterator before the next write or pause."""
+        if self._differing is None:
+            self._differing = SortedSet([*self.writes, *self._replaced])
+        stored = self.machine.engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=reverse)
+        rows: Iterator[tuple[bytes, Record | None]] = ((key[1:], record_of(head)) for key, head in stored)
+        if self._differing:
+            differing = self._differing.irange(start, end, (True, False), reverse)
+            own = ((key, self.get(key)) for key in differing)
+            merged = heapq.merge(own, rows, key=itemgetter(0), reverse=reverse)
+            rows = (next(versions) for _, versions in groupby(merged, itemgetter(0)))
+        return ((key, record) for key, record in rows if record is not None)
+
+    def has_changed(self, key: bytes, since: int) -> bool:
+        """Whether the key was written or deleted after the revision `since`. True if that is not known."""
+        if key in self.writes:
+            return True
+        head = self.head(key)
+        if head is not None:
+            return revision_of(head) > since
+        if not self.machine.compacted - 1 <= since <= self.revision:
+            return True
+        # Every deletion leaves a version marker, and the newest sorts first.
+        return any(self.machine.engine.scan(keys.markers_of(key), keys.marker(key, since)))
+
+
+def record_of(head: bytes | None) -> Record | None:
+    if head is None:
+        return None
+    if not head[0]:
+        return head[HEAD_BYTES:], None
+    value, attributes = records.value_and_attributes(head)
+    return value, attributes.deadline_ms
+
+
+def revision_of(head: bytes | None) -> int:
+    return 0 if head is None else unpack_head(head)[1]

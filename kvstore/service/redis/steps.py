@@ -1,0 +1,198 @@
+"""Runs the steps of batches on an overlay, for a read or for a group at the leader."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from kvstore.errors import Fatal
+from kvstore.node.replication.replica import Replica
+from kvstore.redis import layout
+from kvstore.redis.database import Database, Limits
+from kvstore.redis.execution import run_command, run_multi
+from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
+from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, encode
+from kvstore.runtime.promises import Promise
+from kvstore.service.backend import Backend
+from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
+from kvstore.service.redis.overlay import Overlay, Stopped
+from kvstore.service.redis.parcel import NotRun, Replies
+from kvstore.store.redis.space import FLUSHING
+from kvstore.types import ShardId
+
+log = logging.getLogger(__name__)
+
+FULL_BYTES: Final = 1 << 20
+FULL_S: Final = 0.05
+"""No further step begins once the steps have this many bytes of effects and replies, or have run this long."""
+STEP_BYTES_MAX: Final = 14 << 20
+"""Of one step's effects and reply together. With `FULL_BYTES` before it, they fit into a frame between nodes."""
+REPLY_OVERHEAD_BYTES: Final = 8
+
+OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+
+T = TypeVar("T")
+AskLua = Callable[[ShardId, Any], Promise[Any]]
+
+
+def error_reply(text: str) -> bytes:
+    """`text` begins with the code, such as `ERR`."""
+    return encode(Error(text.encode()), 2)
+
+
+class Steps:
+    """Without `ask_lua`, nothing may be written."""
+
+    def __init__(self, backend: Backend, replica: Replica, ask_lua: AskLua | None = None) -> None:
+        self._backend = backend
+        self._ask_lua = ask_lua
+        self._now = backend.runtime.now
+        self._full_at = self._now() + FULL_S
+        self._reply_bytes = 0
+        self._has_run = False
+        self._is_flushing: dict[int, bool] = {}
+        settings = backend.config.redis
+        self._limits = Limits(
+            backend.limits.key_bytes_max, settings.reply_bytes_max, settings.write_bytes_max
+        )
+        self._work = 0
+        self._database_number = 0
+        self.overlay = Overlay(backend, replica, is_writable=ask_lua is not None)
+        self.is_disk_full = backend.router.is_read_only
+
+    @property
+    def has_no_bytes_left(self) -> bool:
+        return self.overlay.byte_count + self._reply_bytes >= FULL_BYTES
+
+    @property
+    def is_full(self) -> bool:
+        return self.has_no_bytes_left or (self._has_run and self._now() >= self._full_at)
+
+    async def drive(self, work: Work[T]) -> T:
+        """Runs `work` to its end, and lets the loop turn where it pauses.
+
+        Raises: Unavailable if the replica fails or goes meanwhile."""
+        snapshot = self.overlay.snapshot
+        answer = None
+        try:
+            while True:
+                snapshot.catch_up()
+                request = work.send(answer)
+                if request is PAUSE:
+                    answer = await self._backend.turns.next()
+                else:
+                    assert self._ask_lua is not None, "a script in a batch that only reads"
+                    answer = await self._ask_lua(snapshot.replica.shard, request)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        except Fatal as error:
+            raise snapshot.replica.read_failed(error) from error
+
+    def run(
+        self, batch: Batch, after_step: Callable[[int], Work[None] | None] | None = None
+    ) -> Work[Replies]:
+        """Runs as many steps as there is room for. None of them waits. `after_step` gets the overlay's mark
+        from before a step that had effects, and may return work to do before the next."""
+        replies: list[bytes] = []
+        try:
+            database = self._open(batch)
+            for step in batch.steps:
+                if self.is_full:
+                    break
+                mark = self.overlay.mark()
+                reply = yield from self._run_step(database, step)
+                replies.append(
+                    reply if isinstance(reply, bytes) else encode(reply.reply_at_once, batch.protocol)
+                )
+                if after_step is not None and (work := after_step(mark)) is not None:
+                    yield from work
+                    database = self._open(batch)
+        except Stopped as stop:
+            return replies or stop.reason
+        return replies or NotRun.NO_ROOM
+
+    def run_blocking(self, batch: Batch) -> Work[Replies | Blocked]:
+        """Runs the only step of a batch."""
+        try:
+            reply = yield from self._run_step(self._open(batch), batch.steps[0])
+        except Stopped as stop:
+            return stop.reason
+        return [reply] if isinstance(reply, bytes) else reply
+
+    def _open(self, batch: Batch) -> Database:
+        overlay = self.overlay
+        overlay.select(batch)
+        overlay.read_clocks()
+        is_flushing = self._is_flushing.get(batch.database)
+        if is_flushing is None:
+            is_flushing = (
+                batch.database != WINDOW and overlay.snapshot.get(overlay.stored_key(FLUSHING)) is not None
+            )
+            self._is_flushing[batch.database] = is_flushing
+        if is_flushing:
+            raise Stopped(NotRun.FLUSHING)
+        self._database_number = batch.database
+        return Database(overlay, self._limits, batch.protocol)
+
+    def _run_step(self, database: Database, step: Step) -> Work[bytes | Blocked]:
+        """A step that fails or is stopped leaves no effects."""
+        overlay = self.overlay
+        if self._is_flushing[self._database_number]:
+            raise Stopped(NotRun.FLUSHING)
+        mark, bytes_before, guard_count = overlay.mark(), overlay.byte_count, len(overlay.guards)
+        database.work = self._work
+        if pause := database.pace(1):
+            yield from pause
+            overlay.read_clocks()
+        self._has_run = True
+        reply: bytes | Blocked | Unfinished
+        try:
+            if isinstance(step, Multi):
+                reply = yield from self._run_multi(database, step)
+            else:
+                reply = yield from run_command(database, step)
+        except (Stopped, Fatal):
+            overlay.undo(mark)
+            raise
+        except CommandError as error:
+            overlay.undo(mark)
+            reply = encode(error.reply, database.protocol)
+        except Exception as error:
+            log.exception("a Redis command failed unexpectedly")
+            overlay.undo(mark)
+            reply = error_reply(f"ERR internal error ({type(error).__name__}): nothing was written")
+        self._work = database.work
+        if isinstance(reply, Blocked):
+            return reply
+        if isinstance(reply, Unfinished):
+            # The leader's sweep deletes the other keys (`node/redis_sweeps.py`).
+            overlay.put(FLUSHING, b"")
+            self._is_flushing[self._database_number] = True
+            reply = encode(OK, database.protocol)
+        elif overlay.byte_count - bytes_before + len(reply) > STEP_BYTES_MAX:
+            overlay.undo(mark)
+            while len(overlay.guards) > guard_count:
+                overlay.guards.popitem()
+            reply = error_reply(
+                f"ERR the keys, writes and reply together are larger than {STEP_BYTES_MAX} bytes: "
+                "nothing was written"
+            )
+        elif self.is_disk_full and overlay.adds_data(mark):
+            overlay.undo(mark)
+            reply = error_reply(OOM)
+        self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
+        return reply
+
+    def _run_multi(self, database: Database, multi: Multi) -> Work[bytes]:
+        overlay = self.overlay
+        for watch in multi.watches:
+            # This guards the key, and deletes it if it is overdue, which then counts as a change.
+            database.written_bytes = 0
+            database.find(watch.key)
+            key = watch.key if self._database_number == WINDOW else layout.key_of(watch.key)
+            if overlay.snapshot.has_changed(overlay.stored_key(key), watch.revision):
+                return encode(NULL_ARRAY, database.protocol)
+            yield from database.pace(1)
+        return (yield from run_multi(database, multi.commands))

@@ -1,0 +1,53 @@
+"""Applies the effects of Redis commands, and the expiry of a collection."""
+
+from __future__ import annotations
+
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes, unpack_head
+from kvstore.store.kv import mvcc
+from kvstore.store.ops import applies
+from kvstore.store.redis.ops import Write, WriteShrink
+from kvstore.store.redis.space import dropped_key
+from kvstore.store.request_identity import RequestIdentity
+from kvstore.store.results import OK, Result
+from kvstore.store.write_batch import WriteBatch
+
+
+@applies(WriteShrink)
+@applies(Write)
+def _apply_write(batch: WriteBatch, op: Write) -> Result:
+    # An op's nested structs are still lists.
+    replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
+    if _is_void(batch, op) or not all(batch.sessions.is_new(identity) for identity, _ in replies):
+        return [OK, batch.revision, True]
+    batch.share_revision(True)
+    for key, record in op.writes.items():
+        old = batch.head(keys.HEAD + key)
+        if record is not None:
+            value, deadline_ms = record
+            attributes = NO_ATTRIBUTES if deadline_ms is None else Attributes(None, None, deadline_ms)
+            mvcc.write_head(batch, key, old, value, attributes)
+        elif old is not None:
+            mvcc.remove(batch, key, CHANGE_DELETE, old)
+    batch.share_revision(False)
+    for identity, packed in replies:
+        batch.sessions.keep_decided(batch, identity, [OK, packed])
+    return [OK, batch.revision, False]
+
+
+def _is_void(batch: WriteBatch, op: Write) -> bool:
+    if op.term != batch.term or (batch.intents.locks and batch.intents.is_blocked(op.guards, op.writes)):
+        return True
+    if op.revision != batch.revision:
+        for key, revision in op.guards.items():
+            head = batch.head(keys.HEAD + key)
+            if revision != (0 if head is None else unpack_head(head)[1]):
+                return True
+    return False
+
+
+def note_dropped(batch: WriteBatch, key: bytes, head: bytes) -> None:
+    """Call this when `key` has expired. If `head` was a collection's, its members are left to the sweep."""
+    dropped = dropped_key(key, records.value_and_attributes(head)[0])
+    if dropped is not None and dropped not in batch.intents.locks:
+        mvcc.write_head(batch, dropped, batch.head(keys.HEAD + dropped), b"", NO_ATTRIBUTES)
