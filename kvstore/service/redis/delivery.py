@@ -62,16 +62,18 @@ class Delivery:
             call.wait_until = self._deadline
         self._runner.start(call)
 
-    def cancel(self) -> None:
-        """Ends the wait of a blocking command. `done` gets an error."""
+    def end_wait(self, wants_reply: bool) -> None:
+        """Ends the wait of a blocking command. Without `wants_reply`, `done` gets an error at once."""
         identity = self._parcel.identity
         if self._done is None or identity is None:
             return
-        if self._call is not None:
-            self._call.done = None
+        self._parcel.gives_up = True
+        if not wants_reply:
+            if self._call is not None:
+                self._call.done = None
+            self._finish(OutcomeUnknown("the wait was cancelled"))
         deadline = self._runtime.now() + self._backend.config.timeouts.request_s
-        self._runner.start(self._runner.call_for(Cancel(identity), self._key, deadline, _ignore))
-        self._finish(OutcomeUnknown("the wait was cancelled"))
+        self._runner.start(self._runner.call_for(Cancel(identity, wants_reply), self._key, deadline, _ignore))
 
     def _on_answer(self, answer: ReadAnswer | None, error: BaseException | None) -> None:
         if answer is None:

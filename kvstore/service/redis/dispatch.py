@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -26,6 +26,12 @@ PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05}
 """Before a batch that could not run is sent again."""
 
 
+class EndWait(Protocol):
+    def __call__(self, wants_reply: bool = False, /) -> None:
+        """Ends the wait of a blocking command, as its timeout would. Without `wants_reply`, the batch's
+        callback is not called any more, and an element that is being popped just now is lost."""
+
+
 class Mode(Enum):
     READS = 0
     WRITES = 1
@@ -43,11 +49,14 @@ class Job(msgspec.Struct, eq=False):
     done: Callable[[list[bytes]], None] | None
     delivery: Delivery | None = None
     """Only that of a command that may wait."""
+    gives_up: bool = False
 
-    def cancel(self) -> None:
-        self.done = None
+    def end_wait(self, wants_reply: bool = False, /) -> None:
+        self.gives_up = True
+        if not wants_reply:
+            self.done = None
         if self.delivery is not None:
-            self.delivery.cancel()
+            self.delivery.end_wait(wants_reply)
 
     def answer(self, replies: list[bytes]) -> None:
         done, self.done, self.delivery = self.done, None, None
@@ -67,7 +76,7 @@ class Dispatch:
         self._identities = Identities(backend, "Redis", 1)
         self._gathered: dict[tuple[bytes, Mode], list[Job]] = {}
 
-    def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> Callable[[], None]:
+    def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
         """See `Redis.run`."""
         mode, count = _first_run(batch.steps)
         while True:
@@ -84,7 +93,7 @@ class Dispatch:
             )
         else:
             self._gather(job)
-        return job.cancel
+        return job.end_wait
 
     def _gather(self, job: Job) -> None:
         if not self._gathered:
@@ -120,7 +129,7 @@ class Dispatch:
             self._backend, self._runner, parcel, key, deadline, partial(self._on_end, parcel, jobs)
         )
         if mode is Mode.WAITS:
-            jobs[0].delivery = delivery
+            jobs[0].delivery, parcel.gives_up = delivery, jobs[0].gives_up
         delivery.send()
 
     def _on_end(self, parcel: Parcel, jobs: list[Job], outcome: list[Replies] | KvError) -> None:

@@ -49,8 +49,12 @@ class Group:
         return len(self.tasks) >= TASKS_MAX or self.steps.is_full
 
     def run(self, queue: deque[Task], on_taken: Callable[[Task], None]) -> Work[None]:
+        """Takes only tasks that arrived before the overlay's snapshot was taken."""
+        arrived_count = len(queue)
         yield from self._wake()
-        while queue and not self._is_full:
+        for _ in range(arrived_count):
+            if self._is_full:
+                return
             task = queue.popleft()
             on_taken(task)
             if not task.is_in_group and self._is_wanted(task):

@@ -88,7 +88,9 @@ class Leader:
         assert request.identity is not None, "a parcel that only reads needs no leader"
         task = self._tasks.get((request.identity.session, request.identity.sequence))
         if isinstance(request, Cancel):
-            if task is not None:
+            if task is not None and request.wants_reply:
+                self._hurry(task)
+            elif task is not None:
                 self._drop(task, Unavailable("the wait was cancelled"))
             call.finish(ReadAnswer(call.shard, pack(Ran([])), self._replica.known_clock_ms))
             return
@@ -108,7 +110,9 @@ class Leader:
             call.stage = Stage.PROPOSED
         task.calls.append(call)
         task.must_be_stored |= request.is_resent
-        if task.wait is not None and not task.is_in_group:
+        if request.gives_up:
+            self._hurry(task)
+        elif task.wait is not None and not task.is_in_group:
             self._plan_wait(task)
 
     def _enqueue(self, task: Task, *, at_front: bool = False) -> None:
@@ -191,7 +195,7 @@ class Leader:
         except Exception as error:
             log.exception("shard=%d a group of Redis commands failed unexpectedly", self._replica.shard)
             failure = KvError(f"internal error ({type(error).__name__})")
-        if isinstance(failure, NotApplied) or failure is None:
+        if not is_valid and (failure is None or isinstance(failure, NotApplied)):
             self._is_proposed = False
         if self.check_term():
             self._group, self._is_proposed = None, False
@@ -272,6 +276,12 @@ class Leader:
             task.wait.is_confirmed = True
             self._on_wait_timer(task)
 
+    def _hurry(self, task: Task) -> None:
+        task.parcel.gives_up = True
+        if task.wait is not None:
+            task.wait.until = task.parcel.began_s
+            self._plan_wait(task)
+
     def _plan_wait(self, task: Task) -> None:
         assert task.wait is not None
         if task.timer is not None:
@@ -311,10 +321,17 @@ class Leader:
     def _end(self) -> None:
         self._has_ended = True
         self._on_end()
+        replica = self._replica
+        # A stopping node's replica still counts as the leader, so the router would bring the calls back here.
+        is_stuck = replica.led_term == self._term and not self._router.shard_map.is_sealed(replica.shard)
         for task in sorted(self._tasks.values(), key=lambda task: task.place):
             self._drop(task)
-            for call in task.calls:
+            calls, task.calls = task.calls, []
+            for call in calls:
                 call.is_doubtful |= self._is_proposed and task.is_in_group
                 call.stage = Stage.WAITING
-                if call.done is not None:
+                if is_stuck or (call.is_doubtful and call.is_forwarded):
+                    # This reaches the origin as OutcomeUnknown if the call is doubtful.
+                    call.fail(Unavailable(f"this node no longer leads shard {replica.shard}"))
+                elif call.done is not None:
                     self._router.dispatch(call)

@@ -32,6 +32,8 @@ class Parcel(msgspec.Struct, array_like=True, tag=1):
     and its place among the waiters count from here."""
     may_wait: bool = False
     """The parcel holds one command, which may block."""
+    gives_up: bool = False
+    """That command's wait is to end now, as at its timeout."""
     is_resent: bool = False
     """An earlier copy may still arrive. So the replies are stored even if the commands change nothing, or else
     that copy could run and change something after the client has been told otherwise."""
@@ -41,6 +43,8 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Ends the wait of the parcel with this identity."""
 
     identity: RequestIdentity
+    wants_reply: bool
+    """The parcel still gets its answer, as with `Parcel.gives_up`. Otherwise the leader forgets it."""
 
 
 class NotRun(enum.IntEnum):

@@ -3,44 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.reserved import REDIS
-from kvstore.runtime.promises import Promise
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.redis.batch import WINDOW, Batch
-from kvstore.service.redis.dispatch import Dispatch, reply_for
+from kvstore.service.redis.dispatch import Dispatch, EndWait, reply_for
 from kvstore.service.redis.runner import Runner
+from kvstore.service.redis.scripts import Scripts
 from kvstore.store.kv.queries import Revisions
 from kvstore.store.redis.space import prefix_of
-from kvstore.types import ShardId
-
-
-def _no_lua(shard: ShardId, request: Any) -> Promise[Any]:
-    raise NotImplementedError
 
 
 class Redis:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        runner = Runner(backend, _no_lua)
+        self.scripts = Scripts(backend)
+        runner = Runner(backend, self.scripts.ask)
         self.on_forwarded = runner.on_forwarded
         self._dispatch = Dispatch(backend, runner)
 
-    def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> Callable[[], None]:
+    def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
         """Runs the first steps of a batch, each at most once, and calls `done` with their encoded replies.
 
-        There is at least one reply. The steps without one have not run, and belong into the next batch. Failures
-        are replies too. After the returned function is called, `done` is not, and a blocked command stops waiting.
-        """
+        There is at least one reply. The steps without one have not run, and belong into the next batch.
+        Failures are replies too."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
         except KvError as error:
             done([reply_for(error)] * len(batch.steps))
-            return lambda: None
+            return lambda wants_reply=False: None
         return self._dispatch.run(batch, context.deadline, done)
 
     def revision(

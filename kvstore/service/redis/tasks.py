@@ -75,6 +75,8 @@ class Wait:
         )
         self.kind = _AWAITED_KINDS.get(lookup(step).family)
         self.until = parcel.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else None
+        if parcel.gives_up:
+            self.until = parcel.began_s
         self.reply = blocked.reply
         self.is_confirmed = False
         """The group in which the command found nothing was not void."""
