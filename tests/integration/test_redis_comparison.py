@@ -8,6 +8,7 @@ import shutil
 
 import pytest
 
+from kvstore.redis import tree
 from kvstore.redis.table import COMMANDS
 from tests.integration.redis_comparison.draws import GENERATORS
 from tests.integration.redis_comparison.memory_server import MemoryServer
@@ -32,5 +33,9 @@ def test_every_command_has_a_generator():
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_commands_in_memory_answer_as_redis_does(real, seed):
+def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
+    if seed % 4 >= 2:
+        # Even small collections become deep trees, whose garbage lasts.
+        monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 150)
+        monkeypatch.setattr(tree, "FREED_WORK_MAX", 1)
     Run(real, MemoryServer(), seed, has_scripts=False).compare(2 + seed % 2, 1500)
