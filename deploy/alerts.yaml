@@ -1,4 +1,4 @@
-# Alerts for Prometheus (`rule_files`). docs/operations/operations.md explains what to do about each.
+# Alerts for Prometheus (`rule_files`). docs/operations/monitor.md explains what to do about each.
 # Checked by `promtool check rules alerts.yaml` and `promtool test rules alerts_test.yaml`.
 # Targets may have more labels, as in Kubernetes. In a job that is not named kvstore, nodes are recognized by
 # their kv_disk_full metric. Clusters are distinguished by job and namespace.

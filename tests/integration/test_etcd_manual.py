@@ -45,7 +45,8 @@ def test_every_block_of_the_page_does_what_the_page_says(environment, tmp_path):
             "ETCDCTL_ENDPOINTS": cluster.etcd["n1"],
             "OLD": old.address,
         }
-        follow("docs/guides/etcd.md", Demo((), (), environment | variables), tmp_path, lambda block: True)
+        demo = Demo((), (), environment | variables)
+        follow("docs/guides/etcd.md", demo, tmp_path, "tests/integration/test_etcd_manual.py")
         in_order = ("get", "--prefix", "old/", "--sort-by", "MODIFY")
         assert etcdctl(cluster.etcd["n1"], *in_order).stdout == etcdctl(old.address, *in_order).stdout != ""
 

@@ -1,7 +1,4 @@
-"""Every code block in the user documentation works unchanged, run in reading order against one `kvctl demo`.
-
-The output of each block is compared with the output that the page shows.
-"""
+"""Every example of the manual works unchanged, in the order of its page, and prints what the page shows."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import (
-    PYTHON,
+    LANGUAGES,
+    PAGES,
     ROOT,
-    SHELL,
     Block,
     Session,
     blocks_of,
@@ -28,26 +25,27 @@ from tests.support.pages import (
     promises_of,
 )
 
-PAGES = (
+WITH_EXAMPLES = [
+    str(page.relative_to(ROOT))
+    for page in PAGES
+    if any(block.is_runnable and not block.is_exempt for block in blocks_of(page.read_text()))
+]
+WITH_OWN_NODES = [page for page in WITH_EXAMPLES if page.startswith("docs/operations/")]
+IN_THE_DEFAULT_SUITE = {
     "README.md",
-    "docs/reference/http.md",
-    "docs/reference/client.md",
-    "docs/reference/cache.md",
-    "docs/reference/experiments.md",
-    "docs/reference/kvctl.md",
+    "docs/guides/first_steps.md",
     "docs/guides/limited_apps.md",
-    "docs/reference/gateway.md",
-    "docs/reference/gateway_callers.md",
-)
-LANGUAGES = {"sh": SHELL, "python": PYTHON}
-LEFT_OUT = {
-    "pip install": "installs this environment",
-    "pytest": "is what runs now",
-    "kvstored --join": "runs until it is stopped",
-    "tests.bench": "measures, for minutes",
-    "kvgateway --config": "runs until it is stopped",
+    "docs/reference/cache.md",
+    "docs/reference/client.md",
+    "docs/reference/experiments.md",
+    "docs/reference/http.md",
+    "docs/reference/kvctl.md",
 }
-"""Maps a text to the reason why blocks that contain it are not run."""
+WITH_THE_DEMO = [
+    pytest.param(page, marks=() if page in IN_THE_DEFAULT_SUITE else pytest.mark.slow)
+    for page in WITH_EXAMPLES
+    if page not in WITH_OWN_NODES
+]
 
 
 @dataclass(frozen=True)
@@ -59,10 +57,11 @@ class Demo:
     environment: dict[str, str]
 
     def localized(self, text: str) -> str:
-        """The text of a page, with the demo's actual ports if they differ from the documented ports."""
+        """The text of a page, with the demo's actual ports if they differ from the documented ports,
+        and with the directories of a server below the working directory."""
         for number, endpoint in enumerate(self.endpoints):
             text = text.replace(f"{7401 + number}", endpoint.rpartition(":")[2])
-        return text
+        return text.replace(" /var/lib/kvstore", " var/lib/kvstore").replace(" /backups", " backups")
 
 
 @pytest.fixture(scope="module")
@@ -73,12 +72,14 @@ def own_network() -> Iterator[tuple[str, ...]]:
 
 @contextmanager
 def private_network() -> Iterator[tuple[str, ...]]:
-    """A command prefix for a private network namespace, in which the ports of the pages are free."""
+    """A command prefix for a private network namespace, in which the pages' ports are free, and their
+    machines 10.0.0.x are addresses of the loopback device."""
     if os.geteuid():
         yield ()
         return
+    script = "ip link set lo up && ip address add 10.0.0.1/24 dev lo && echo up && exec cat"
     holder = subprocess.Popen(
-        ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"],
+        ["unshare", "--net", "sh", "-c", script],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
@@ -99,6 +100,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     programs = {
         "kvctl": f'exec "{sys.executable}" -m kvstore.cli "$@"',
         "kvstored": f'exec setpriv --pdeathsig KILL "{sys.executable}" -m kvstore.node "$@"',
+        "python": f'exec "{sys.executable}" "$@"',
         "curl": f'"{curl}" "$@" || test $? -eq 28',
     }
     for name, script in programs.items():
@@ -128,40 +130,50 @@ def demo(own_network: tuple[str, ...], environment: dict[str, str]) -> Iterator[
         process.terminate()
 
 
-def is_run(block: Block) -> bool:
-    return block.language in LANGUAGES and not any(sign in block.text for sign in LEFT_OUT)
-
-
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", WITH_THE_DEMO)
 def test_every_block_of_the_page_does_what_the_page_says(demo: Demo, page: str, tmp_path: Path) -> None:
-    follow(page, demo, tmp_path, is_run)
+    follow(page, demo, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network in which the page's ports are free")
-def test_one_node_grows_as_its_page_says(environment: dict[str, str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", WITH_OWN_NODES)
+def test_the_task_goes_as_its_page_says(environment: dict[str, str], page: str, tmp_path: Path) -> None:
+    variables = environment | {"KVSTORE_TIMEOUTS_FOUNDING_S": "0.5", "KVCTL_TIMEOUT": "30s"}
     with private_network() as within:
-        follow("docs/operations/growth.md", Demo((), within, environment), tmp_path, lambda block: True)
+        follow(page, Demo((), within, variables), tmp_path)
     assert "has no effect" not in "".join(each.read_text() for each in tmp_path.glob("n?.log"))
 
 
-def follow(page: str, demo: Demo, tmp_path: Path, is_run: Callable[[Block], bool]) -> None:
+def follow(page: str, demo: Demo, tmp_path: Path, runner: str | None = None) -> None:
+    """Run the page's blocks that are not exempt, and those that it leaves to the test file `runner`."""
     sessions = {
         language: Session(command, tmp_path, demo.environment, demo.within)
         for language, command in LANGUAGES.items()
     }
     try:
-        for block in filter(is_run, blocks_of((ROOT / page).read_text())):
-            output = ""
-            for part in commands_of(block.text) if block.language == "sh" else [block.text]:
-                printed = sessions[block.language].run(demo.localized(part))
-                broken = broken_promise(promises_of(part), printed)
-                assert broken is None, (
-                    f"{page}:{block.line} promises {broken}\nof {part}\nand prints {printed}"
-                )
-                output += printed
-            broken = broken_promise(block.follows.splitlines(), output)
-            assert broken is None, f"{page}:{block.line} promises {broken}\nand prints {output}"
+        sessions["sh"].run((ROOT / "tests/support/pages.sh").read_text())
+        for block in blocks_of((ROOT / page).read_text()):
+            if block.is_exempt and block.notes.get("run by", "") != runner:
+                continue
+            if "given" in block.notes:
+                sessions["sh"].run(demo.localized(block.notes["given"]))
+            if "file" in block.notes:
+                (tmp_path / block.notes["file"]).write_text(demo.localized(block.text))
+            elif block.is_runnable:
+                run(block, sessions[block.language], demo, f"{page}:{block.line}")
     finally:
         for session in sessions.values():
             session.close()
+
+
+def run(block: Block, session: Session, demo: Demo, place: str) -> None:
+    output = ""
+    for part in commands_of(block.text) if block.language == "sh" else [block.text]:
+        command = f"{part.rstrip()} 2>>background.log &" if "in the background" in block.notes else part
+        printed = session.run(demo.localized(command))
+        broken = broken_promise(promises_of(part), printed)
+        assert broken is None, f"{place} promises {broken}\nof {part}\nand prints {printed}"
+        output += printed
+    broken = broken_promise(block.follows.splitlines(), output)
+    assert broken is None, f"{place} promises {broken}\nand prints {output}"

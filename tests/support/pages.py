@@ -2,7 +2,8 @@
 
 The expected output (a "promise") is a comment that begins like a value (`# {"revision":1}`), or the following
 block if that has no language. In a promise, `…` matches any text, and a number that the store assigns
-(`ITS_OWN`) matches any number.
+(`ITS_OWN`) matches any number. Any run of spaces matches any other. Comments before a block say how it is
+run: `docs/internals/testing.md` lists them.
 """
 
 from __future__ import annotations
@@ -14,40 +15,57 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 ITS_OWN = re.compile(r'("(?:(?:create_)?revision|fence|shard|remaining_ms)":) ?\d+')
-_FENCE = re.compile(r"^( *)```([^\n]*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
+PAGES = sorted([*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"])
+_FENCE = re.compile(r"^((?: *<!--[^\n]*-->\n)*)( *)```([^\n]*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
+_NOTE = re.compile(r"<!-- (?:(file|given|not run|run by):? (.+)|(in the background)) -->")
+_PAGE_RUN_BY = re.compile(r"<!-- page run by (.+) -->")
 _PROMISE = re.compile(r'(?:^|\s)# ([{\["].*)$')
 
 SHELL = ("bash", "-eu", "-c", r'while read -r -u "$0" block; do source "$block"; printf "\0"; done')
 PYTHON = (sys.executable, "-m", "tests.support.python_session")
+LANGUAGES = {"sh": SHELL, "python": PYTHON}
 
 
 @dataclass(frozen=True)
 class Block:
-    """A code block. `follows` is the text of the next block, if that is adjacent and has no language."""
+    """A code block. `follows` is the text of the next block, if that is adjacent and has no language.
+    `notes` are the comments before the block, by their kind."""
 
     line: int
     language: str
     text: str
+    notes: Mapping[str, str]
     follows: str = ""
+
+    @property
+    def is_exempt(self) -> bool:
+        """Whether the page says that another test runs the block, or why none does."""
+        return "not run" in self.notes or "run by" in self.notes
+
+    @property
+    def is_runnable(self) -> bool:
+        return self.language in LANGUAGES or "file" in self.notes
 
 
 def blocks_of(page: str) -> list[Block]:
-    """The page's code blocks that have a language, in order."""
+    """The page's code blocks in order, except those that show the output of the block before them."""
     found: list[Block] = []
+    inherited = {"run by": runner[1]} if (runner := _PAGE_RUN_BY.match(page)) else {}
     end = -1
     for match in _FENCE.finditer(page):
-        indent, language, text = match.groups()
+        comments, indent, language, text = match.groups()
         text = re.sub(f"^{indent}", "", text, flags=re.MULTILINE)
-        if language:
-            found.append(Block(page.count("\n", 0, match.start()) + 1, language, text))
-        elif found and not page[end : match.start()].strip():
-            last = found.pop()
-            found.append(Block(last.line, last.language, last.text, text))
+        is_adjacent = bool(found) and not found[-1].follows and not page[end : match.start()].strip()
+        if is_adjacent and not language and not comments:
+            found[-1] = replace(found[-1], follows=text)
+        else:
+            notes = {kind or flag: rest for kind, rest, flag in _NOTE.findall(comments)}
+            found.append(Block(page.count("\n", 0, match.start(2)) + 1, language, text, inherited | notes))
         end = match.end()
     return found
 
@@ -80,11 +98,15 @@ def broken_promise(promises: Sequence[str], output: str) -> str | None:
     """The first promise that the output does not match, or None. Promises must match in order."""
     lines = iter(output.splitlines())
     for promise in promises:
-        parts = ITS_OWN.sub(r"\1N", promise.strip()).split("…")
+        parts = _comparable(promise).split("…")
         wanted = re.compile(".*".join(map(re.escape, parts)))
-        if not any(wanted.fullmatch(ITS_OWN.sub(r"\1N", line.strip())) for line in lines):
+        if not any(wanted.fullmatch(_comparable(line)) for line in lines):
             return promise
     return None
+
+
+def _comparable(line: str) -> str:
+    return ITS_OWN.sub(r"\1N", " ".join(line.split()))
 
 
 class Session:

@@ -1,8 +1,10 @@
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-PAGES = sorted([*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"])
+import pytest
+
+from tests.support.pages import PAGES, ROOT, blocks_of
+
 LINK = re.compile(r"(?<!\!)\[[^\]]+\]\(([^)\s]+)\)")
 
 
@@ -31,6 +33,55 @@ def test_every_page_is_in_the_reading_order() -> None:
     assert {page for page in pages if f"({page})" not in index} == set()
 
 
+def faults_of_blocks(name: str, text: str) -> list[str]:
+    """Why the blocks of a page would not all be run, or be exempt with a reason."""
+    faults = []
+    blocks = blocks_of(text)
+    for number, block in enumerate(blocks):
+        place, later = f"{name}:{block.line}", [each.text for each in blocks[number + 1 :]]
+        later += [each.notes.get("given", "") for each in blocks[number + 1 :]]
+        if not (block.is_runnable or block.is_exempt):
+            faults.append(f"{place} needs the language sh or python, or `<!-- not run: REASON -->` before it")
+        if "file" in block.notes and not any(block.notes["file"] in each for each in later):
+            faults.append(f"{place} is a file that no later block uses")
+        if "run by" in block.notes:
+            runner = ROOT / block.notes["run by"]
+            if not runner.is_file() or Path(name).name not in runner.read_text(encoding="utf-8"):
+                faults.append(f"{place} names a test that does not read the page")
+    if text.count("```") != sum(4 if block.follows else 2 for block in blocks):
+        faults.append(f"{name} has a fence that is not understood")
+    return faults
+
+
+def test_every_block_is_run_or_says_why_not() -> None:
+    texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in PAGES}
+    assert [fault for name, text in texts.items() for fault in faults_of_blocks(name, text)] == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "```\nkvctl get a\n```\n",
+        "```yaml\na: 1\n```\n",
+        "<!-- not run: -->\n```yaml\na: 1\n```\n",
+        "<!-- file: a.py -->\n```python\nprint(1)\n```\n",
+        "<!-- run by tests/unit/test_units.py -->\n```yaml\na: 1\n```\n",
+        "```sh\nkvctl get a\n",
+    ],
+)
+def test_a_block_that_no_test_would_run_is_found(text: str) -> None:
+    assert len(faults_of_blocks("docs/new.md", text)) == 1
+
+
+def test_every_page_that_the_code_names_exists() -> None:
+    folders = ("kvstore", "chaos", "deploy")
+    files = [path for name in folders for path in (ROOT / name).rglob("*") if path.is_file()]
+    text = "".join(path.read_text(errors="replace") for path in files if path.suffix != ".pyc")
+    named = set(re.findall(r"\bdocs/[\w/-]+\.md", text))
+    assert len(named) > 10
+    assert {path for path in named if not (ROOT / path).exists()} == set()
+
+
 def test_every_pitfall_that_is_cited_can_be_looked_up() -> None:
     page = (ROOT / "docs" / "pitfalls.md").read_text(encoding="utf-8")
     rows = {int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)}
@@ -54,7 +105,6 @@ def test_every_source_file_that_a_page_names_exists() -> None:
 
 def test_nothing_says_to_install_this_project_by_its_name() -> None:
     """On PyPI the name belongs to another project."""
-    root = Path(__file__).parents[2]
-    files = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("kvstore/**/*.py")]
+    files = [*PAGES, *ROOT.glob("kvstore/**/*.py")]
     by_name = re.compile(r"kvstore\[\w|pip install ['\"]?kvstore")
     assert [str(file) for file in files if by_name.search(file.read_text())] == []

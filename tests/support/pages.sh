@@ -1,0 +1,53 @@
+# What a page's `<!-- given: … -->` may call, to bring the page's own cluster into the state that an example needs.
+
+declare -A pid_of
+
+# The client address of a node in cluster.yaml.
+address_of() {
+  grep -oP "id: $1, client: \"\K[^\"]+" cluster.yaml
+}
+
+ready() {
+  local node
+  for node; do
+    until curl -s -o /dev/null "http://$(address_of "$node")/readyz" 2>/dev/null; do sleep 0.2; done
+  done
+}
+
+# Starts nodes and waits for them. Without a cluster.yaml they found a new cluster.
+start() {
+  local node
+  [[ -e cluster.yaml ]] || kvctl init --nodes $# --host 10.0.0.1
+  for node; do
+    kvstored --config cluster.yaml --node "$node" --data "var/lib/kvstore/$node" 2>>"$node.log" &
+    pid_of[$node]=$!
+  done
+  ready "$@"
+  KVCTL_ENDPOINTS=$(address_of n1)
+  export KVCTL_ENDPOINTS
+}
+
+is_member() {
+  kvctl node ls | grep "^$1 .*member" >/dev/null
+}
+
+join() {
+  kvstored --join "$(address_of n1)" --node "$1" --data "var/lib/kvstore/$1" 2>>"$1.log" &
+  until is_member "$1"; do sleep 0.2; done
+}
+
+crash() {
+  local node
+  for node; do
+    kill -KILL "${pid_of[$node]}"
+    wait "${pid_of[$node]}" || true
+  done
+}
+
+# damage SHARD NODE: spoils a file of the replica's tablet, and waits for the quarantine.
+damage() {
+  crash "$2"
+  echo nonsense | tee "var/lib/kvstore/$2/tablets/$1"-*/CURRENT
+  start "$2"
+  until kvctl shard ls | grep "^$1 .*quarantined"; do sleep 0.2; done
+}
