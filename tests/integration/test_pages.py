@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,7 +31,12 @@ WITH_EXAMPLES = [
     for page in PAGES
     if any(block.is_runnable and not block.is_exempt for block in blocks_of(page.read_text()))
 ]
-WITH_OWN_NODES = [page for page in WITH_EXAMPLES if page.startswith("docs/operations/")]
+STARTS_NODES = re.compile(r"^kvstored |^kvctl demo |given: .*\bstart n", re.MULTILINE)
+WITH_OWN_NODES = [
+    page
+    for page in WITH_EXAMPLES
+    if page.startswith("docs/operations/") and STARTS_NODES.search((ROOT / page).read_text())
+]
 IN_THE_DEFAULT_SUITE = {
     "README.md",
     "docs/guides/first_steps.md",
@@ -174,6 +180,6 @@ def run(block: Block, session: Session, demo: Demo, place: str) -> None:
         printed = session.run(demo.localized(command))
         broken = broken_promise(promises_of(part), printed)
         assert broken is None, f"{place} promises {broken}\nof {part}\nand prints {printed}"
-        output += printed
+        output += f"{printed}\n"  # As on a terminal, where kvctl ends a value with a newline.
     broken = broken_promise(block.follows.splitlines(), output)
     assert broken is None, f"{place} promises {broken}\nand prints {output}"
