@@ -36,3 +36,8 @@ def node_of(replica: ReplicaId) -> NodeId:
 
 def incarnation_of(replica: ReplicaId) -> Incarnation:
     return Incarnation(int(replica.rpartition("/")[2]))
+
+
+def shard_name(shard: int) -> int | str:
+    """Returns a shard's id as kvctl's arguments spell it: a number, or "meta"."""
+    return "meta" if shard == META_SHARD else int(shard)

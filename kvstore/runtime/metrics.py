@@ -6,12 +6,13 @@ instead of the counters of prometheus_client because those take a lock for each 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Generic, TypeVar
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
+from prometheus_client.samples import Sample
 
 from kvstore.runtime.measures import Histogram
 
@@ -111,6 +112,14 @@ class Metrics:
         for fill in self._fillers:
             fill()
         return [family.export() for family in self.families]
+
+    def select(self, names: Collection[str]) -> list[Sample]:
+        """The series of the named families, which may be standard process metrics too."""
+        for fill in self._fillers:
+            fill()
+        own = [family.export() for family in self.families if family.name in names]
+        process = (each for metric in ProcessCollector(registry=None).collect() for each in metric.samples)
+        return [each for metric in own for each in metric.samples] + [s for s in process if s.name in names]
 
     def exposition(self) -> bytes:
         """All families and the standard process metrics, in the Prometheus text format."""

@@ -39,6 +39,7 @@ from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise
 from kvstore.runtime.stacks import sample_stacks
 from kvstore.server import certificates
 from kvstore.server.assembly import build_api
+from kvstore.server.measures import measures_of
 from kvstore.server.scrape import scraper
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.node_view import NodeView
@@ -121,6 +122,7 @@ class Server:
         self._redis = None if self._mine.resp is None else self._make_redis_port(api.service)
         node.cluster_map.on_change.append(self._share_again)
         self._share_again()
+        node.status.measure = lambda: measures_of(api.metrics)
         api.metrics.on_scrape(
             scraper(api.metrics, self._node, self._links, self._http, self._pauses, self._certificates)
         )

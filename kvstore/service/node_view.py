@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.node.features import LEVELS
 from kvstore.node.health import Check
@@ -30,13 +30,22 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.route_epoch import epoch_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
-from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply
+from kvstore.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 
 DOWN: Final = "down"
 """The state that is shown for a member that does not answer."""
 BIRTH_POLL_S: Final = 0.05
 TERMS_S: Final = 5.0
 """For how long the terms of other nodes' shards are trusted while the leader stays the same."""
+
+
+class Survey(NamedTuple):
+    """All that one round of questions to the nodes reveals. The meta shard is the last of `shards`."""
+
+    cluster: ClusterRow
+    nodes: list[NodeRow]
+    shards: list[ShardRow]
+    measures: dict[NodeId, Measures]
 
 
 class NodeView:
@@ -151,13 +160,13 @@ class NodeView:
             and self._host.runtime.now() - heard_at < silence_s
         )
 
-    async def _statuses(self) -> dict[NodeId, StatusReply]:
+    async def _statuses(self, *, with_measures: bool = False) -> dict[NodeId, StatusReply]:
         """Ask all nodes. If a shard has just been split, wait for the first election of its children as
         requests do, so that a split does not look like an outage."""
         runtime = self._host.runtime
         deadline = runtime.now() + self._config.timeouts.election_ms_min / 1000
         while True:
-            statuses = await self._node.status.ask_all()
+            statuses = await self._node.status.ask_all(with_measures=with_measures)
             led, shard_map = newest_leaders(statuses), self._node.shard_map
             is_electing = any(
                 each not in led and shard_map.parent_of(each) in led for each in shard_map.shards
@@ -166,8 +175,15 @@ class NodeView:
                 return statuses
             await sleep(runtime, BIRTH_POLL_S)
 
+    async def survey(self) -> Survey:
+        statuses = await self._statuses(with_measures=True)
+        measures = {node: each.measures for node, each in statuses.items() if each.measures is not None}
+        return Survey(self._cluster(statuses), self._nodes(statuses), self._shard_rows(statuses), measures)
+
     async def nodes(self) -> list[NodeRow]:
-        statuses = await self._statuses()
+        return self._nodes(await self._statuses())
+
+    def _nodes(self, statuses: dict[NodeId, StatusReply]) -> list[NodeRow]:
         led = newest_leaders(statuses).values()
         return [self._node_row(node, statuses, led) for node in self._map.present()]
 
@@ -197,7 +213,9 @@ class NodeView:
         )
 
     async def cluster(self) -> ClusterRow:
-        statuses = await self._statuses()
+        return self._cluster(await self._statuses())
+
+    def _cluster(self, statuses: dict[NodeId, StatusReply]) -> ClusterRow:
         led = newest_leaders(statuses)
         leaderless = [shard for shard in self._node.shard_map.shards if shard not in led]
         names = self._map.running()
@@ -240,7 +258,9 @@ class NodeView:
 
     async def shard_rows(self) -> list[ShardRow]:
         """All shards, with the meta shard last."""
-        statuses = await self._statuses()
+        return self._shard_rows(await self._statuses())
+
+    def _shard_rows(self, statuses: dict[NodeId, StatusReply]) -> list[ShardRow]:
         led = newest_leaders(statuses)
         shards = (*self._node.shard_map.shards, META_SHARD)
         return [self._shard_row(shard, led.get(shard), statuses) for shard in shards]

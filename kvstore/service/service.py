@@ -15,6 +15,7 @@ from kvstore.service.kv import Keys
 from kvstore.service.leases import Leasing
 from kvstore.service.locks import Locks
 from kvstore.service.monitoring import Monitoring
+from kvstore.service.overview import Overviews
 from kvstore.service.ranges import Ranges
 from kvstore.service.restore import Restores
 from kvstore.service.txn import Txns
@@ -42,6 +43,7 @@ class Service:
         self.restores = Restores(backend)
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)
+        self.overviews = Overviews(backend)
         self.monitoring = Monitoring(backend)
         self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}

@@ -127,7 +127,7 @@ GROWN: list[peer.PeerMessage] = [
     replace(
         _by_kind[peer.NodeHeartbeat], level=1, hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),)
     ),
-    replace(_by_kind[peer.StatusRequest], min_level=2),
+    replace(_by_kind[peer.StatusRequest], min_level=2, wants_measures=True),
     replace(_by_kind[peer.NodeHeartbeatReply], held_us=25),
     replace(
         _by_kind[peer.StatusReply],
@@ -142,6 +142,7 @@ GROWN: list[peer.PeerMessage] = [
         ready_to_seal=(SHARD,),
         sizes=((SHARD, 1 << 20),),
         seal_refusal=(SHARD, "the end of a backup"),
+        measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(

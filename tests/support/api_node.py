@@ -46,6 +46,7 @@ from kvstore.service.cluster_state import (
     ShardRow,
     TornRow,
 )
+from kvstore.service.node_view import Survey
 from kvstore.store import StoreLimits, commands, queries
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.leases import ops as lease_commands
@@ -56,6 +57,7 @@ from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
 from kvstore.wire.admin_bodies import NewNode, Recover, Resize
+from kvstore.wire.peer import Measures
 from tests.support.sim_files import SimFiles
 
 REPEATABLE_TXN_OPS = {
@@ -375,6 +377,7 @@ class StubCluster:
         self.rebuild_role = "learner"
         self.moves: list[tuple[ShardId, NodeId, NodeId]] = []
         self.level = SUPPORTED
+        self.measures: dict[NodeId, Measures] = {}
         self.recoveries: list[Recover] = []
         self.records: dict[NodeId, NodeRecord] = {}
 
@@ -436,6 +439,9 @@ class StubCluster:
 
     def upgrade(self, deadline: float) -> Promise[int]:
         return _known(1)
+
+    async def survey(self) -> Survey:
+        return Survey(await self.cluster(), await self.nodes(), await self.shard_rows(), dict(self.measures))
 
     def cluster(self) -> Promise[ClusterRow]:
         return _known(ClusterRow("paper", "c1", NodeId("n1"), "ok", [], 4, 3, [], 3, self.me))

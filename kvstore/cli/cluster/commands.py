@@ -6,9 +6,10 @@ import click
 
 from kvstore.cli import output
 from kvstore.cli.cluster.resize import progress_of
-from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, shard_name, troubles_of
+from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, troubles_of
 from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.global_settings import Settings
+from kvstore.types import shard_name
 
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.cluster.responses import shard_name
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.stopped_node import open_data_directory
+from kvstore.types import shard_name
 
 if TYPE_CHECKING:
     from kvstore.node.repair.offline import Examination

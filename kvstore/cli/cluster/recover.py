@@ -9,13 +9,14 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.cluster.responses import as_object, rows_of, shard_name
+from kvstore.cli.cluster.responses import as_object, rows_of
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.errors import OutcomeUnknown
+from kvstore.types import shard_name
 
 PATH = "/v1/cluster/recover"
 TAKE_S = 300.0

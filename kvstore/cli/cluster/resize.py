@@ -14,6 +14,7 @@ from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
+from kvstore.diagnosis.checks import split_progress_of
 from kvstore.errors import MethodNotAllowed
 
 if TYPE_CHECKING:
@@ -97,12 +98,3 @@ def progress_of(cluster: Mapping[str, Any]) -> str:
     if pending := cluster.get("replication_pending"):
         parts.append(f"{len(pending)} shard(s) not yet at replication {cluster['replication']}")
     return "; ".join(filter(None, parts))
-
-
-def split_progress_of(cluster: Mapping[str, Any]) -> str:
-    """Like `progress_of`, but only about splits. Older releases do not send the fields."""
-    count, splitting = cluster.get("shards"), cluster.get("splitting") or []
-    wanted = cluster.get("shards_wanted", count)
-    if count == wanted and not splitting:
-        return ""
-    return f"{count} of {wanted} shards, {len(splitting)} splitting"

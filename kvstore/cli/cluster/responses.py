@@ -6,18 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.cli.failures import Failure
-from kvstore.types import META_SHARD
 
 
 def as_object(found: Any, what: str) -> dict[str, Any]:
     if isinstance(found, dict):
         return found
     raise Failure(f"{what}: expected an object, got {type(found).__name__}")
-
-
-def shard_name(shard: int) -> int | str:
-    """Returns a shard's id as kvctl's arguments spell it: a number, or "meta"."""
-    return "meta" if shard == META_SHARD else int(shard)
 
 
 def rows_of(found: Any, name: str, what: str) -> list[dict[str, Any]]:

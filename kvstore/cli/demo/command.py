@@ -126,6 +126,7 @@ def _show(settings: Settings, cluster: _Cluster) -> None:
     ]
     if settings.form() == "table":
         output.show_rows("table", "nodes", nodes, ("id", "endpoint", "pid", "log"))
+        click.echo(f"\nconsole: {cluster.console}")
         click.echo(f"\nexport KVCTL_ENDPOINTS={cluster.endpoints}")
         if cluster.security is not None:
             for name, value in cluster.security.variables().items():
@@ -136,6 +137,7 @@ def _show(settings: Settings, cluster: _Cluster) -> None:
             click.echo(f"\n{cluster.gateway.example}")
     else:
         shown: dict[str, Any] = {"endpoints": cluster.endpoints.split(","), "nodes": nodes}
+        shown["console"] = cluster.console
         if cluster.etcd_endpoints:
             shown["etcd_endpoints"] = cluster.etcd_endpoints
         if cluster.security is not None:
@@ -200,6 +202,10 @@ class _Cluster:
     def endpoints(self) -> str:
         scheme = "" if self.security is None else "https://"
         return ",".join(scheme + node.endpoint for node in self.nodes)
+
+    @property
+    def console(self) -> str:
+        return f"{'http' if self.security is None else 'https'}://{self.nodes[0].endpoint}/ui/"
 
     @property
     def etcd_endpoints(self) -> list[str]:

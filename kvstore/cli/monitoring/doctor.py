@@ -15,8 +15,9 @@ from kvstore.cli.backup.files import incomplete, read_manifest
 from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
-from kvstore.cli.monitoring import doctor_checks, samples
-from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
+from kvstore.cli.monitoring import samples
+from kvstore.diagnosis import checks
+from kvstore.diagnosis.checks import FAILED, OK, WARNING, Finding
 from kvstore.errors import Corrupt, Unsupported
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
 
     before = samples.take(client, settings)
     time.sleep(INTERVAL_S)
-    return [*doctor_checks.examine(before, samples.take(client, settings)), stored_patterns.check(client)]
+    return [*checks.examine(before, samples.take(client, settings)), stored_patterns.check(client)]
 
 
 def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:
@@ -93,7 +94,7 @@ def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Findi
             f"the newest, {directory}, has {len(lacking)} missing or damaged file(s), such as {lacking[0]}"
         )
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
-    finding = doctor_checks.backup_age(created, datetime.now(UTC), age_s)
+    finding = checks.backup_age(created, datetime.now(UTC), age_s)
     if finding.state == OK and unreadable:
         found = f"{finding.found}; the manifest of {unreadable[0]} cannot be read"
         return Finding("backup", WARNING, found, f"kvctl backup verify {unreadable[0]}")

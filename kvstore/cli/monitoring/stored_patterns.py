@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cli.monitoring.doctor_checks import OK, WARNING, Finding
+from kvstore.diagnosis.checks import OK, WARNING, Finding
 from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway.steps.paths import why_unmatchable

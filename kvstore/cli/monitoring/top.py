@@ -13,7 +13,8 @@ from kvstore.cli import output
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
-from kvstore.cli.monitoring.samples import ClusterSample, Metrics, quantile
+from kvstore.diagnosis.load import node_load
+from kvstore.diagnosis.samples import ClusterSample
 from kvstore.errors import KvError
 
 Row: TypeAlias = dict[str, Any]
@@ -65,29 +66,9 @@ def node_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
         row = {"node": name, "up": node.get("up"), "leads": sum(s["leader"] == name for s in now.shards)}
         metrics = now.scrapes[name].metrics
         if metrics is not None:
-            row |= _node_metrics(earlier.get(name, metrics), metrics, passed_s)
+            row |= node_load(earlier.get(name, metrics), metrics, passed_s)
         rows.append(row)
     return rows
-
-
-def _node_metrics(before: Metrics, now: Metrics, passed_s: float) -> Row:
-    def rate(name: str) -> float:
-        # A restart resets the node's counters, which would give a negative rate.
-        return max(0.0, now.total(name) - before.total(name)) / passed_s
-
-    return {
-        "operations_per_s": round(rate("kv_requests_total"), 1),
-        "request_p99_ms": _milliseconds(quantile(0.99, "kv_http_request_duration_seconds", before, now)),
-        "sync_p99_ms": _milliseconds(quantile(0.99, "kv_wal_fsync_duration_seconds", before, now)),
-        "processor_percent": round(100 * rate("process_cpu_seconds_total")),
-        "memory_bytes": int(now.total("process_resident_memory_bytes")),
-        "disk_free_bytes": int(now.total("kv_disk_free_bytes")),
-    }
-
-
-def _milliseconds(seconds: float | None) -> float | None:
-    """Converts a quantile to milliseconds. None if nothing was measured or it exceeds the highest bucket."""
-    return None if seconds is None or seconds == float("inf") else round(seconds * 1000, 3)
 
 
 def shard_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:

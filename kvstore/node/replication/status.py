@@ -9,7 +9,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Lane, Timer, Transport
 from kvstore.types import NodeId, ShardId, node_of
-from kvstore.wire.peer import LedShard, SnapshotFetch, StatusReply, StatusRequest
+from kvstore.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 
 ASK_S = 0.5
 """How long `ask_all` waits for a slow peer before it returns without that peer's status."""
@@ -75,9 +75,11 @@ class Status:
         self._on_min_level = on_min_level
         self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
         self._next_id = 0
+        self.measure: Callable[[], Measures | None] = lambda: None
+        """Replaced by the process, which has the metrics and the wall clock."""
         host.register({StatusRequest: self._on_request, StatusReply: self._on_reply})
 
-    def mine(self, number: int = 0) -> StatusReply:
+    def mine(self, number: int = 0, *, with_measures: bool = False) -> StatusReply:
         led = [each for each in self._host.replicas.values() if each.led_term is not None]
         sized = led if self._host.features.may_split else []
         hosted = tuple((shard, each.me) for shard, each in self._host.replicas.items())
@@ -97,15 +99,18 @@ class Status:
             tuple(shard for shard, each in self._host.replicas.items() if each.is_ready_to_seal),
             tuple((each.shard, each.machine.byte_count()) for each in sized),
             self._seal_refusal(),
+            self.measure() if with_measures else None,
         )
 
-    def ask_all(self, min_level: int = 0) -> Promise[dict[NodeId, StatusReply]]:
+    def ask_all(
+        self, min_level: int = 0, *, with_measures: bool = False
+    ) -> Promise[dict[NodeId, StatusReply]]:
         """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
         raises the minimum feature level of its data directory to that level."""
         promise: Promise[dict[NodeId, StatusReply]] = Promise()
         self._next_id += 1
         number = self._next_id
-        answers = {self._host.me: self.mine()}
+        answers = {self._host.me: self.mine(with_measures=with_measures)}
         wanted = {node for node in self._host.peers if self._transport.is_connected(node)}
 
         def finish() -> None:
@@ -125,7 +130,7 @@ class Status:
 
         self._asked[number] = arrived
         for node in sorted(wanted):
-            self._host.post(node, Lane.CONTROL, StatusRequest(number, min_level))
+            self._host.post(node, Lane.CONTROL, StatusRequest(number, min_level, with_measures))
         if not wanted:
             timer.cancel()
             finish()
@@ -133,7 +138,7 @@ class Status:
 
     def _on_request(self, node: NodeId, request: StatusRequest) -> None:
         def answer() -> None:
-            self._host.post(node, Lane.CONTROL, self.mine(request.id))
+            self._host.post(node, Lane.CONTROL, self.mine(request.id, with_measures=request.wants_measures))
 
         if request.min_level > self._min_level():
             self._on_min_level(request.min_level, answer)

@@ -7,6 +7,7 @@ from typing import Final, TypedDict
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster_state import AddedNodeRow, ClusterRow, MovesRow, NodeRow, RecoveryRow, UpgradeRow
+from kvstore.service.overview import Overview
 from kvstore.types import NodeId
 from kvstore.wire import api
 from kvstore.wire.admin_bodies import NewNode, Recover, Resize
@@ -26,6 +27,13 @@ routes = Routes()
 async def cluster(exchange: Exchange) -> None:
     """Show the health of the cluster, and the progress of changes to its shards and replication."""
     exchange.reply(await exchange.service.admin.cluster(exchange))
+
+
+@routes.add("GET", "/v1/overview", answers={200: ("", Overview)})
+async def overview(exchange: Exchange) -> None:
+    """Show the cluster, its nodes and shards, their load, and the findings of `kvctl doctor`. The answer may
+    be a second old."""
+    exchange.reply(await exchange.service.overviews.current(exchange))
 
 
 @routes.add(

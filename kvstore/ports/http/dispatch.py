@@ -17,6 +17,7 @@ from kvstore.ports.http import (
     backup,
     batch,
     cluster,
+    console,
     etcd_import,
     kv,
     leases,
@@ -50,6 +51,7 @@ _SUBJECTS: Final = (
     etcd_import,
     users,
     monitoring,
+    console,
 )
 
 _REQUEST_ID: Final = istr("KV-Request-Id")
@@ -162,7 +164,8 @@ class Api:
     async def _authenticate(self, exchange: Exchange) -> None:
         """Authenticate credentials that are not cached, then dispatch the request. Authentication may have to
         read from the cluster. Public routes such as health checks skip that read, so they never wait."""
-        if exchange.request.target.partition("?")[0] in self._public:
+        path = exchange.request.target.partition("?")[0]
+        if path in self._public or path.startswith(console.PATH):
             exchange.caller = self._access.authenticate_locally(exchange.credentials)
         else:
             exchange.caller = await self._access.authenticate(exchange.credentials)
@@ -190,6 +193,9 @@ class Api:
             _answer_options(exchange, "DELETE, GET, HEAD, OPTIONS, POST, PUT")
             return
         path_text, query_text = api.split_target(request.target)
+        if console.is_looked_for(request, path_text):
+            console.redirect(exchange)
+            return
         found = self._match(path_text)
         if found is None:
             raise NotFound("there is no such route; /v1/openapi.json lists all")
@@ -250,8 +256,11 @@ def _answer_options(exchange: Exchange, allow: str) -> None:
 def refuse_cross_origin(headers: Headers) -> None:
     """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
     they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
-    server never approves."""
+    server never approves.
+
+    Sec-Fetch-Site decides, because a proxy may have replaced Host. Browsers send it only over TLS and to
+    loopback addresses; elsewhere Origin must match Host."""
     site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
-    is_other_origin = origin is not None and origin.partition("://")[2] != headers.get("Host")
-    if is_other_origin or site not in (None, "same-origin", "none"):
+    is_other_host = origin is not None and origin.partition("://")[2] != headers.get("Host")
+    if site != "same-origin" and (is_other_host or site not in (None, "none")):
         raise Denied("a page of another origin must not write here")

@@ -30,7 +30,8 @@ AUTHORIZATION: Final = istr("Authorization")
 _EPOCH: Final = istr("KV-Epoch")
 _TIMEOUT: Final = istr("KV-Timeout")
 REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
-_SCHEMES: Final = b'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
+_BEARER: Final = b'WWW-Authenticate: Bearer realm="kvstore"\r\n'
+_BASIC: Final = b'WWW-Authenticate: Basic realm="kvstore"\r\n'
 _NO_QUERY: Final = api.Query({})
 
 _encode_json = msgspec.json.Encoder().encode
@@ -186,7 +187,8 @@ class Exchange:
             error = kind("the node failed to handle this request; see its log")
         error.request_id = self.id.decode()
         if isinstance(error, Unauthenticated):
-            head += _SCHEMES
+            # Basic makes a browser ask for a password, which a script with its own sign-in does not want.
+            head += _BEARER if "X-Requested-With" in self.request.headers else _BEARER + _BASIC
         status, problem_head, body = api.problem(error)
         self.respond(Response(status, problem_head + self.head() + head, body))
 

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from kvstore.backup.manifest import encode
 from kvstore.cli.backup.files import read_manifest
 from kvstore.cli.monitoring import doctor
-from kvstore.cli.monitoring import doctor_checks as checkup
-from kvstore.cli.monitoring.doctor_checks import FAILED, OK, WARNING, Finding
-from kvstore.cli.monitoring.samples import ClusterSample, Metrics, NodeScrape, quantile
+from kvstore.diagnosis import checks as checkup
+from kvstore.diagnosis.checks import FAILED, OK, WARNING, Finding
+from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile
 from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 
@@ -53,8 +53,8 @@ def survey(
     ]
     replicas = [{"node": "n1", "role": "leader"}, {"node": "n2", "role": role}]
     scrapes = {
-        "n1": NodeScrape(Metrics(HEALTHY + more)),
-        "n2": n2 or NodeScrape(Metrics(HEALTHY), clock_s=clock_s),
+        "n1": NodeScrape(Metrics.parse(HEALTHY + more)),
+        "n2": n2 or NodeScrape(Metrics.parse(HEALTHY), clock_s=clock_s),
     }
     return ClusterSample(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], scrapes)
 
@@ -125,12 +125,12 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
         ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),
         ("disk space", FAILED, "it is so", survey(**trouble("disk_space"))),
-        ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 1e8")))),
+        ("disk space", WARNING, "n2 0.1 GB", survey(n2=NodeScrape(Metrics.parse("kv_disk_free_bytes 1e8")))),
         ("syncs", FAILED, "it is so", survey(**trouble("log_disk"))),
         ("processor", WARNING, "n2 300 ms",
-         survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 5e10\nkv_event_loop_lag_seconds 0.3")))),
+         survey(n2=NodeScrape(Metrics.parse("kv_disk_free_bytes 5e10\nkv_event_loop_lag_seconds 0.3")))),
         ("open files", WARNING, "n2 900 of 1000",
-         survey(n2=NodeScrape(Metrics("kv_disk_free_bytes 5e10\n"
+         survey(n2=NodeScrape(Metrics.parse("kv_disk_free_bytes 5e10\n"
                                       "process_open_fds 900\nprocess_max_fds 1000")))),
         ("clocks", WARNING, "n2 is 60 s ahead of n1", survey(clock_s=60.0)),
         ("versions", WARNING, "0.1.0: n2", survey(nodes={"n2": {"release": "0.1.0"}})),
@@ -184,7 +184,7 @@ def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(opt
 
 
 def test_a_quantile_of_nothing_is_none() -> None:
-    same = Metrics(sync_buckets(1, 1))
+    same = Metrics.parse(sync_buckets(1, 1))
     assert quantile(0.99, "kv_wal_fsync_duration_seconds", same, same) is None
     assert quantile(0.99, "no_such", same, same) is None
 

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from kvstore.cli.monitoring import stored_patterns
-from kvstore.cli.monitoring.doctor_checks import OK, WARNING
 from kvstore.client import Client
+from kvstore.diagnosis.checks import OK, WARNING
 from kvstore.gateway.tokens import PREFIX
 from tests.support.live_cluster import problem
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 
 from kvstore.cli.monitoring import top
-from kvstore.cli.monitoring.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
 
 def survey(at_s: float, requests: int, applied: int, *, is_n2_seen: bool = True) -> ClusterSample:
-    metrics = Metrics(f"""
+    metrics = Metrics.parse(f"""
 # TYPE kv_requests_total counter
 kv_requests_total{{op="get",code="200"}} {requests}
 kv_requests_total{{op="put",code="200"}} {requests}

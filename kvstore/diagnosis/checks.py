@@ -10,10 +10,9 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from kvstore.cli.cluster.resize import split_progress_of
-from kvstore.cli.cluster.responses import shard_name
-from kvstore.cli.monitoring.samples import ClusterSample, quantile
+from kvstore.diagnosis.samples import ClusterSample, quantile
 from kvstore.tls.dates import EXPIRED, NOT_YET_VALID
+from kvstore.types import shard_name
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
 
@@ -27,6 +26,16 @@ LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
 BACKUP_AHEAD_S_MAX = 3600.0
 NAMED_MAX = 5
+METRICS: Final = (
+    "kv_disk_free_bytes",
+    "kv_event_loop_lag_seconds",
+    "kv_interpreter_info",
+    "kv_raft_replication_lag_entries",
+    "kv_wal_fsync_duration_seconds",
+    "process_max_fds",
+    "process_open_fds",
+)
+"""The metrics that the checks read."""
 
 
 class Finding(NamedTuple):
@@ -188,6 +197,15 @@ def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding("splits", WARNING, f"stuck: {_first_few(stuck)}", step)
     progress = split_progress_of(now.cluster) or "no split is under way"
     return Finding("splits", OK, "; ".join([progress, *waiting[:1]]))
+
+
+def split_progress_of(cluster: Mapping[str, Any]) -> str:
+    """Describes the splits in an answer of `/v1/cluster`, if any. Older releases do not send the fields."""
+    count, splitting = cluster.get("shards"), cluster.get("splitting") or []
+    wanted = cluster.get("shards_wanted", count)
+    if count == wanted and not splitting:
+        return ""
+    return f"{count} of {wanted} shards, {len(splitting)} splitting"
 
 
 def _lag(before: ClusterSample, now: ClusterSample) -> Finding:

@@ -1,0 +1,43 @@
+// The page "Experiments": flags and experiments, and a form that evaluates them for a user.
+
+import { parse, request } from "./api.js";
+import { documentTable } from "./documents.js";
+import { h } from "./dom.js";
+import { badge, brief, card, form, heading, input, list, muted, table } from "./parts.js";
+
+export function experiments(page) {
+  const listing = documentTable(page, {
+    path: "v1/experiments",
+    keyPrefix: "_experiments/",
+    columns: ["State", "Variants and weights", "Traffic", "Target"],
+    cells: (each) => [
+      each.error ? brief(each.error) : each.enabled === false ? badge("quiet", "off") : badge("good", "on"),
+      each.variants ? list(variantsOf(each.variants)) : muted("flag"),
+      brief(typeof each.traffic === "number" ? `${+(100 * each.traffic).toFixed(4)}%` : (each.traffic ?? "100%")),
+      each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
+    ],
+    nothing: ["No flags or experiments. ", h("code", "kvctl experiment apply"), " stores them."],
+  });
+  const fields = h(
+    "div.fields",
+    input("User", { name: "user" }),
+    input("Attributes as JSON", { name: "attributes", placeholder: '{"country": "de"}' }),
+  );
+  const actions = h("div.actions.start", h("button.primary", "Evaluate"));
+  return [heading("Experiments"), listing, card("Try an evaluation", form("stack", [fields, actions], evaluate))];
+}
+
+function variantsOf(variants) {
+  return Object.entries(variants).map(([name, variant]) => `${variant?.name ?? name} ${variant?.weight ?? variant}`);
+}
+
+async function evaluate({ user, attributes }) {
+  const context = parse(attributes || "{}");
+  if (context === null || typeof context !== "object" || Array.isArray(context)) {
+    throw new Error('The attributes must be an object, like {"country": "de"}.');
+  }
+  if (user) context.targetingKey = user;
+  const { flags } = await request("POST", "ofrep/v1/evaluate/flags", { body: { context } });
+  const rows = flags.map((each) => [each.key, each.variant, each.value, each.reason ?? each.errorDetails].map(brief));
+  return table(["Name", "Variant", "Value", "Reason"], rows, "There is nothing to evaluate.");
+}

@@ -1,0 +1,134 @@
+// The frame of the console: navigation, the state of the connection, and the choice of the page.
+//
+// A page is a function that takes `{name, query, signal, report}` and returns its content. `query` holds bytes,
+// `signal` aborts when the user leaves, and `report(error)` shows an error above the page, or none for null.
+
+import { get, node, token } from "./api.js";
+import { unescaped } from "./bytes.js";
+import { caches } from "./caches.js";
+import { h, patch } from "./dom.js";
+import { experiments } from "./experiments.js";
+import { clock } from "./format.js";
+import { key } from "./key.js";
+import { keys } from "./keys.js";
+import { lease, leases } from "./leases.js";
+import { poll } from "./live.js";
+import { locks } from "./locks.js";
+import { overview } from "./overview.js";
+import { address, button, empty, heading, muted, problem } from "./parts.js";
+import { policies } from "./policies.js";
+import { signIn, userOf } from "./sign_in.js";
+import { tokens } from "./tokens.js";
+
+const PAGES = new Map(Object.entries({ overview, keys, key, leases, lease, locks, policies, caches, experiments, tokens }));
+const MENU = {
+  overview: "Overview",
+  keys: "Keys",
+  leases: "Leases",
+  locks: "Locks",
+  policies: "Rate limits",
+  caches: "Caches",
+  experiments: "Experiments",
+  tokens: "Gateway tokens",
+};
+const LISTED_IN = { key: "keys", lease: "leases" };
+const THEME = "kvstore.theme";
+const THEMES = ["system", "light", "dark"];
+const INFO_MS = 3000;
+
+const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) => document.querySelector(each));
+let visit = new AbortController();
+let info = null;
+let isSigningIn = false;
+
+function show() {
+  const [, name, search] = location.hash.match(/^#\/(\w+)\??(.*)/s) ?? [, "overview", ""];
+  const signal = leave();
+  const errors = h("div.errors", { role: "alert" });
+  // The banner already says that the node is unreachable.
+  const report = (error) => patch(errors, error?.code !== "unreachable" && problem(error));
+  const section = LISTED_IN[name] ?? name;
+  const link = ([each, title], at) =>
+    h("a", { href: address(each), "aria-current": each === section && "page" }, title, h("kbd", { "aria-hidden": "true" }, at + 1));
+  patch(nav, Object.entries(MENU).map(link));
+  main.replaceChildren();
+  try {
+    const query = Object.fromEntries([...new URLSearchParams(search)].map(([each, text]) => [each, unescaped(text)]));
+    const [first, ...rest] = (PAGES.get(name) ?? missing)({ name, query, signal, report });
+    patch(main, first, errors, rest);
+  } catch (error) {
+    patch(main, problem(error));
+  }
+  poll({ signal, report() {} }, INFO_MS, async (polling) => {
+    info = await get("v1/info", {}, polling);
+    showSession();
+  });
+  showSession();
+}
+
+const missing = () => [heading("No such page"), empty("Choose one from the menu.")];
+
+/** Ends the current page, and returns the signal of the next. */
+function leave() {
+  visit.abort();
+  visit = new AbortController();
+  isSigningIn = false;
+  return visit.signal;
+}
+
+function showSession() {
+  const theme = localStorage.getItem(THEME) ?? THEMES[0];
+  const nextTheme = () => {
+    localStorage.setItem(THEME, THEMES[(THEMES.indexOf(theme) + 1) % THEMES.length]);
+    showSession();
+  };
+  const signOut = () => {
+    token.forget();
+    location.reload();
+  };
+  document.documentElement.dataset.theme = theme;
+  document.title = [main.querySelector("h1")?.textContent, info?.cluster, "kvstore"].filter(Boolean).join(" · ");
+  patch(
+    session,
+    h("p", info && [h("strong", info.cluster), muted(`node ${info.node} · ${info.version}`)]),
+    button(`Theme: ${theme}`, nextTheme, "link"),
+    token.get() && button(`Sign out ${userOf(token.get())}`, signOut, "link"),
+  );
+}
+
+node.addEventListener("unauthenticated", () => {
+  if (isSigningIn) return;
+  leave();
+  isSigningIn = true;
+  for (const each of document.querySelectorAll("dialog")) each.close();
+  main.replaceChildren(signIn(show));
+  main.querySelector("input").focus();
+  showSession();
+});
+
+node.addEventListener("up", () => connection.replaceChildren());
+node.addEventListener("down", () => {
+  if (connection.hasChildNodes()) return;
+  const since = `${info ? `Node ${info.node}` : "The node"} has not answered since ${clock(new Date())}.`;
+  patch(connection, h("strong", since), " What you see may be out of date. The console goes on when the node is back.");
+});
+
+addEventListener("hashchange", () => {
+  for (const each of document.querySelectorAll("dialog")) each.close();
+  show();
+  scrollTo(0, 0);
+  main.focus({ preventScroll: true });
+});
+
+addEventListener("keydown", (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
+  const target = event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children[event.key - 1];
+  if (!target) return;
+  event.preventDefault();
+  if (target.href) target.click();
+  else target.focus(), target.select();
+});
+
+// Without rawJSON, revisions above 2^53 would be rounded, and a condition could name the wrong one.
+if (JSON.rawJSON) show();
+else patch(main, empty("The console needs a newer browser, one that has JSON.rawJSON."));

@@ -1,0 +1,90 @@
+// The page "Overview": health, load, nodes, shards and the findings of doctor.
+
+import { get } from "./api.js";
+import { h, patch } from "./dom.js";
+import { count, milliseconds, plural, size } from "./format.js";
+import { poll } from "./live.js";
+import { badge, card, heading, muted, table } from "./parts.js";
+import { SPAN_MS_MAX, plot } from "./plot.js";
+import { shardMap, shardTable } from "./shard_map.js";
+
+const EVERY_MS = 2000;
+const HEALTH = { ok: ["good", "Healthy"], degraded: ["warning", "Degraded"], unavailable: ["bad", "Unavailable"] };
+const TONES = { ok: "good", warning: "warning", FAILED: "bad", member: "good", down: "bad", dead: "bad" };
+
+/** The load at each answer. It outlives the page, so the plots are still there after a look at another. */
+let points = [];
+
+export function overview(page) {
+  const [top, map, shards, checks] = [h("div.stack"), h("div"), h("div"), h("div")];
+  let latest;
+  const allShards = h("details", { ontoggle: () => draw() }, h("summary", "All shards as a table"), shards);
+  const rest = h("div.stack", { hidden: true }, card("Shards", map, allShards), card("Checks that pass", checks));
+  const draw = () => {
+    if (!latest) return;
+    rest.hidden = false;
+    patch(top, health(latest), h("div", problems(latest.findings)), plots(), card("Nodes", nodeTable(latest)));
+    patch(map, shardMap(latest, map.clientWidth));
+    patch(shards, allShards.open && shardTable(latest));
+    const passed = latest.findings.filter((each) => each.state === "ok");
+    patch(checks, h("ul.checks", passed.map((each) => h("li", h("b", each.check), muted(each.found)))));
+  };
+  addEventListener("resize", draw, { signal: page.signal });
+  poll(page, EVERY_MS, async (signal) => {
+    latest = await get("v1/overview", {}, signal);
+    const at = Date.now();
+    points = [...points.filter((point) => at - point.at < SPAN_MS_MAX), { at, ...latest.load }];
+    draw();
+  });
+  return [heading("Overview"), top, rest];
+}
+
+function health({ cluster, shards }) {
+  const [tone, word] = HEALTH[cluster.health];
+  const leaderless = cluster.shards_without_leader.length;
+  const keyCount = shards.slice(0, -1).reduce((sum, shard) => sum + shard.keys, 0);
+  const parts = [
+    `${cluster.nodes - cluster.nodes_down.length} of ${plural(cluster.nodes, "node")} up`,
+    leaderless ? `${leaderless} of ${plural(cluster.shards, "shard")} without a leader` : plural(cluster.shards, "shard"),
+    `replication ${cluster.replication}`,
+    !leaderless && plural(keyCount, "key"),
+  ];
+  return h(`p.health.${tone}`, h("strong", word), h("span", parts.filter(Boolean).join(" · ")));
+}
+
+function problems(findings) {
+  const found = ["FAILED", "warning"].flatMap((state) => findings.filter((each) => each.state === state));
+  const item = (each) =>
+    h("li", badge(TONES[each.state], each.state.toLowerCase()), h("b", each.check), h("div", each.found, h("p.muted", each.next)));
+  return found.length > 0 && card("Needs attention", h("ul.findings", found.map(item)));
+}
+
+function plots() {
+  return h(
+    "div.halves",
+    plot("Operations", points, count, [{ label: "a second", of: (point) => point.operations_per_s }]),
+    plot("HTTP latency", points, milliseconds, [
+      { label: "median", of: (point) => point.request_p50_ms },
+      { label: "p99", of: (point) => point.request_p99_ms },
+    ]),
+  );
+}
+
+function nodeTable({ nodes, load }) {
+  const rows = nodes.map((node) => {
+    const own = load.nodes[node.id] ?? {};
+    return [
+      [h("b", node.id), " ", muted(node.client, node.zone && ` · ${node.zone}`)],
+      badge(TONES[node.state] ?? "accent", node.state === "member" ? "up" : node.state),
+      `${node.leaders} of ${node.replicas}`,
+      count(own.operations_per_s),
+      milliseconds(own.request_p99_ms),
+      milliseconds(own.sync_p99_ms),
+      "processor_percent" in own ? `${own.processor_percent} %` : "–",
+      size(own.memory_bytes),
+      size(own.disk_free_bytes),
+    ];
+  });
+  const columns = ["Node", "State", "#Leads", "#Ops/s", "#p99", "#Sync p99", "#CPU", "#Memory", "#Disk free"];
+  return h("div.unbroken", table(columns, rows));
+}

@@ -1,0 +1,82 @@
+// Shows a value as text, JSON or hex.
+
+import { INVISIBLE, escapeCharacter, toArray, toHex, toText } from "./bytes.js";
+import { h, patch } from "./dom.js";
+import { size } from "./format.js";
+import { button, empty, muted } from "./parts.js";
+
+/** Laying out more than this would freeze the page. A download has the whole value. */
+const CHARACTERS_MAX = 65_536;
+const HEX_BYTES_MAX = 16_384;
+const INDENT_MAX = 32;
+const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g;
+
+/** Returns an element, and `show(bytes)` to fill it. It keeps the format that the user has chosen. */
+export function viewer() {
+  const element = h("div.viewer");
+  let chosen = null;
+  const show = (bytes) => {
+    const text = toText(bytes);
+    const usable = { Text: text !== null, JSON: text !== null && isJson(text), Hex: true };
+    const natural = usable.JSON && /^\s*[{[]/.test(text) ? "JSON" : usable.Text ? "Text" : "Hex";
+    const format = usable[chosen] ? chosen : natural;
+    const choose = (each) => () => {
+      chosen = each;
+      show(bytes);
+    };
+    const tab = (each) =>
+      h("button", { type: "button", "aria-pressed": `${each === format}`, disabled: !usable[each], onclick: choose(each) }, each);
+    const whole = format === "Hex" ? dump(bytes.slice(0, HEX_BYTES_MAX)) : format === "JSON" ? indented(text) : text;
+    const isCut = format === "Hex" ? bytes.length > HEX_BYTES_MAX : whole.length > CHARACTERS_MAX;
+    const content = format === "Hex" ? whole : marked(whole.slice(0, CHARACTERS_MAX));
+    patch(
+      element,
+      h("div.tools", h("div.tabs", Object.keys(usable).map(tab)), muted(size(bytes.length)), button("Download", () => download(bytes))),
+      bytes ? h(`pre.${format.toLowerCase()}`, { tabindex: "0" }, content) : empty("The value is empty."),
+      isCut && h("p.notice.quiet", "This is only the beginning. Download the value to see all of it."),
+    );
+  };
+  return { element, show };
+}
+
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/** Changes only white space. Parsing and printing would round numbers, and reorder or drop fields. */
+function indented(json) {
+  let [depth, result] = [0, ""];
+  const line = () => `\n${"  ".repeat(Math.min(depth, INDENT_MAX))}`;
+  for (const [token] of json.matchAll(TOKEN)) {
+    if (token === "{" || token === "[") depth++;
+    if (token === "}" || token === "]") depth--;
+    if (["{", "[", ","].includes(token)) result += token + line();
+    else if (token === "}" || token === "]") result += line() + token;
+    else result += token === ":" ? ": " : token;
+    if (result.length > CHARACTERS_MAX) break;
+  }
+  return result;
+}
+
+/** Replaces invisible characters by marked escapes. */
+function marked(text) {
+  const runs = new RegExp(`((?:(?![\\n\\t])${INVISIBLE.source})+)`, "u");
+  return h("span", text.split(runs).map((part, at) => (at % 2 ? h("mark", [...part].map(escapeCharacter).join("")) : part)));
+}
+
+function dump(bytes) {
+  const line = (row, at) =>
+    `${(at * 16).toString(16).padStart(6, "0")}  ${toHex(row).padEnd(47)}  ${row.replace(/[^ -~]/g, "·")}`;
+  return (bytes.match(/[^]{1,16}/g) ?? []).map(line).join("\n");
+}
+
+function download(bytes) {
+  const href = URL.createObjectURL(new Blob([toArray(bytes)], { type: "application/octet-stream" }));
+  h("a", { href, download: "value.bin" }).click();
+  URL.revokeObjectURL(href);
+}

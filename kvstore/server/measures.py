@@ -1,0 +1,28 @@
+"""The part of a node's metrics that it reports to a node that answers `/v1/overview`."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import Final
+
+from kvstore.diagnosis import checks, load
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.wire.peer import Measures
+
+_NAMES: Final = frozenset((*checks.METRICS, *load.METRICS))
+_OBSERVING: Final = frozenset(("overview", "console", "console_file", "info", "livez", "readyz", "metrics"))
+"""Routes that only observe the node. They would be all that an idle cluster shows."""
+_WAITING: Final = frozenset(("lock", "campaign"))
+"""Routes whose duration is the time in a queue, and says nothing about the node."""
+_SUMMED_OVER: Final = frozenset(("op", "route", "method", "code"))
+
+
+def measures_of(metrics: NodeMetrics) -> Measures:
+    """Requests are added up over their routes, so that the report stays small."""
+    sums = defaultdict[tuple[str, tuple[tuple[str, str], ...]], float](float)
+    for name, labels, value, *_ in metrics.select(_NAMES):
+        if labels.get("op", labels.get("route")) not in _OBSERVING and labels.get("route") not in _WAITING:
+            sums[name, tuple(each for each in labels.items() if each[0] not in _SUMMED_OVER)] += value
+    series = tuple((name, dict(labels), value) for (name, labels), value in sums.items())
+    return Measures(time.time(), series)  # noqa: TID251 - the nodes' wall clocks are compared

@@ -1,0 +1,86 @@
+"""Chromium for the console's tests, and a cluster with something to see on every page."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from playwright.sync_api import Browser, sync_playwright
+
+PAGES = {
+    "overview": "Healthy",
+    "keys": "config/",
+    "key?key=config/checkout": '"currency"',
+    "leases": "worker-1",
+    "lease?id=worker-1": "workers/1",
+    "locks": "nightly-report",
+    "locks?elections=1": "10.0.0.7",
+    "policies": "api-minute",
+    "caches": "64MiB",
+    "experiments": "button",
+    "tokens": "billing",
+}
+"""The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    # The browser can reach nothing but the test's servers.
+    arguments = [
+        "--no-proxy-server",
+        "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    ]
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
+
+
+class Api:
+    """Plain requests to one node. A body that is not bytes is sent as JSON."""
+
+    def __init__(self, url: str, token: str | None = None) -> None:
+        self.url = url
+        self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+
+    def __call__(self, method: str, target: str, body: Any = None, media: str = "application/json") -> Any:
+        content = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        headers = self._headers | {"Content-Type": media, "KV-Timeout": "30s"}
+        request = urllib.request.Request(self.url + target, content, headers, method=method)
+        try:
+            with urllib.request.urlopen(request, timeout=60) as answer:
+                return json.load(answer)
+        except urllib.error.HTTPError as error:
+            error.add_note(error.read().decode())
+            raise
+
+
+def furnish(api: Api) -> None:
+    for retries in (1, 2, 3):
+        checkout = {"currency": "EUR", "retries": retries, "providers": ["card", "invoice"], "limit": 2500}
+        api("PUT", "/v1/kv/config/checkout", checkout)
+    for key in ("config/mail", "orders/1001", "orders/1002", "users/ann", "users/bob", "motd", "visits"):
+        api("PUT", f"/v1/kv/{key}", b"1", "text/plain")
+    api("PUT", "/v1/kv/maintenance?ttl=2h", b"soon", "text/plain")
+    for number in (1, 2):
+        api("POST", "/v1/leases", {"id": f"worker-{number}", "ttl": f"{number}h"})
+        api("PUT", f"/v1/kv/workers/{number}?lease=worker-{number}", b"idle", "text/plain")
+    api("POST", "/v1/locks/nightly-report", {"ttl": "1h", "value": "batch-host-3"})
+    api("POST", "/v1/elections/scheduler", {"ttl": "1h", "value": "10.0.0.7"})
+    policy = {"by": "user", "rate": 100, "period": "minute", "endpoints": ["POST /api/*"]}
+    api("PUT", "/v1/limits/policies/api-minute", policy | {"rates": {"tier:premium": 1000}})
+    api("PUT", "/v1/limits/policies/logins", {"by": "ip", "rate": 1, "period": "hour"})
+    api("PUT", "/v1/caches/html", {"capacity": "64MiB", "ttl": "10m"})
+    api("PUT", "/v1/caches/html/home", b"<h1>Home</h1>", "text/html")
+    variants = {"old": 50, "green": {"weight": 50, "value": "#0a0"}}
+    experiment = {"variants": variants, "traffic": "20%", "target": {"country": {"in": ["de", "at"]}}}
+    api("PUT", "/v1/experiments/button", experiment | {"force": {"green": ["ann"]}})
+    api("PUT", "/v1/experiments/banner", {"enabled": False})
+    digest = hashlib.sha256(b"secret").hexdigest()
+    terms = {"rate_limit": 100, "period": "minute", "expires_at": None, "allowed_routes": ["GET /api/*"]}
+    api("PUT", f"/v1/kv/_gateway/tokens/{digest}", {"api_key": f"sha256:{digest}", **terms})
+    api("PUT", f"/v1/kv/_gateway/names/{digest}", b"billing", "text/plain")
