@@ -119,6 +119,7 @@ SAMPLES: list[peer.PeerMessage] = [
         750,
     ),
     peer.ShardsSealed(5),
+    peer.ForwardRedis(7, ShardId(3), b"parcel", 750),
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}

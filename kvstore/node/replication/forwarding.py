@@ -40,6 +40,9 @@ WAIT_SLICE_S = 5.0
 WAIT_SLACK_S = 1.0
 DOUBT_S = 1.0
 """If a node does not answer for this long, we stop assuming that it leads the shard."""
+RESEND_S = 2.0
+"""A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
+no client that would ask again under the same identity."""
 LARGE_REPLY_BYTES = 64 << 10
 """A reply of this size is sent at once, because batching it with other messages would gain nothing."""
 
@@ -110,6 +113,8 @@ class Forwarder:
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
         if call.shortcut is not None and call.shortcut.message is not None:
             call.stage = Stage.PROPOSED
+            if call.shortcut.is_deferred and call.is_write and call.wait_until is None:
+                due = min(due, now + RESEND_S)
             message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
         elif call.wait_until is not None:
             wait_ms = max(0, int(wait_s * 1000))

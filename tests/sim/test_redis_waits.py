@@ -1,0 +1,152 @@
+"""Blocking Redis commands wait at the leader, in order, and lose no element."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.wire import peer
+from tests.sim import split_stages
+from tests.sim.redis_stages import NO_ARRAY, RedisScript, bulk, popped
+from tests.sim.script import N1, N2, N3
+
+
+@pytest.fixture
+def script():
+    script = RedisScript()
+    yield script
+    assert not script.exits
+    script.check()
+
+
+def test_waiters_are_served_in_order_before_the_next_command_and_cost_no_entry(script) -> None:
+    before = script.machine().applied
+    waiters = [script.block(name, "BLPOP other q 0") for name in (N2, N1, N3, N2)]
+    script.run(12.0)
+    assert script.machine().applied == before
+    assert script.replies(script.begin(N3, "RPUSH q a b c", "LLEN q")) == [b":3\r\n", b":0\r\n"]
+    script.run(0.1)
+    assert [each.replies for each in waiters] == [[popped("q", element)] for element in "abc"] + [[]]
+
+
+@pytest.mark.parametrize("name", [N1, N2])
+@pytest.mark.parametrize("timeout_s", [0.01, 7.0])
+def test_a_wait_ends_at_its_timeout(script, name, timeout_s) -> None:
+    before, began = script.machine().applied, script.world.now
+    assert script.say(name, f"BRPOP q {timeout_s}") == NO_ARRAY
+    assert timeout_s * 0.9 <= script.world.now - began < timeout_s * 1.1 + 0.05
+    assert script.machine().applied == before
+
+
+def test_a_wait_outlasts_sessions_and_holds_up_no_other_write() -> None:
+    script = RedisScript(sessions={"lifetime_s": 8, "window": 2})
+    waiter = script.block(N2, "BRPOP q 0")
+    for _ in range(10):
+        script.say(N2, "INCR n")
+        script.run(2.0)
+    script.say(N3, "LPUSH q task")
+    assert script.replies(waiter) == [popped("q", "task")]
+
+
+def test_a_served_waiter_wakes_the_next_and_a_key_of_another_kind_wakes_none(script) -> None:
+    last, mover = script.block(N2, "BRPOP done 0"), script.block(N3, "BRPOPLPUSH q done 0")
+    script.replies(script.begin(N1, "SET q string", "DEL q", "LPUSH q task"))
+    assert (script.replies(mover), script.replies(last)) == ([bulk("task")], [popped("done", "task")])
+
+
+@pytest.mark.parametrize("name", [N1, N2])
+@pytest.mark.parametrize("wants_reply", [False, True])
+@pytest.mark.parametrize("after_s", [0.0, 0.0005, 0.003, 0.1])
+def test_a_wait_that_was_ended_takes_no_element(script, name, wants_reply, after_s) -> None:
+    waiter = script.begin(name, "BRPOP q 0")
+    script.run(after_s)
+    waiter.end_wait(wants_reply)
+    script.run(0.05)
+    assert script.replies(script.begin(N3, "LPUSH q task", "LLEN q")) == [b":1\r\n"] * 2
+    assert waiter.replies == [NO_ARRAY] * wants_reply
+
+
+def test_the_waiter_of_a_dead_node_takes_no_element(script) -> None:
+    script.block(N2, "BRPOP q 0")
+    alive = script.block(N3, "BRPOP q 0")
+    script.kill(N2)
+    script.say(N1, "LPUSH q task")
+    assert script.replies(alive) == [popped("q", "task")]
+
+
+def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
+    script.block(N2, "BRPOP q 0")
+    script.part(N2)
+    script.run(8.0)
+    assert script.replies(script.begin(N3, "LPUSH q task", "LLEN q")) == [b":1\r\n"] * 2
+
+
+@pytest.mark.parametrize("leader_dies", [False, True])
+def test_a_pop_whose_answer_is_lost_keeps_its_element(script, leader_dies) -> None:
+    waiter = script.block(N2, "BRPOP q 0")
+    lost = script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.ForwardReply))
+    element = "x" * 50_000
+    script.say(N1, f"LPUSH q {element} second")
+    script.run(0.3)
+    assert lost and not waiter.is_done
+    if leader_dies:
+        script.kill(N1)
+    script.mend()
+    assert script.replies(waiter) == [popped("q", element)]
+    assert script.say(N3, "LLEN q") == b":1\r\n"
+
+
+@pytest.mark.parametrize("change", ["kill", "transfer", "part", "split"])
+def test_waiters_move_to_the_next_leader_in_their_order_with_the_time_that_is_left(script, change) -> None:
+    began = script.world.now
+    timed = script.block(N2, "BLPOP idle 30")
+    waiters = [script.block(name, "BLPOP q 0") for name in (N3, N2, N3)]
+    if change == "split":
+        script.split(2)
+    else:
+        {"kill": script.kill, "transfer": lambda _: script.lead(N2), "part": script.part}[change](N1)
+    script.run(4.0)
+    script.say(N2, "RPUSH q a b c")
+    assert [script.replies(each) for each in waiters] == [[popped("q", element)] for element in "abc"]
+    assert script.replies(timed, 40.0) == [NO_ARRAY]
+    assert 27 < script.world.now - began < 33
+
+
+def test_a_push_behind_the_seal_serves_the_waiter_once(script) -> None:
+    waiter = script.block(N2, "BRPOP q 0")
+    split_stages.copy_ahead(script)
+    split_stages.seal(script)
+    push = script.begin(N1, "LPUSH q a b")
+    assert (script.replies(push), script.replies(waiter)) == ([b":2\r\n"], [popped("q", "a")])
+    assert script.say(N3, "LLEN q") == b":1\r\n"
+
+
+def test_xread_from_the_end_misses_nothing_that_is_added_while_its_node_seeks_the_leader(script) -> None:
+    script.say(N1, "XADD s 1-1 f old")
+    reader = script.block(N2, "XREAD BLOCK 0 STREAMS s $")
+    script.hold_all(peer.ForwardRedis)
+    script.lead(N3)
+    script.say(N3, "XADD s 2-1 f new")
+    script.mend()
+    [reply] = script.replies(reader)
+    assert b"new" in reply and b"old" not in reply
+
+
+def test_a_wait_without_a_leader_ends_with_an_error(script) -> None:
+    waiter = script.block(N2, "BRPOP q 0")
+    script.kill(N1, N3)
+    assert script.replies(waiter)[0].startswith(b"-ERR outcome unknown")
+
+
+def test_the_number_of_waiters_is_bounded() -> None:
+    script = RedisScript(limits={"waiting_reads_max": 8})
+    for _ in range(8):
+        script.block(N2, "BRPOP q 0")
+    assert b"waiting_reads_max" in script.say(N3, "BRPOP q 0")
+
+
+def test_more_waiters_than_fit_into_a_group_are_all_served_in_order(script) -> None:
+    waiters = [script.begin(N1, "BLPOP q 0") for _ in range(1100)]
+    script.run(0.5)
+    script.say(N2, [b"RPUSH", b"q", *(b"%d" % n for n in range(1100))])
+    script.replies(waiters[-1])
+    assert [each.replies for each in waiters] == [[popped("q", str(n))] for n in range(1100)]
