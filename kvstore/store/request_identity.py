@@ -16,7 +16,7 @@ SESSION_BYTES_MAX: Final = 80
 PRINCIPAL_BYTES_MAX: Final = 64
 
 
-class RequestIdentity(msgspec.Struct, frozen=True, array_like=True):
+class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Identifies a command's request. An op is identified by session, sequence and its index in the
     request."""
 

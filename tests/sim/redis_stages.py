@@ -54,7 +54,9 @@ class Sent:
     def _send(self) -> None:
         self.batch_count += 1
         batch = Batch(self._database, 2, self._steps[len(self.replies) :])
-        self.end_wait = self._process.api.service.redis.run(context_of(self._process), batch, self._on_replies)
+        self.end_wait = self._process.api.service.redis.run(
+            context_of(self._process), batch, self._on_replies
+        )
 
     def _on_replies(self, replies: list[bytes]) -> None:
         assert replies

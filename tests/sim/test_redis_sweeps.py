@@ -31,7 +31,9 @@ def test_a_dropped_collection_goes_in_slices_and_its_neighbours_stay(script, dro
     script.run(2.0)
     assert script.machine().applied - applied > len(MEMBERS) / 50
     assert (script.kinds().count(b"m"), b"g" in script.kinds()) == (2, False)
-    assert script.replies(script.begin(N3, "SMEMBERS before", "SMEMBERS after")) == [b"*1\r\n" + bulk("a")] * 2
+    assert (
+        script.replies(script.begin(N3, "SMEMBERS before", "SMEMBERS after")) == [b"*1\r\n" + bulk("a")] * 2
+    )
 
 
 @pytest.mark.parametrize("change", ["kill", "split"])

@@ -124,7 +124,9 @@ def test_a_group_is_void_and_runs_again_if_a_key_that_it_read_expires_first(scri
         if held:
             return ask(self, payload, consistency)
         held.append(promise := leader.Promise())
-        script.world.after(1.0, lambda: ask(self, payload, consistency).on_done(lambda it: promise.resolve(it.result())))
+        script.world.after(
+            1.0, lambda: ask(self, payload, consistency).on_done(lambda it: promise.resolve(it.result()))
+        )
         return promise
 
     before = replica.machine.applied
@@ -173,7 +175,15 @@ def test_a_full_disk_takes_only_commands_that_free_space(script) -> None:
         router.set_read_only(True)
         steps = ("SET a 2", "LPOP q", "RPUSH q z", "DEL h", "EXPIRE b 100", "PUBLISH c m", "GET a")
         replies = script.replies(script.begin(N2, *steps))
-    assert [reply[:4] for reply in replies] == [b"-OOM", b"$1\r\n", b"-OOM", b":1\r\n", b":1\r\n", b"-OOM", b"$1\r\n"]
+    assert [reply[:4] for reply in replies] == [
+        b"-OOM",
+        b"$1\r\n",
+        b"-OOM",
+        b":1\r\n",
+        b":1\r\n",
+        b"-OOM",
+        b"$1\r\n",
+    ]
     assert script.say(N2, "LRANGE q 0 -1") == b"*1\r\n" + bulk("y")
 
 
@@ -191,7 +201,13 @@ def test_a_command_with_a_bug_fails_alone_and_leaves_nothing(script, caplog) -> 
 def test_replies_and_writes_beyond_their_limits_are_refused() -> None:
     script = RedisScript(redis={"reply_bytes_max": 2048, "write_bytes_max": 2048})
     large = "x" * 1500
-    steps = (f"SET a {large}", f"SET b {large}", "MGET a b", multi(f"SET c {large}", f"SET d {large}"), "GET c")
+    steps = (
+        f"SET a {large}",
+        f"SET b {large}",
+        "MGET a b",
+        multi(f"SET c {large}", f"SET d {large}"),
+        "GET c",
+    )
     replies = script.replies(script.begin(N2, *steps))
     assert (replies[:2], replies[4]) == ([OK, OK], NIL)
     assert (b"reply_bytes_max" in replies[2], b"write_bytes_max" in replies[3]) == (True, True)
@@ -296,7 +312,9 @@ def test_a_long_read_sees_one_revision(script) -> None:
     with patch.object(turns, "next", lambda: leader.sleep(script.process(N2).runtime, 0.3)):
         read = script.begin(N2, "HGETALL h")
         script.run(0.05)
-        script.say(N1, [b"HSET", b"h", *(word for field in fields[::7] for word in (field, b"new")), b"g", b"new"])
+        script.say(
+            N1, [b"HSET", b"h", *(word for field in fields[::7] for word in (field, b"new")), b"g", b"new"]
+        )
         script.say(N1, "DEL h")
         script.run_until(lambda: script.kinds() == b"n", 1.0, "the members are swept")
         assert not read.is_done

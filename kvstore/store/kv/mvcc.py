@@ -194,6 +194,13 @@ def remove(batch: WriteBatch, key: bytes, kind: int, old: bytes | None = None) -
     _remove(batch, key, old, kind | batch.take_revision())
 
 
+def log_deletion(batch: WriteBatch, key: bytes) -> None:
+    """Enters the deletion of a key that has no head in the history, at the next revision."""
+    flag = batch.take_revision()
+    batch.keep_old(key, b"", batch.revision, True)
+    batch.changes.extend((key, 0, CHANGE_DELETE | flag, None))
+
+
 def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
     """Deletes an existing key at `batch.revision`."""
     assert key not in batch.intents.locks, "a removal of a key that a transaction holds"

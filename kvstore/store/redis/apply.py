@@ -7,7 +7,7 @@ from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attribute
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import applies
 from kvstore.store.redis.ops import Write, WriteShrink
-from kvstore.store.redis.space import dropped_key
+from kvstore.store.redis.space import dropped_key, is_named_key
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
@@ -29,6 +29,9 @@ def _apply_write(batch: WriteBatch, op: Write) -> Result:
             mvcc.write_head(batch, key, old, value, attributes)
         elif old is not None:
             mvcc.remove(batch, key, CHANGE_DELETE, old)
+        elif is_named_key(key):
+            # It came and went within one group, and WATCH must see that.
+            mvcc.log_deletion(batch, key)
     batch.share_revision(False)
     for identity, packed in replies:
         batch.sessions.keep_decided(batch, identity, [OK, packed])

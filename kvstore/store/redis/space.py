@@ -32,6 +32,11 @@ def prefix_of(database: int) -> bytes:
     return PREFIXES[database]
 
 
+def is_named_key(key: bytes) -> bool:
+    """Whether this record is one of a database's keys, as its clients see them."""
+    return _KEY.match(key) is not None
+
+
 def dropped_key(key: bytes, value: bytes) -> bytes | None:
     """The key to write, empty, when `key` is deleted. None unless it holds the header of a collection."""
     found = _KEY.match(key)

@@ -28,15 +28,26 @@ def test_all_writes_have_one_revision_and_keep_their_history(tablet):
     assert [tablet.value(key, at) for at in (2, 3) for key in (b"a", b"b")] == [b"old", b"old", b"new", None]
 
 
-@pytest.mark.parametrize("how", [{"term": 2}, {"guards": {b"a": 0}}, {"guards": {b"a": 2}}, {"guards": {b"c": 1}}])
+@pytest.mark.parametrize(
+    "how", [{"term": 2}, {"guards": {b"a": 0}}, {"guards": {b"a": 2}}, {"guards": {b"c": 1}}]
+)
 def test_it_is_void_in_another_term_or_if_a_guard_fails(tablet, how):
     tablet.put(b"a", b"old")
     assert is_void(tablet, {b"b": (b"", None)}, replies=[(FIRST, b"reply")], **how)
     assert (tablet.value(b"b"), tablet.machine.first_result(FIRST)) == (None, None)
 
 
+def test_a_key_that_came_and_went_is_in_the_history(tablet):
+    for record in ((b"old", None), None, None, (b"new", None)):
+        is_void(tablet, {KEY: record})
+    assert [tablet.value(KEY, at) for at in range(5)] == [None, b"old", None, None, b"new"]
+    assert [row[:2] for row in tablet.machine.query(["changes", 2, {}])[0]] == [[2, 1], [3, 1], [4, 0]]
+
+
 def test_it_is_void_if_a_transaction_holds_one_of_its_keys(tablet):
-    prepare = Prepare(b"id", 6_000, [[0, 6_000]], [], [commands.put(b"a", b"")], [], identity=None, waits=False)
+    prepare = Prepare(
+        b"id", 6_000, [[0, 6_000]], [], [commands.put(b"a", b"")], [], identity=None, waits=False
+    )
     tablet.run(prepare)
     assert is_void(tablet, {b"a": None})
     assert is_void(tablet, {b"b": None}, {b"a": 0})
