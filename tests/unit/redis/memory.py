@@ -10,7 +10,7 @@ from kvstore.redis.outcomes import finish
 
 
 class MemoryRecords:
-    """`Records`. As in a tablet, a removed record stays in the way of scans: `steps` counts it too."""
+    """`Records`. As in a tablet, a removed record stays in the way of scans: see `removed_steps`."""
 
     def __init__(self, seed=0):
         self.now_ms = 1_000_000
@@ -18,6 +18,7 @@ class MemoryRecords:
         self.rows = {}
         self.published = []
         self.steps = 0
+        self.removed_steps = 0
         self.random = random.Random(seed).randrange
         self._ever = set()
         self._sorted = []
@@ -40,9 +41,11 @@ class MemoryRecords:
         for place in reversed(places) if reverse else places:
             if len(found) == limit:
                 break
-            self.steps += 1
             if record := self.rows.get(keys[place]):
                 found.append((keys[place], *record))
+                self.steps += 1
+            else:
+                self.removed_steps += 1
         return found
 
     def put(self, key, value, deadline_ms=None):
