@@ -73,10 +73,8 @@ class Database:
         """In this MULTI."""
         self.keeps_scripts = True
         """Only database 0 has the loaded scripts."""
-        self.resume = b""
-        """See `Unfinished`."""
         self.overdue: list[bytes] = []
-        """The names of the keys that `find` has deleted."""
+        """The names of the keys that this step has deleted as overdue."""
         self.work = 0
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
@@ -94,8 +92,7 @@ class Database:
             return None
         self.work += 1 + len(record[0]) // _UNIT_BYTES
         if record[1] is not None and record[1] <= self.records.now_ms:
-            self.drop(key, record[0])
-            self.overdue.append(name)
+            self.drop_overdue(name, record[0])
             return None
         return record
 
@@ -117,6 +114,10 @@ class Database:
     def drop(self, key: bytes, value: bytes) -> None:
         self.delete(key)
         self.abandon(value)
+
+    def drop_overdue(self, name: bytes, value: bytes) -> None:
+        self.drop(layout.key_of(name), value)
+        self.overdue.append(name)
 
     def abandon(self, value: bytes) -> None:
         """Leaves the members of the key that had this value to the sweep."""

@@ -11,11 +11,10 @@ from kvstore.redis.replies import Reply, TooLarge, encode
 from kvstore.redis.table import Arguments
 
 
-def run_command(
-    database: Database, words: Arguments, resume: bytes = b""
-) -> Work[bytes | Blocked | Unfinished]:
+def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | Unfinished]:
     """Returns the encoded reply. A command that fails leaves no writes."""
-    database.written_bytes, database.is_atomic, database.resume = 0, False, resume
+    database.written_bytes, database.is_atomic = 0, False
+    database.overdue.clear()
     mark = database.records.mark()
     try:
         outcome = yield from call(database, words)
@@ -33,8 +32,9 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
     In place of a command there may be its encoded reply, if the connection has answered it. A command that
     fails does not undo the others, unless it passes a limit: then nothing is written, and that is the reply.
     """
-    database.written_bytes, database.is_atomic, database.resume = 0, True, b""
+    database.written_bytes, database.is_atomic = 0, True
     database.has_run_script = False
+    database.overdue.clear()
     mark = database.records.mark()
     parts = [b"*%d\r\n" % len(commands)]
     size_bytes = len(parts[0])

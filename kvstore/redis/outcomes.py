@@ -31,12 +31,7 @@ class Blocked(Struct, frozen=True):
 
 
 class Unfinished(Struct, frozen=True):
-    """FLUSHDB has deleted a slice. The runner commits it, and runs the command again with `resume`.
-
-    The database's other commands wait meanwhile. Starting again without `resume` is right too, only slower.
-    """
-
-    resume: bytes
+    """FLUSHDB has deleted only the first keys. The runner leaves the others to the leader's sweep."""
 
 
 Outcome: TypeAlias = "Reply | Blocked | Unfinished"

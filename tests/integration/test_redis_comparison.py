@@ -5,15 +5,18 @@ KVSTORE_REDIS_SEEDS=FIRST:END chooses other seeds. Odd seeds speak RESP3.
 
 import os
 import shutil
+from contextlib import closing
 
 import pytest
 
+from kvstore.config import split_address
 from kvstore.redis import tree
 from kvstore.redis.table import COMMANDS
 from tests.integration.redis_comparison.draws import GENERATORS
 from tests.integration.redis_comparison.memory_server import MemoryServer
 from tests.integration.redis_comparison.runs import Run
-from tests.support.real_redis import real_redis
+from tests.support.real_redis import RespPeer, real_redis
+from tests.support.redis_nodes import redis_cluster
 
 
 def seeds(count):
@@ -39,3 +42,19 @@ def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
         monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 150)
         monkeypatch.setattr(tree, "FREED_WORK_MAX", 1)
     Run(real, MemoryServer(), seed, has_scripts=False).compare(2 + seed % 2, 1500)
+
+
+@pytest.fixture(scope="module")
+def addresses(tmp_path_factory):
+    with redis_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        yield list(cluster.redis.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(6))
+def test_three_nodes_answer_as_redis_does(real, addresses, seed):
+    """The seeds go round the nodes. Every fourth uses another database than that of the scripts."""
+    with closing(RespPeer(split_address(addresses[seed % len(addresses)]))) as ours:
+        for server in (real, ours):
+            assert server.exchange([[b"SELECT", b"5" if seed % 4 == 3 else b"0"]]) == [("+", b"OK")]
+        Run(real, ours, seed, has_scripts=True).compare(2 + seed % 2, 1500)

@@ -11,10 +11,11 @@ from kvstore.redis.layout import Kind
 from kvstore.redis.outcomes import Outcome, Unfinished, Work
 from kvstore.redis.records import Record, Row
 from kvstore.redis.replies import OK, CommandError, Reply, Status
-from kvstore.redis.sweep import is_slice_full
 from kvstore.redis.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Arguments, command, quoted
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
+_DROPPED_KEYS_MAX: Final = 1000
+"""How many keys a walk over the database deletes by itself."""
 _RANDOM_CANDIDATES: Final = 16
 """The first key after a random hash alone would favour keys behind wide gaps."""
 
@@ -206,12 +207,11 @@ def flush(database: Database, arguments: Arguments) -> Work[Outcome]:
     """Empties this database. For FLUSHALL the caller runs it in each."""
     if len(arguments) > 1 or (arguments and arguments[0].lower() not in (b"sync", b"async")):
         raise CommandError(SYNTAX_ERROR)
-    walk = Walk.of_keys(database)
     count = 0
-    for rows in walk.pages(walk.hash_of(database.resume)):
+    for rows in Walk.of_keys(database).pages():
         for key, value, _ in rows:
-            if not database.is_atomic and is_slice_full(database, count):
-                return Unfinished(key)
+            if not database.is_atomic and (count == _DROPPED_KEYS_MAX or not _has_room(database)):
+                return Unfinished()
             database.drop(key, value)
             count += 1
         yield from database.pace()
@@ -226,10 +226,14 @@ def _collect(database: Database, row: Row, pattern: bytes, names: list[bytes]) -
 
 
 def _is_alive(database: Database, row: Row) -> bool:
-    """An overdue key is deleted, but only while that leaves room for the user's own writes."""
+    """Overdue keys are deleted, but not so many that the command would be refused or its entry be large."""
     key, value, deadline_ms = row
     if deadline_ms is None or deadline_ms > database.records.now_ms:
         return True
-    if not is_slice_full(database, 0):
-        database.drop(key, value)
+    if len(database.overdue) < _DROPPED_KEYS_MAX and _has_room(database):
+        database.drop_overdue(layout.name_of(key), value)
     return False
+
+
+def _has_room(database: Database) -> bool:
+    return database.written_bytes <= database.limits.write_bytes_max // 4

@@ -39,12 +39,8 @@ class Members:
         assert member is not None
         return member
 
-    def pages(
-        self, start: int = 0, end: int | None = None, *, reverse: bool = False
-    ) -> Iterator[list[bytes]]:
-        """The members from position `start` to before `end`."""
-        end = self.size if end is None else end
-        for rows in self._database.pages(self._key_at(start), self._key_at(end), end - start, reverse):
+    def pages(self) -> Iterator[list[bytes]]:
+        for rows in self._database.pages(self._key_at(0), self._key_at(self.size), self.size):
             yield [member for _, member, _ in rows]
 
     def add(self, member: bytes) -> bool:
@@ -195,17 +191,14 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
     options = cursors.parse_options(arguments[2:])
     cursor = min(cursor or members.size, members.size)
     found: list[bytes] = []
-    for page in members.pages(
-        max(cursor - cursors.page_size(members.size, options), 0), cursor, reverse=True
-    ):
-        for member in page:
-            if cursors.is_page_full(database):
-                return [b"%d" % cursor, found]
-            cursor -= 1
-            if cursors.matches(database, options.pattern, member):
-                database.count_reply(len(member))
-                found.append(member)
-            yield from database.pace()
+    end = max(cursor - cursors.page_size(members.size, options), 0)
+    while cursor > end and not cursors.is_page_full(database):
+        cursor -= 1
+        member = members.at(cursor)
+        if cursors.matches(database, options.pattern, member):
+            database.count_reply(len(member))
+            found.append(member)
+        yield from database.pace()
     return [b"%d" % cursor, found]
 
 

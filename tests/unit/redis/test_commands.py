@@ -1,4 +1,4 @@
-"""What the comparison with redis-server cannot see: clocks, limits, cursors, dice and the records themselves."""
+"""What the comparison with redis-server cannot see: clocks, limits, cursors, dice and the records."""
 
 import random
 from collections import Counter
@@ -10,8 +10,8 @@ from kvstore.redis.execution import run_command, run_multi
 from kvstore.redis.globs import matcher
 from kvstore.redis.outcomes import Unfinished, finish
 from kvstore.redis.replies import OK, Error, Map, TooLarge
-from kvstore.redis.sweep import sweep
 from tests.unit.redis.memory import MemoryRedis, as_words
+from tests.unit.redis.sweeps import sweep
 
 COLLECTIONS = [("hset", "f", 1), ("sadd", "m"), ("rpush", "m"), ("zadd", 1, "m"), ("xadd", "1-1", "f", 1)]
 
@@ -27,12 +27,6 @@ def run(redis, *words):
 
 def multi(redis, *commands):
     return finish(run_multi(redis.database, [as_words(words) for words in commands]))
-
-
-def sweep_all(redis):
-    resume = b""
-    while resume is not None:
-        resume = finish(sweep(redis.database, resume))
 
 
 def test_the_records_have_these_bytes(redis):
@@ -65,6 +59,13 @@ def test_a_key_is_gone_at_its_deadline_and_a_command_that_tells_so_deletes_it(re
     assert not redis.records.rows
 
 
+def test_a_walk_over_many_overdue_keys_hides_all_and_deletes_some(redis):
+    for number in range(1500):
+        redis("set", number, 1, "px", 1)
+    redis.records.now_ms += 1
+    assert (run(redis, "dbsize"), len(redis.records.rows)) == (b":0\r\n", 500)
+
+
 def test_unix_times_are_those_of_the_wall_clock(redis):
     at_ms = redis.records.wall_ms + 1499
     redis("set", "a", 1, "pxat", at_ms)
@@ -92,30 +93,14 @@ def test_a_collection_that_ends_leaves_no_record_behind(redis, create, end):
     redis(create[0], "c", *create[1:])
     assert not isinstance(redis(*end.split()), Error)
     redis("del", "c", "other")
-    sweep_all(redis)
+    list(sweep(redis.records))
     assert list(redis.records.rows) == [layout.LAST_ID]
 
 
-def test_the_sweep_finds_a_collection_that_was_dropped_behind_it(redis):
-    for name in ("older", "kept", "newer"):
-        redis("sadd", name, *range(1500))
-    redis("del", "newer")
-    resume = finish(sweep(redis.database))
-    redis("del", "older")
-    while resume is not None:
-        resume = finish(sweep(redis.database, resume))
-    assert len(redis.records.rows) == 2 + 2 * 1500
-    assert len(redis("smembers", "kept").items) == 1500
-
-
-def test_flushdb_goes_in_slices_but_not_inside_a_multi(redis):
+def test_flushdb_leaves_the_rest_to_the_sweep_but_not_inside_a_multi(redis):
     pairs = [word for number in range(2500) for word in (number, "v")]
     redis("mset", *pairs)
-    outcome, sizes = Unfinished(b""), []
-    while isinstance(outcome, Unfinished):
-        outcome = finish(run_command(redis.database, [b"flushdb"], outcome.resume))
-        sizes.append(len(redis.records.rows))
-    assert sizes == [1500, 500, 0]
+    assert (redis("flushdb"), len(redis.records.rows)) == (Unfinished(), 1500)
     redis("mset", *pairs)
     assert multi(redis, ["flushdb"], ["dbsize"]) == b"*2\r\n+OK\r\n:0\r\n"
 

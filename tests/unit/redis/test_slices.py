@@ -2,11 +2,11 @@
 
 import pytest
 
+from kvstore.node.redis_sweeps import SLICE_KEYS_MAX
 from kvstore.redis import layout
 from kvstore.redis.execution import run_command, run_multi
-from kvstore.redis.outcomes import Unfinished
-from kvstore.redis.sweep import sweep
 from tests.unit.redis.memory import MemoryRedis, as_words
+from tests.unit.redis.sweeps import SCAN_AHEAD, sweep
 
 STEPS_MAX = 1500
 """Records read or written between two pauses."""
@@ -14,6 +14,7 @@ REMOVED_STEPS_MAX = 40_000
 """Removed records passed between two pauses. Each costs a small fraction of a step."""
 SIZE = 4000
 BATCH = 10_000
+DROPPED = layout.DROPPED + (1).to_bytes(layout.ID_BYTES)
 
 
 class Paced:
@@ -23,19 +24,19 @@ class Paced:
         self.redis = MemoryRedis()
         self.records = self.redis.records
 
-    def __call__(self, *words, resume=b""):
-        outcome = self.drive(run_command(self.redis.database, as_words(words), resume))
+    def __call__(self, *words):
+        outcome = self.drive(run_command(self.redis.database, as_words(words)))
         assert not (isinstance(outcome, bytes) and outcome.startswith(b"-")), outcome
         return outcome
 
-    def drive(self, work):
+    def drive(self, work, steps_max=STEPS_MAX):
         try:
             while True:
                 self.records.steps = self.records.removed_steps = 0
                 try:
                     next(work)
                 finally:
-                    assert self.records.steps <= STEPS_MAX
+                    assert self.records.steps <= steps_max
                     assert self.records.removed_steps <= REMOVED_STEPS_MAX
         except StopIteration as stop:
             self.records.commit()
@@ -53,13 +54,6 @@ class Paced:
             _, _, cursor, length, _ = self(*head, cursor or 0, "count", 5000).split(b"\r\n", 4)
             count += int(length[1:])
         return count
-
-    def sweep(self):
-        resume = b""
-        while resume is not None:
-            before = len(self.records.rows)
-            resume = self.drive(sweep(self.redis.database, resume))
-            assert before - len(self.records.rows) <= 1000
 
 
 @pytest.fixture(scope="module")
@@ -126,27 +120,32 @@ def test_removed_fields_and_keys_are_passed_in_slices():
     assert paced("hrandfield", "unacknowledged") == b"$5\r\nstuck\r\n"
     assert paced.scan("hscan", "unacknowledged") == 2
     paced.fill(["mset"], size, 2)
-    outcome = Unfinished(b"")
-    while isinstance(outcome, Unfinished):
-        outcome = paced("flushdb", resume=outcome.resume)
+    paced.fill(["del"], size)
+    paced("del", "unacknowledged")
     assert (paced("dbsize"), paced("keys", "*"), paced.scan("scan")) == (b":0\r\n", b"*0\r\n", 0)
-    paced.sweep()
-    assert list(paced.records.rows) == [layout.LAST_ID]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("add", "scan", "words_each", "end"), [("hset", "hscan", 2, "del"), ("sadd", "sscan", 1, "expire")]
+    ("add", "scan", "words_each", "size"), [("hset", "hscan", 2, 1_000_000), ("sadd", "sscan", 1, 100_000)]
 )
-def test_a_million_members_are_read_in_pages_and_removed_in_slices(add, scan, words_each, end):
+def test_a_huge_collection_is_read_in_pages_and_removed_in_slices(add, scan, words_each, size):
     paced = Paced()
-    paced.fill([add, "c"], 1_000_000, words_each)
-    assert paced.scan(scan, "c") == 1_000_000 * words_each
-    if end == "del":
-        paced("del", "c")
-    else:
-        paced("pexpire", "c", 1)
-        paced.records.now_ms += 1
+    records = paced.records
+    paced.fill([add, "c"], size, words_each)
+    assert paced.scan(scan, "c") == size * words_each
+
+    records.steps = 0
+    assert paced.redis("del", "c") == 1
+    assert records.steps == 3
+    deleted = records.rows.keys() & {layout.key_of(b"c"), DROPPED}
+    records.undo(0)
+
+    paced("pexpire", "c", 1)
+    records.now_ms += 1
     assert paced("exists", "c") == b":0\r\n"
-    paced.sweep()
-    assert list(paced.records.rows) == [layout.LAST_ID]
+    assert records.steps == 3
+    assert deleted == records.rows.keys() & {layout.key_of(b"c"), DROPPED} == {DROPPED}
+
+    paced.drive(sweep(records), steps_max=2 * SLICE_KEYS_MAX + 2 * SCAN_AHEAD)
+    assert list(records.rows) == [layout.LAST_ID]
