@@ -11,12 +11,16 @@ LATENCY: Final = "kv_http_request_duration_seconds"
 METRICS: Final = (
     OPERATIONS,
     LATENCY,
+    "kv_etcd_call_duration_seconds",
+    "kv_redis_commands_total",
     "kv_disk_free_bytes",
     "kv_wal_fsync_duration_seconds",
     "process_cpu_seconds_total",
     "process_resident_memory_bytes",
 )
 """The metrics that this module reads."""
+_COUNTERS: Final = (OPERATIONS, "kv_etcd_call_duration_seconds_count", "kv_redis_commands_total")
+"""Together they count the operations of all ports."""
 
 
 class NodeLoad(TypedDict):
@@ -46,7 +50,7 @@ def node_load(before: Metrics, now: Metrics, passed_s: float) -> NodeLoad:
         return max(0.0, now.total(name) - before.total(name)) / passed_s
 
     return NodeLoad(
-        operations_per_s=round(rate(OPERATIONS), 1),
+        operations_per_s=round(sum(map(rate, _COUNTERS)), 1),
         request_p99_ms=_milliseconds(quantile(0.99, LATENCY, before, now)),
         sync_p99_ms=_milliseconds(quantile(0.99, "kv_wal_fsync_duration_seconds", before, now)),
         processor_percent=round(100 * rate("process_cpu_seconds_total")),

@@ -15,7 +15,7 @@ _OBSERVING: Final = frozenset(("overview", "console", "console_file", "info", "l
 """Routes that only observe the node. They would be all that an idle cluster shows."""
 _WAITING: Final = frozenset(("lock", "campaign"))
 """Routes whose duration is the time in a queue, and says nothing about the node."""
-_SUMMED_OVER: Final = frozenset(("op", "route", "method", "code"))
+_SUMMED_OVER: Final = frozenset(("op", "route", "method", "code", "command"))
 
 
 def measures_of(metrics: NodeMetrics) -> Measures:

@@ -22,7 +22,7 @@ from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.status import Status, request_too_large
-from kvstore.ports.http.dispatch import refuse_cross_origin
+from kvstore.ports.http.origins import refuse_cross_origin
 
 PIECES_PER_TURN: Final = 1000
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}

@@ -10,7 +10,7 @@ from multidict import istr
 
 from kvstore import __version__
 from kvstore.access.caller import UNRESTRICTED
-from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
+from kvstore.errors import KvError, MethodNotAllowed, NotFound
 from kvstore.http.messages import JSON, Headers, Request, Response
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http import (
@@ -32,6 +32,7 @@ from kvstore.ports.http import (
     watch,
 )
 from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Route
 from kvstore.service.service import Service
 from kvstore.wire import api
@@ -55,6 +56,7 @@ _SUBJECTS: Final = (
 )
 
 _REQUEST_ID: Final = istr("KV-Request-Id")
+_ORIGIN: Final = istr("Origin")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """The handlers for `/v1/kv/KEY` without a query string, by method. They skip the search of the routes."""
@@ -175,6 +177,8 @@ class Api:
         request = exchange.request
         target = request.target
         try:
+            if _ORIGIN in request.headers:
+                self._check_host(exchange)
             is_plain = target.startswith(_KEY_PREFIX) and "?" not in target and "#" not in target
             if is_plain and (handler := _HOT.get(request.method)):
                 exchange.route = handler.__name__
@@ -185,6 +189,14 @@ class Api:
                 self._route(exchange)
         except KvError as error:
             exchange.fail(error)
+
+    def _check_host(self, exchange: Exchange) -> None:
+        caller, request = exchange.caller, exchange.request
+        is_anonymous = not caller.name and (caller is UNRESTRICTED or caller.is_observed)
+        if is_anonymous and request.method not in ("GET", "HEAD", "OPTIONS"):
+            refuse_rebinding(
+                request.headers, (node.client for node in self.service.backend.view.routes().nodes)
+            )
 
     def _route(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -251,16 +263,3 @@ def _pattern(template: str) -> re.Pattern[str]:
 def _answer_options(exchange: Exchange, allow: str) -> None:
     exchange.route = "options"
     exchange.respond(Response(204, b"Allow: %b\r\n%b" % (allow.encode(), exchange.head())))
-
-
-def refuse_cross_origin(headers: Headers) -> None:
-    """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
-    they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
-    server never approves.
-
-    Sec-Fetch-Site decides, because a proxy may have replaced Host. Browsers send it only over TLS and to
-    loopback addresses; elsewhere Origin must match Host."""
-    site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
-    is_other_host = origin is not None and origin.partition("://")[2] != headers.get("Host")
-    if site != "same-origin" and (is_other_host or site not in (None, "none")):
-        raise Denied("a page of another origin must not write here")

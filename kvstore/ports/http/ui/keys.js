@@ -21,19 +21,25 @@ export function keys(page) {
   const [listing, state, feed] = [h("div"), h("div.corner"), h("ol.changes")];
   const changes = [];
   let shown = null;
+  // How many changes have concerned this page, and how many of them `shown` includes.
+  let [changeCount, shownCount] = [0, -1];
   const load = async (signal) => {
-    const isFirst = !shown;
+    const [isFirst, countAtStart] = [!shown, changeCount];
     for await (const part of listed(prefix, start, flat, signal)) {
       if (isFirst || part.isWhole) patch(listing, keyTable(page, (shown = part)));
     }
+    shownCount = countAtStart;
   };
   const onChange = (event) => {
     const key = field(event, "key");
     changes.unshift({ key, type: event.type, at: new Date() });
     changes.splice(CHANGES_MAX);
     patch(feed, changes.map((each) => h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key), muted(clock(each.at)))));
-    if (!shown?.isWhole) return true;
-    const isInKnownFolder = event.type === "put" && shown.rows.some((row) => !row.item && key.startsWith(row.key));
+    if (shown?.isWhole && concerns(event.type, key)) changeCount++;
+    return shownCount !== changeCount;
+  };
+  const concerns = (type, key) => {
+    const isInKnownFolder = type === "put" && shown.rows.some((row) => !row.item && key.startsWith(row.key));
     return key >= start && (shown.next === null || key < shown.next) && !isInKnownFolder;
   };
   follow(page, { prefix }, { load, onChange, onState: (now) => patch(state, parts.watchState(now)) });

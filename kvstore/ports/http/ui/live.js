@@ -35,30 +35,25 @@ function whileVisible(signal, start) {
   onChange();
 }
 
-/** Runs `load`, and passes its error, or null, to `report`. Returns whether it succeeded. */
+/** Runs `load`, and passes its error, or null, to `report`. Returns that too. */
 async function attempt(load, signal, report) {
-  try {
-    await load(signal);
-    report(null);
-    return true;
-  } catch (error) {
-    if (!signal.aborted) report(error);
-    return false;
-  }
+  const error = await load(signal).then(() => null, (thrown) => thrown);
+  if (!signal.aborted) report(error);
+  return error;
 }
 
-/** Calls `load(signal)` again and again, `everyMs` after it has ended. A refusal ends that: each one is logged. */
+/** Calls `load(signal)` again and again, `everyMs` after it has ended. */
 export function poll(page, everyMs, load) {
   whileVisible(page.signal, async (signal) => {
-    let isRefused = false;
-    const report = (error) => {
-      isRefused = isFinal(error);
-      page.report(error);
-    };
-    while (!signal.aborted && !isRefused) await sleep((await attempt(load, signal, report)) ? everyMs : RETRY_MS, signal);
+    while (!signal.aborted) {
+      const error = await attempt(load, signal, page.report);
+      if (isFinal(error)) return;
+      await sleep(error ? RETRY_MS : everyMs, signal);
+    }
   });
 }
 
+/** Repeating a refused request would only fill the node's audit log. */
 const isFinal = (error) => [400, 401, 403].includes(error?.status);
 
 /** Watches the keys that `query` names, and calls `load(signal)` at the start and after changes.
@@ -76,7 +71,10 @@ export function follow(page, query, { load, onChange, onState }) {
         });
       } catch (error) {
         if (signal.aborted) return;
-        if (isFinal(error)) return onState("broken"), page.report(error);
+        if (isFinal(error)) {
+          onState(state);
+          return page.report(error);
+        }
         // The keys may be readable although the node takes no more watches.
         refresh();
       }
@@ -113,7 +111,8 @@ function paced(work, signal) {
       isWanted = false;
       const startedAt = performance.now();
       savedMs = Math.min(SAVED_MS_MAX, savedMs + (startedAt - countedAt) * REFRESH_SHARE);
-      const isDone = await work();
+      const error = await work();
+      const isDone = !error || isFinal(error);
       countedAt = performance.now();
       savedMs = Math.max(-SAVED_MS_MAX / 2, savedMs - (countedAt - startedAt));
       isWanted ||= !isDone;

@@ -125,8 +125,9 @@ addEventListener("keydown", (event) => {
   const target = event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children[event.key - 1];
   if (!target) return;
   event.preventDefault();
+  target.focus();
   if (target.href) target.click();
-  else target.focus(), target.select();
+  else target.select();
 });
 
 // Without rawJSON, revisions above 2^53 would be rounded, and a condition could name the wrong one.

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { h, patch } from "./dom.js";
 import { count, milliseconds, plural, size } from "./format.js";
 import { poll } from "./live.js";
-import { badge, card, heading, muted, table } from "./parts.js";
+import { badge, button, card, heading, muted, table } from "./parts.js";
 import { SPAN_MS_MAX, plot } from "./plot.js";
 import { shardMap, shardTable } from "./shard_map.js";
 
@@ -19,15 +19,16 @@ export function overview(page) {
   const [top, map, shards, checks] = [h("div.stack"), h("div"), h("div"), h("div")];
   let latest;
   const allShards = h("details", { ontoggle: () => draw() }, h("summary", "All shards as a table"), shards);
-  const rest = h("div.stack", { hidden: true }, card("Shards", map, allShards), card("Checks that pass", checks));
+  const rest = h("div.stack", { hidden: true }, card("Shards", map, allShards), card("Doctor", checks));
   const draw = () => {
     if (!latest) return;
     rest.hidden = false;
-    patch(top, health(latest), h("div", problems(latest.findings)), plots(), card("Nodes", nodeTable(latest)));
+    const [failed, warnings, passed] = ["FAILED", "warning", "ok"].map((state) => latest.findings.filter((each) => each.state === state));
+    const failures = h("div", failed.length > 0 && card("Failed checks", problems(failed)));
+    patch(top, health(latest, warnings.length), failures, plots(), card("Nodes", nodeTable(latest)));
     patch(map, shardMap(latest, map.clientWidth));
     patch(shards, allShards.open && shardTable(latest));
-    const passed = latest.findings.filter((each) => each.state === "ok");
-    patch(checks, h("ul.checks", passed.map((each) => h("li", h("b", each.check), muted(each.found)))));
+    patch(checks, problems(warnings), h("ul.checks", passed.map((each) => h("li", h("b", each.check), muted(each.found)))));
   };
   addEventListener("resize", draw, { signal: page.signal });
   poll(page, EVERY_MS, async (signal) => {
@@ -39,7 +40,7 @@ export function overview(page) {
   return [heading("Overview"), top, rest];
 }
 
-function health({ cluster, shards }) {
+function health({ cluster, shards }, warningCount) {
   const [tone, word] = HEALTH[cluster.health];
   const leaderless = cluster.shards_without_leader.length;
   const keyCount = shards.slice(0, -1).reduce((sum, shard) => sum + shard.keys, 0);
@@ -49,14 +50,14 @@ function health({ cluster, shards }) {
     `replication ${cluster.replication}`,
     !leaderless && plural(keyCount, "key"),
   ];
-  return h(`p.health.${tone}`, h("strong", word), h("span", parts.filter(Boolean).join(" · ")));
+  const warnings = warningCount > 0 && button(plural(warningCount, "warning"), () => document.querySelector(".checks").parentNode.scrollIntoView(), "link");
+  return h(`p.health.${tone}`, h("strong", word), h("span", parts.filter(Boolean).join(" · ")), warnings);
 }
 
 function problems(findings) {
-  const found = ["FAILED", "warning"].flatMap((state) => findings.filter((each) => each.state === state));
   const item = (each) =>
     h("li", badge(TONES[each.state], each.state.toLowerCase()), h("b", each.check), h("div", each.found, h("p.muted", each.next)));
-  return found.length > 0 && card("Needs attention", h("ul.findings", found.map(item)));
+  return h("ul.findings", findings.map(item));
 }
 
 function plots() {

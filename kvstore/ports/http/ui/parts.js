@@ -5,6 +5,7 @@ import { INVISIBLE, escapeCharacter, escaped, unescaped } from "./bytes.js";
 import { h, patch } from "./dom.js";
 
 const CELL_CHARACTERS_MAX = 300;
+const CHIPS_MAX = 20;
 
 /** The address of a page. The values of `query` are bytes; empty ones are left out. */
 export function address(page, query = {}) {
@@ -45,15 +46,20 @@ export function brief(value) {
   return h("bdi.brief", cut.replace(INVISIBLE, escapeCharacter));
 }
 
-export const list = (values) => h("div.chips", [values].flat().slice(0, 20).map(brief), values?.length > 20 && Array.isArray(values) && "…");
+/** Shows a part of a document that is a list, or may be a single value. */
+export function list(values) {
+  const all = [values].flat();
+  return all.length > 0 && h("div.chips", all.slice(0, CHIPS_MAX).map(brief), all.length > CHIPS_MAX && "…");
+}
 
 /** A column whose title begins with "#" holds numbers. `nothing` is shown if there are no rows. */
 export function table(columns, rows, nothing) {
   if (!rows.length) return empty(nothing);
+  const titles = columns.map((title) => title.replace("#", ""));
   const style = (at) => ({ class: columns[at].startsWith("#") && "number" });
-  const head = h("tr", columns.map((title, at) => h("th", { scope: "col", ...style(at) }, title.replace("#", ""))));
-  const body = rows.map((cells) => h("tr", cells.map((cell, at) => h("td", style(at), cell))));
-  return h("div.scroll", h("table", h("thead", head), h("tbody", body)));
+  const head = h("tr", titles.map((title, at) => h("th", { scope: "col", ...style(at) }, title)));
+  const body = rows.map((cells) => h("tr", cells.map((cell, at) => h("td", { "data-title": titles[at], ...style(at) }, cell))));
+  return h("div.scroll", h(columns.length > 3 ? "table.wide" : "table", h("thead", head), h("tbody", body)));
 }
 
 export function facts(pairs) {
@@ -68,7 +74,8 @@ export function pager(page, next) {
 
 export function problem(error) {
   if (!error) return null;
-  if (error.grant) return h("p.notice.warning", "Your token lacks the grant ", h("code", error.grant), ".");
+  const hint = ["read", "lock"].includes(error.grant) && " If it has that grant for a prefix, enter the prefix.";
+  if (error.grant) return h("p.notice.warning", "Your token lacks the grant ", h("code", error.grant), ".", hint);
   return h("p.notice.bad", error.message.replace(/^./, (first) => first.toUpperCase()));
 }
 
@@ -99,7 +106,7 @@ export function form(kind, content, submit) {
 /** Narrows the page to the names with a prefix. */
 export function prefixForm(page, ...more) {
   const { prefix = "", start: _, ...rest } = page.query;
-  const attributes = { name: "prefix", value: escaped(prefix), placeholder: "Press / to type a prefix" };
+  const attributes = { name: "prefix", value: escaped(prefix), placeholder: "Press / to type" };
   const content = [input("Prefix", attributes), h("button", "Show"), more];
   return form("bar", content, (fields) => go(page.name, { ...rest, prefix: unescaped(fields.prefix) }));
 }

@@ -1,0 +1,45 @@
+"""Keeps the pages of other sites from making a browser write."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.errors import Denied
+from kvstore.http.messages import Headers
+
+_NOT_FOR_SALE: Final = re.compile(r"[^.]*|[0-9.]+|\[.*\]|.*\.(localhost|local|internal|svc)")
+"""Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains."""
+
+
+def refuse_cross_origin(headers: Headers) -> None:
+    """Refuse a POST from a web page of another origin (CSRF). Browsers let any page send a simple POST, but
+    they report its origin. PUT and DELETE need no such check: they require a CORS preflight, which this
+    server never approves.
+
+    Sec-Fetch-Site decides, because a proxy may have replaced Host. Browsers send it only over TLS and to
+    loopback addresses; elsewhere Origin must match Host."""
+    site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+    is_other_host = origin is not None and origin.partition("://")[2] != headers.get("Host")
+    if site != "same-origin" and (is_other_host or site not in (None, "none")):
+        raise Denied("a page of another origin must not write here")
+
+
+def refuse_rebinding(headers: Headers, addresses: Iterable[str]) -> None:
+    """Refuse a browser's write to a host name that another site may have pointed at this node (DNS
+    rebinding). To the browser that site's page is then of the same origin. `addresses` are the nodes' own.
+
+    Only a request without a user and without TLS needs this: the site has no token, and the node has no
+    certificate for the site's name. Sec-Fetch-Site shows that the browser uses TLS, also through a proxy."""
+    host = _host_of(headers.get("Host", ""))
+    if "Sec-Fetch-Site" in headers or _NOT_FOR_SALE.fullmatch(host) or host in map(_host_of, addresses):
+        return
+    raise Denied(
+        f"a browser must not write through the name {host!r:.100}, which may belong to another site: open "
+        "a node's own address, or use TLS or authentication"
+    )
+
+
+def _host_of(address: str) -> str:
+    return re.sub(r":[0-9]*$", "", address).lower()

@@ -1,0 +1,452 @@
+"""The console in Chromium, on real nodes."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import shutil
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import expect
+
+from kvstore.access import tokens
+from tests.support.console import PAGES, Api, chromium, furnish
+from tests.support.gateway_process import service
+from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.users import token_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")]
+
+PATIENCE_MS = 60_000
+MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with served_cluster(tmp_path_factory.mktemp("console"), shards=4) as running:
+        furnish(Api(running.url("n2")))
+        yield running
+
+
+@pytest.fixture(scope="module")
+def browser():
+    expect.set_options(timeout=PATIENCE_MS)
+    with chromium() as running:
+        yield running
+
+
+@pytest.fixture
+def api(cluster):
+    return Api(cluster.url("n2"))
+
+
+@pytest.fixture
+def page(browser, cluster):
+    """A tab for n1. The test fails if a script throws, or if the content security policy blocks anything."""
+    with browser.new_context(base_url=cluster.url("n1", "/ui/")) as context:
+        context.set_default_timeout(PATIENCE_MS)
+        tab, errors = context.new_page(), []
+        tab.on("pageerror", lambda error: errors.append(error))
+        tab.on(
+            "console", lambda line: re.search("Security Policy|Trusted", line.text) and errors.append(line)
+        )
+        yield tab
+    assert errors == []
+
+
+def shows(page, text):
+    expect(page.locator("main")).to_contain_text(text)
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def put(api, key, value):
+    op = {
+        "op": "put",
+        "key_b64": base64.b64encode(key).decode(),
+        "value_b64": base64.b64encode(value).decode(),
+    }
+    return api("POST", "/v1/batch", {"ops": [op]})["results"][0]["revision"]
+
+
+def stored(api, key):
+    """The key's item, with its value as bytes; None if it is absent."""
+    [item] = api("POST", "/v1/batch", {"ops": [{"op": "get", "key_b64": base64.b64encode(key).decode()}]})[
+        "results"
+    ]
+    if item["status"] == 404:
+        return None
+    return item | {
+        "value": item["value"].encode() if "value" in item else base64.b64decode(item["value_b64"])
+    }
+
+
+def edit(page, text):
+    press(page, "Edit")
+    page.get_by_role("textbox", name="Value").fill(text)
+
+
+def save(page):
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+
+
+def test_every_page_loads_from_its_node_alone_and_fits_a_narrow_window(page, cluster):
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+    page.set_viewport_size({"width": 360, "height": 700})
+    page.goto("/")
+    expect(page).to_have_url(cluster.url("n1", "/ui/"))
+    for address, text in PAGES.items():
+        page.goto(f"#/{address}")
+        shows(page, text)
+        expect(page.locator(".errors")).to_be_empty()
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360, address
+    assert all(url.startswith(cluster.url("n1", "/")) for url in asked)
+
+
+def test_the_theme_follows_the_system_until_the_user_chooses(page):
+    light, dark = "rgb(246, 247, 249)", "rgb(15, 18, 24)"
+    page.goto("#/leases")
+    expect(page.locator("body")).to_have_css("background-color", light)
+    page.emulate_media(color_scheme="dark")
+    expect(page.locator("body")).to_have_css("background-color", dark)
+    press(page, "Theme: system")
+    page.reload()
+    expect(page.locator("body")).to_have_css("background-color", light)
+
+
+def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page, cluster, api):
+    page.goto("#/overview")
+    expect(page.locator(".map .leader")).to_have_count(5)
+    doctor = {each["check"] for each in json.loads(kvctl(cluster, "doctor", "-o", "json").stdout)["checks"]}
+    assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - {"patterns"}
+    expect(page.locator("main")).not_to_contain_text("not checked")
+    rate = page.get_by_role("region", name="Operations").locator(".now b")
+    cluster.wait_until(lambda: put(api, b"load", b"") and rate.inner_text() != "0", 60, "a rate above 0")
+
+
+def test_moves_splits_and_lag_are_drawn(page, api):
+    overview = api("GET", "/v1/overview")
+    overview["cluster"] |= {"splitting": [1], "shards_wanted": 8}
+    move = {
+        "from": "n1",
+        "to": "n3",
+        "step": "copying",
+        "copied_bytes": 1,
+        "total_bytes": 2048,
+        "left_ms": 9000,
+    }
+    replicas = [
+        {"node": "n1", "role": "leader", "match": 900},
+        {"node": "n2", "role": "follower", "match": 23},
+    ]
+    overview["shards"][0] |= {"applied": 900, "replicas": replicas, "moves": [move]}
+    page.route("**/v1/overview", lambda route: route.fulfill(json=overview))
+    page.goto("#/overview")
+    for text in ("Shard 0: n1 → n3", "copying 2 KiB, 9 s left", "Splitting: 4 of 8 shards"):
+        shows(page, text)
+    for title in ("Shard 0 on n2: behind", "Shard 0 on n3: moving in"):
+        expect(page.get_by_title(title)).to_be_visible()
+    page.get_by_text("All shards as a table").click()
+    expect(page.get_by_role("cell", name="877", exact=True)).to_be_visible()
+
+
+def test_pages_of_keys_skip_large_folders_and_miss_nothing(page, api):
+    keys = [f"many/a/{number}" for number in range(250)] + ["many/a0"] + [f"many/k{n:02}" for n in range(60)]
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": key, "value": ""} for key in keys]})
+    page.goto("#/keys?prefix=many/")
+    names = page.locator("tbody a")
+    expect(names).to_have_text(["a/", "a0", *(f"k{number:02}" for number in range(48))])
+    page.get_by_role("link", name="Next page").click()
+    expect(names).to_have_text([f"k{number}" for number in range(48, 60)])
+    expect(page.get_by_role("link", name="Next page")).to_have_count(0)
+    page.get_by_role("link", name="Flat list").click()
+    expect(names).to_have_text(sorted(key.removeprefix("many/") for key in keys)[:50])
+
+
+def test_a_lost_race_is_shown_and_overwrites_nothing(page, api):
+    put(api, b"race", b"first")
+    page.goto("#/key?key=race")
+    edit(page, "mine")
+    revision = put(api, b"race", b"theirs")
+    expect(page.locator("main pre")).to_have_text("theirs")
+    for _ in range(2):
+        press(page, "Save")
+        expect(page.get_by_role("dialog")).to_contain_text(
+            re.compile(f"Not saved.*revision {revision}.*theirs")
+        )
+    newer = put(api, b"race", b"theirs again")
+    press(page, f"Replace revision {revision}")
+    expect(page.get_by_role("dialog")).to_contain_text("theirs again")
+    assert stored(api, b"race")["revision"] == newer
+    press(page, f"Replace revision {newer}")
+    expect(page.locator("main pre")).to_have_text("mine")
+
+    press(page, "Delete")
+    put(api, b"race", b"kept")
+    press(page, "Delete")
+    expect(page.get_by_role("dialog")).to_contain_text("Not deleted")
+    page.goto("#/keys?prefix=race")
+    press(page, "New key")
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("exists already")
+    assert stored(api, b"race")["value"] == b"kept"
+
+
+def test_an_edit_keeps_type_lease_and_expiry_and_earlier_versions_can_be_read(page, api):
+    api("PUT", "/v1/kv/kept", b'{"b":12345678901234567890,"1":1.0}')
+    api("PUT", "/v1/kv/kept?ttl=1h&lease=worker-2", b"first", "text/x-own")
+    page.goto("#/key?key=kept")
+    edit(page, "second")
+    save(page)
+    item = stored(api, b"kept")
+    assert (item["value"], item["content_type"], item["lease"]) == (b"second", "text/x-own", "worker-2")
+    assert 3_000_000 < item["ttl_ms"] < 3_700_000
+    expect(page.locator("pre")).to_have_text("second")
+    press(page, "Earlier versions")
+    page.get_by_role("button", name="Version 1").click()
+    expect(page.locator("pre")).to_have_text('{ "b": 12345678901234567890, "1": 1.0 }')
+    press(page, "Hex")
+    shows(page, "000000 7b 22 62 22")
+
+
+def test_changes_appear_as_they_happen_and_a_flood_is_sampled(page, api):
+    page.goto("#/keys?prefix=live/")
+    shows(page, "No key begins")
+    put(api, b"live/a", b"")
+    api("PUT", "/v1/kv/live/b?ttl=100ms", b"")
+    expect(page.locator(".changes")).to_contain_text("expirelive/b")
+    expect(page.locator("tbody a")).to_have_text(["a"])
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": f"live/f/{n}", "value": ""} for n in range(1000)]})
+    shows(page, "Too many changes")
+    expect(page.locator("tbody a")).to_have_text(["a", "f/"])
+
+
+def test_a_hidden_tab_asks_nothing_and_gives_up_its_connection(page, api):
+    def turn(is_hidden):
+        script = "value => Object.defineProperty(document, 'hidden', {value, configurable: true})"
+        page.evaluate(
+            f"value => void ({script})(value).dispatchEvent(new Event('visibilitychange'))", is_hidden
+        )
+
+    page.clock.install()
+    page.goto("#/keys?prefix=hidden/")
+    shows(page, "No key begins")
+    with page.expect_event("requestfailed", lambda request: "/v1/watch" in request.url):
+        turn(True)
+    page.evaluate("() => { const real = fetch; asked = 0; fetch = (...all) => (asked++, real(...all)) }")
+    put(api, b"hidden/meanwhile", b"")
+    page.clock.run_for(60_000)
+    assert page.evaluate("asked") == 0
+    turn(False)
+    shows(page, "meanwhile")
+
+
+def test_any_key_is_shown_as_text_and_written_as_the_same_bytes(page, api):
+    keys = {
+        b"..": "..",
+        b"odd/../%2F?#&+": "odd/../%2F?#&+",
+        b"odd\n\\n ": r"odd\n\\n\x20",
+        b"odd\xff\x00\xc3\xa9\xed\xa0\x80": r"odd\xff\x00é\xed\xa0\x80",
+        "\ufeffodd\u202etxt.exe".encode(): r"\u{feff}odd\u{202e}txt.exe",
+        MARKUP.encode(): MARKUP,
+    }
+    for key, shown in keys.items():
+        put(api, key, MARKUP.encode())
+        page.goto(f"#/keys?prefix={quote(shown, safe='')}")
+        page.locator("a.file").click()
+        expect(page.locator("h1")).to_have_text(shown)
+        expect(page.locator("pre")).to_have_text(MARKUP)
+        edit(page, "new")
+        save(page)
+        assert stored(api, key)["value"] == b"new"
+        assert page.locator("main img, main script").count() == 0
+
+
+def test_any_value_survives_an_edit_and_a_download(page, api):
+    large = bytes(range(256)) * 4096
+    values = {
+        b"a\r\nb": r"a\r",
+        "\ufeff\na\u202e".encode(): r"a\u{202e}",
+        b"": "is empty",
+        large: "only the beginning",
+    }
+    for number, (value, shown) in enumerate(values.items()):
+        revision = put(api, b"value%d" % number, value)
+        page.goto(f"#/key?key=value{number}")
+        shows(page, shown)
+        press(page, "Edit")
+        save(page)
+        item = stored(api, b"value%d" % number)
+        assert item["value"] == value
+        assert item["revision"] > revision
+    with page.expect_download() as download:
+        press(page, "Download")
+    assert Path(download.value.path()).read_bytes() == large
+
+
+def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
+    revision, ops = 2**62 + 1, []
+
+    def answer(route):
+        ops.extend(json.loads(route.request.post_data)["ops"])
+        item = {"value": "", "revision": revision, "create_revision": 1, "version": 2, "ttl_ms": None}
+        route.fulfill(json={"results": [{"status": 200, **item}]})
+
+    page.route("**/v1/batch", answer)
+    page.goto("#/key?key=high")
+    shows(page, str(revision))
+    with page.expect_response("**/v1/batch"):
+        press(page, "Earlier versions")
+    edit(page, "")
+    save(page)
+    assert revision - 1 in [op.get("revision") for op in ops]
+    assert [op["if_revision"] for op in ops if op["op"] == "put"] == [revision]
+
+
+def test_checks_evaluations_and_entries_can_be_tried(page):
+    outcome = page.get_by_role("status")
+    page.goto("#/policies")
+    page.get_by_label("IP address").fill("10.1.1.1")
+    for name, verdict in (("Try", "Allowed"), ("Check and charge", "Allowed"), ("Try", "Rejected")):
+        press(page, name)
+        expect(outcome).to_contain_text(verdict)
+    page.goto("#/experiments")
+    page.get_by_label("User").fill("ann")
+    press(page, "Evaluate")
+    expect(outcome).to_contain_text("buttongreen#0a0")
+    page.goto("#/caches")
+    page.get_by_label("Cache", exact=True).fill("html")
+    page.get_by_label("Key").fill("home")
+    press(page, "Look up")
+    expect(outcome).to_contain_text("<h1>Home</h1>")
+
+
+def test_a_lease_and_a_gateway_token_can_be_revoked(page, api):
+    api("POST", "/v1/leases", {"id": "doomed", "ttl": "1h"})
+    api("PUT", "/v1/kv/attached?lease=doomed", b"")
+    put(api, b"_gateway/tokens/" + b"f" * 64, b"no record")
+    for address, text in (("lease?id=doomed", "attached"), ("tokens", "not a token's record")):
+        page.goto(f"#/{address}")
+        shows(page, text)
+        press(page, "Revoke")
+        press(page, "Revoke")
+        expect(page.get_by_role("dialog")).to_have_count(0)
+    assert stored(api, b"attached") is stored(api, b"_gateway/tokens/" + b"f" * 64) is None
+    shows(page, "billing")
+
+
+def test_the_keyboard_is_enough(page, api):
+    def tab_to(name):
+        for _ in range(30):
+            page.keyboard.press("Tab")
+            if page.evaluate("document.activeElement.textContent") == name:
+                return page.keyboard.press("Enter")
+        pytest.fail(f"Tab does not reach {name}")
+
+    page.goto("#/leases")
+    shows(page, "worker-1")
+    page.keyboard.press("2")
+    shows(page, "config/")
+    page.keyboard.type("/typed/\n")
+    shows(page, "No key begins")
+    tab_to("New key")
+    page.keyboard.type("1")
+    page.keyboard.press("Tab")
+    page.keyboard.type("by hand")
+    tab_to("Save")
+    expect(page.locator("pre")).to_have_text("by hand")
+    tab_to("Edit")
+    page.keyboard.press("Escape")
+    put(api, b"typed/1", b"changed")
+    shows(page, "changed")
+    expect(page.get_by_role("button", name="Edit")).to_be_focused()
+    tab_to("Delete")
+    tab_to("Delete")
+    shows(page, "No key begins")
+    assert stored(api, b"typed/1") is None
+
+
+def test_another_site_can_neither_write_nor_frame_the_console(page, cluster, api):
+    script = """async node => {
+      const body = '{"ops": [{"op": "put", "key": "forged", "value": ""}]}';
+      const status = (...call) => fetch(...call).then(answer => answer.status, () => "blocked");
+      return [await status(node + "/v1/batch", {method: "POST", mode: "no-cors", body}),
+              await status(node + "/v1/kv/forged", {method: "PUT"})];
+    }"""
+    with service("") as other, page.context.new_page() as tab:
+        other.name = f"<!doctype html><iframe src='{cluster.url('n1', '/ui/')}'></iframe>".encode()
+        tab.goto(other.url)
+        assert tab.frames[1].url.startswith("chrome-error:")
+        assert tab.evaluate(script, cluster.url("n1")) == [0, "blocked"]
+        # The other site has pointed its own name at the node.
+        rebound = cluster.url("n1").replace("127.0.0.1", "other.test")
+        tab.goto(f"{rebound}/livez")
+        assert tab.evaluate(script, rebound) == [403, 403]
+    assert stored(api, b"forged") is None
+
+
+def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster, api):
+    for user, grant in (("root", "admin"), ("ann", "read config/")):
+        api("PUT", f"/v1/roles/{user}", {"grants": [grant]})
+        hashes = {tokens.id_of(token_of(user)): tokens.hash_of(token_of(user))}
+        api("PUT", f"/v1/users/{user}", {"roles": [user], "tokens": hashes})
+    own = Api(cluster.url("n1"), token_of("root"))
+    own("PUT", "/v1/auth", {"mode": "on"})
+    try:
+        page.goto("/")
+        page.get_by_label("Token").fill(token_of("nobody"))
+        press(page, "Sign in")
+        shows(page, "does not know this token")
+        page.get_by_label("Token").fill(token_of("ann"))
+        press(page, "Sign in")
+        grants = {
+            "overview": "admin",
+            "keys": "read",
+            "leases": "admin",
+            "locks": "lock",
+            "policies": "limit",
+        }
+        for address, grant in (
+            grants | {"caches": "admin", "experiments": "experiment", "tokens": "gateway"}
+        ).items():
+            page.goto(f"#/{address}")
+            shows(page, f"lacks the grant {grant}.")
+        page.goto("#/keys?prefix=config/")
+        page.get_by_role("link", name="mail").click()
+        edit(page, "2")
+        press(page, "Save")
+        expect(page.get_by_role("dialog")).to_contain_text("lacks the grant write config/mail")
+        assert page.context.cookies() == []
+        own("DELETE", "/v1/users/ann")
+        shows(page, "no longer accepts your token")
+    finally:
+        own("PUT", "/v1/auth", {"mode": "off"})
+        cluster.wait_until_served(60)
+
+
+def test_the_console_says_that_its_node_is_dead_and_goes_on_when_it_is_back(page, cluster, api):
+    page.goto("#/keys?prefix=outage/")
+    shows(page, "No key begins")
+    other = page.context.new_page()
+    other.goto(cluster.url("n2", "/ui/"))
+    cluster.kill("n1")
+    try:
+        expect(page.locator("#connection")).to_contain_text("Node n1 has not answered")
+        shows(other, "2 of 3 nodes up")
+        expect(other.get_by_role("region", name="Failed checks")).to_contain_text("down: n1")
+        expect(other.locator(".map .lost")).to_have_count(5)
+        cluster.wait_until_served(60, ["n2", "n3"])
+        put(api, b"outage/meanwhile", b"")
+    finally:
+        cluster.start("n1")
+    shows(page, "meanwhile")
+    expect(page.locator("#connection")).to_be_empty()
+    put(api, b"outage/afterwards", b"")
+    expect(page.locator(".changes")).to_contain_text("afterwards")

@@ -1,0 +1,102 @@
+"""The console's files, the way to them, and the rules for requests from browsers."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvstore.ports.http import console
+from tests.support.api_node import ApiNode
+from tests.support.users import as_user, secured, set_mode
+
+FILES = sorted(Path(console.__file__).with_name("ui").iterdir())
+NAVIGATION = {"Upgrade-Insecure-Requests": "1", "Accept": "text/html"}
+
+
+def test_every_file_is_public_and_has_the_strict_policy() -> None:
+    node = secured()
+    for file in FILES:
+        reply = node.ask("GET", f"/ui/{file.name}")
+        assert (reply.status, reply.body) == (200, file.read_bytes())
+        policy = reply.headers["Content-Security-Policy"]
+        assert {"default-src 'none'", "frame-ancestors 'none'", "trusted-types 'none'"} < {
+            *policy.split("; ")
+        }
+        assert "unsafe" not in policy
+    assert node.ask("GET", "/ui/").body == node.ask("GET", "/ui/index.html").body
+
+
+def test_a_file_that_the_browser_has_is_not_sent_again() -> None:
+    node = ApiNode()
+    tag = node.ask("GET", "/ui/main.js").headers["ETag"]
+    assert node.ask("GET", "/ui/main.js", b"", {"If-None-Match": f"W/{tag}"}).status == 304
+    assert node.ask("GET", "/ui/api.js", b"", {"If-None-Match": tag}).status == 200
+
+
+@pytest.mark.parametrize("name", ["none.js", "../console.py", "..%2Fconsole.py", "..", "%00"])
+def test_nothing_else_is_served(name: str) -> None:
+    assert ApiNode().ask("GET", f"/ui/{name}").status == 404
+
+
+def test_the_files_parse_no_markup_and_name_no_other_host() -> None:
+    for file in FILES:
+        text = file.read_text().replace("http://www.w3.org/2000/svg", "")
+        assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|\beval\(|https?://", text), file.name
+
+
+def test_the_root_leads_a_browser_to_the_console_and_answers_programs_itself() -> None:
+    for node in (ApiNode(), secured()):
+        for path in ("/", "/ui"):
+            reply = node.ask("GET", path, b"", NAVIGATION)
+            assert (reply.status, reply.headers["Location"]) == (302, "ui/")
+    for accept in ("*/*", "text/html, image/gif, */*; q=.2"):
+        assert b"/v1/openapi.json" in ApiNode().ask("GET", "/", b"", {"Accept": accept}).body
+        assert secured().ask("GET", "/", b"", {"Accept": accept}).status == 401
+
+
+def test_a_script_is_not_asked_for_a_password() -> None:
+    node = secured()
+    assert b"Basic" in node.ask("GET", "/v1/info").response.head
+    assert b"Basic" not in node.ask("GET", "/v1/info", b"", {"X-Requested-With": "console"}).response.head
+
+
+@pytest.mark.parametrize(
+    ("origin", "host", "site", "status"),
+    [
+        ("https://kv.example", "10.0.0.1:7401", "same-origin", 200),  # a proxy has replaced Host
+        ("https://kv.example", "kv.example", "same-origin", 200),
+        ("https://other.kv.example", "kv.example", "same-site", 403),
+        ("http://kv.example", "kv.example", "cross-site", 403),  # the same name without TLS
+        ("http://10.0.0.1:8000", "10.0.0.1:7401", None, 403),
+        ("null", "10.0.0.1:7401", None, 403),
+    ],
+)
+def test_only_a_page_of_the_same_origin_may_post(
+    origin: str, host: str, site: str | None, status: int
+) -> None:
+    headers = {"Origin": origin, "Host": host} | ({"Sec-Fetch-Site": site} if site else {})
+    assert ApiNode().ask("POST", "/v1/kv/a?op=incr", b"", headers).status == status
+
+
+def page_at(host: str) -> dict[str, str]:
+    return {"Origin": f"http://{host}", "Host": host}
+
+
+@pytest.mark.parametrize("host", ["10.9.9.9:1", "[::ffff:1.2.3.4]:1", "kv", "kv.ns.svc:1", "N2.example:80"])
+def test_a_page_at_a_name_that_no_other_site_can_have_may_write(host: str) -> None:
+    node = ApiNode()
+    node.api.service.backend.view.addresses["n2"] = "n2.example:7401"
+    assert node.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 201
+
+
+@pytest.mark.parametrize("host", ["other.example:7401", "10.0.0.1.example", "local.example.", "example."])
+def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
+    node, guarded = ApiNode(), secured()
+    for method, target in (("PUT", "/v1/kv/a"), ("DELETE", "/v1/kv/a"), ("POST", "/v1/kv/a?op=incr")):
+        node.problem(node.ask(method, target, b"", page_at(host)), 403, "denied")
+    assert node.ask("PUT", "/v1/kv/a", b"", {"Host": host}).status == 201, "programs send no Origin"
+    assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host), **as_user("root")).status == 201
+    set_mode(guarded, "observe")
+    assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 403
