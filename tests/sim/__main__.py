@@ -22,7 +22,11 @@ from tests.sim.coverage import Coverage
 from tests.sim.from_one_node import FromOneNode
 from tests.sim.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.through_etcd import ThroughEtcd
+from tests.sim.through_redis import ThroughRedis
 from tests.sim.world import World
+
+KINDS: dict[str, type[Scenario]] = {"from-one-node": FromOneNode, "etcd": ThroughEtcd, "redis": ThroughRedis}
+"""By the flag that chooses them."""
 
 
 def main() -> int:
@@ -46,6 +50,7 @@ def main() -> int:
         "--from-one-node", action="store_true", help="one node grows to five, see from_one_node.py"
     )
     kinds.add_argument("--etcd", action="store_true", help="clients of the etcd port, see through_etcd.py")
+    kinds.add_argument("--redis", action="store_true", help="clients of the Redis port, see through_redis.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -53,10 +58,9 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
-    kind = FromOneNode if options.from_one_node else ThroughEtcd if options.etcd else Scenario
-    flags = (
-        " --rocksdb" * options.rocksdb + " --from-one-node" * options.from_one_node + " --etcd" * options.etcd
-    )
+    chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
+    kind = KINDS[chosen[0]] if chosen else Scenario
+    flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:
             parser.error("--seed runs one seed in this process: --aside, --jobs and --minutes are for many")

@@ -121,6 +121,8 @@ class Process:
         )
         self.etcd_port: Any = None
         """Made by the first call to it (`etcd_clients.py`)."""
+        self.redis_port: Any = None
+        """Made by the first connection to it (`redis_link.py`)."""
 
     def _note_touched(self) -> None:
         """Hook the three ways in which a replica changes: it is marked dirty, advanced, or changes role."""

@@ -13,7 +13,7 @@ from kvstore.service.etcd.watches import Watch
 from tests.sim.plant import planted
 
 
-@planted(0, "any replica answers a Range from its own state", shows_through_etcd=True)
+@planted(0, "any replica answers a Range from its own state", port="etcd")
 def etcd_ranges_are_stale() -> Iterator[None]:
     read = Space.read
     with patch.object(
@@ -22,13 +22,13 @@ def etcd_ranges_are_stale() -> Iterator[None]:
         yield
 
 
-@planted(0, "a write of unknown outcome is reported as not applied", shows_through_etcd=True)
+@planted(0, "a write of unknown outcome is reported as not applied", port="etcd")
 def etcd_doubt_is_refusal() -> Iterator[None]:
     with patch.dict(status._BY_ERROR, {errors.OutcomeUnknown: status._BY_ERROR[errors.NotApplied]}):
         yield
 
 
-@planted(0, "a watch begins after its start revision", shows_through_etcd=True)
+@planted(0, "a watch begins after its start revision", port="etcd")
 def etcd_watch_begins_late() -> Iterator[None]:
     begin = Watch.begin
 
@@ -39,7 +39,7 @@ def etcd_watch_begins_late() -> Iterator[None]:
         yield
 
 
-@planted(0, "a progress notice names the next revision, not the last one sent", shows_through_etcd=True)
+@planted(0, "a progress notice names the next revision, not the last one sent", port="etcd")
 def etcd_progress_runs_ahead() -> Iterator[None]:
     with patch.object(Tail, "progress", lambda tail: tail.feed.revision + 1):
         yield

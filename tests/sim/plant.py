@@ -18,8 +18,8 @@ class Mutation(NamedTuple):
     shown_by: str = ""
     """`FILE::NAME` of a test without arguments that fails with the bug, for a schedule that seeds rarely
     reach."""
-    shows_through_etcd: bool = False
-    """The bug is in the etcd port, so it is hunted with `through_etcd.py`."""
+    port: str = ""
+    """`etcd` or `redis`, if the bug is hunted with the clients of that port."""
 
 
 MUTATIONS: dict[str, Mutation] = {}
@@ -31,12 +31,12 @@ def planted(
     *,
     shows_in_growth: bool = False,
     shown_by: str = "",
-    shows_through_etcd: bool = False,
+    port: str = "",
 ) -> Callable[[Callable[[], Iterator[None]]], None]:
     def register(plant: Callable[[], Iterator[None]]) -> None:
         name = plant.__name__
         MUTATIONS[name] = Mutation(
-            name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by, shows_through_etcd
+            name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by, port
         )
 
     return register

@@ -22,10 +22,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.sim import growth
-from tests.sim.__main__ import run_seed
+from tests.sim.__main__ import KINDS, run_seed
 from tests.sim.mutations import MUTATIONS, Mutation
 from tests.sim.scenario import FAULT_PHASE_S, Scenario
-from tests.sim.through_etcd import ThroughEtcd
 
 SEEN_FROM_OUTSIDE = (
     "not linearizable",
@@ -40,6 +39,7 @@ SEEN_FROM_OUTSIDE = (
     "a snapshot shows half a transfer",
     "half a transfer is left",
     "a scan ",
+    "redis ",
 )
 STAGED = 0
 
@@ -73,7 +73,7 @@ def hunt(
             if mutation.shows_in_growth:
                 failures = growth.run_seed(seed).failures
             else:
-                kind = ThroughEtcd if mutation.shows_through_etcd else Scenario
+                kind = KINDS.get(mutation.port, Scenario)
                 failures = run_seed(seed, fault_s, check_invariants=check_invariants, kind=kind).failures
         outside = [failure for failure in failures if failure.startswith(SEEN_FROM_OUTSIDE)]
         signs = failures if check_invariants else outside

@@ -1,0 +1,144 @@
+"""A connection to the Redis port of a simulated node, and the node's Lua interpreter."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+from kvstore.ports.redis.port import RedisPort
+from kvstore.redis.lua_messages import Killed, LuaAnswer, LuaRequest
+from kvstore.runtime.promises import Promise
+from tests.sim.cluster import Process
+from tests.sim.world import SimRuntime
+from tests.unit.lua.replayed import Replayed
+
+DELAY_S = (0.0002, 0.002)
+
+
+class ErrorReply(str):
+    pass
+
+
+class Link:
+    """The client's end. `on_reply` gets the replies in RESP2, with strings as text. A node that dies says
+    nothing."""
+
+    def __init__(self, process: Process, rng: Random, on_reply: Callable[[Any], None]) -> None:
+        self.process = process
+        self.is_open = True
+        self._rng = rng
+        self._on_reply = on_reply
+        self._world = process.cluster.world
+        self._arrives_at = {"node": 0.0, "client": 0.0}
+        self._at_node(self._connect)
+
+    def send(self, *commands: Sequence[object]) -> None:
+        """Sends one pipeline, which sometimes arrives in two pieces."""
+        packed = b"".join(map(_packed, commands))
+        cut = self._rng.randrange(len(packed)) if self._rng.random() < 0.2 else 0
+        for piece in filter(None, (packed[:cut], packed[cut:])):
+            self._at_node(lambda piece=piece: self._connection.receive(piece))
+
+    def close(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._at_node(lambda: self._connection.on_lost())
+
+    def _connect(self) -> None:
+        process = self.process
+        if process.redis_port is None:
+            process.redis_port = RedisPort(process.api.service)
+        self._connection = process.redis_port.connect(_Socket(self), ("10.0.0.9", 1))
+
+    def _at_node(self, action: Callable[[], None]) -> None:
+        self._travel("node", self.process.runtime.call_soon, action)
+
+    def _travel(self, to: str, deliver: Callable[..., None], *arguments: Any) -> None:
+        self._arrives_at[to] = max(self._arrives_at[to], self._world.now + self._rng.uniform(*DELAY_S))
+        self._world.at(self._arrives_at[to], deliver, *arguments)
+
+    def from_node(self, content: bytes) -> None:
+        """Empty content is the end of the connection."""
+        self.process.runtime.when_done(self._travel, "client", self._receive, content)
+
+    def _receive(self, content: bytes) -> None:
+        self._world.stir(content)
+        self.is_open = self.is_open and bool(content)
+        stream = io.BytesIO(content)
+        while self.is_open and stream.tell() < len(content):
+            self._on_reply(_read_reply(stream))
+
+
+class _Socket:
+    """The node's end, of a client that reads at once."""
+
+    is_paused = False
+
+    def __init__(self, link: Link) -> None:
+        self.write = link.from_node
+
+    def unread_now(self) -> int:
+        return 0
+
+    def drop(self, **_: object) -> None:
+        self.write(b"")
+
+    def _ignore(self, *_: object) -> None:
+        pass
+
+    hang_up = drop
+    hold_input = await_input = account = _ignore
+
+
+def _packed(command: Sequence[object]) -> bytes:
+    words = [str(word).encode() for word in command]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+def _read_reply(stream: io.BytesIO) -> Any:
+    line = stream.readline().decode()
+    kind, text = line[0], line[1:-2]
+    if kind in "+-":
+        return text if kind == "+" else ErrorReply(text)
+    if kind == ":":
+        return int(text)
+    if int(text) < 0:
+        return None
+    if kind == "$":
+        return stream.read(int(text) + 2)[:-2].decode()
+    return [_read_reply(stream) for _ in range(int(text))]
+
+
+class SimInterpreter:
+    """An `Interpreter` in virtual time. It answers at once or a little later, or it hangs or dies."""
+
+    def __init__(self, runtime: SimRuntime, is_failing: Callable[[], bool] = lambda: False) -> None:
+        self.ready: Promise[None] = Promise()
+        self.is_alive = True
+        self._runtime = runtime
+        self._is_failing = is_failing
+        self._lua = Replayed()
+        self._answer: Promise[LuaAnswer] = Promise()
+        runtime.call_later(0.05, self.ready.resolve, None)
+
+    def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
+        if not self.is_alive:
+            return self._answer
+        answer = self._answer = Promise()
+        rng = self._runtime.rng
+        if self._is_failing():
+            self._runtime.call_later(rng.choice((0.001, 0.001, 0.3, 100.0)), self.kill, "the interpreter died")
+        elif rng.random() < 0.5:
+            answer.resolve(self._lua.answer(request))
+        else:
+            self._runtime.call_later(rng.uniform(0, 0.005), answer.resolve, self._lua.answer(request))
+        return answer
+
+    def kill(self, reason: str) -> None:
+        self.is_alive = False
+        waiting, self._answer = self._answer, Promise()
+        self._answer.resolve(Killed(reason))
+        self.ready.resolve(None)
+        waiting.resolve(Killed(reason))
