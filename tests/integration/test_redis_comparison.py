@@ -41,7 +41,7 @@ def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
         # Even small collections become deep trees, whose garbage lasts.
         monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 150)
         monkeypatch.setattr(tree, "FREED_WORK_MAX", 1)
-    Run(real, MemoryServer(), seed, has_scripts=False).compare(2 + seed % 2, 1500)
+    Run(real, MemoryServer(), seed, has_scripts=True).compare(2 + seed % 2, 1500)
 
 
 @pytest.fixture(scope="module")

@@ -4,16 +4,18 @@ import io
 import time
 
 from kvstore.redis.execution import run_command, run_multi
-from kvstore.redis.outcomes import Blocked, finish
+from kvstore.redis.outcomes import Blocked
 from kvstore.redis.replies import OK, CommandError, Error, Status, encode
 from kvstore.redis.table import lookup
 from tests.support.real_redis import read_reply
+from tests.unit.lua.replayed import Replayed, run
 from tests.unit.redis.memory import MemoryRedis
 
 
 class MemoryServer:
     def __init__(self):
         self._database = MemoryRedis().database
+        self._interpreter = Replayed()
         self._queued = None
         self._is_aborted = False
 
@@ -36,11 +38,11 @@ class MemoryServer:
                 queued, self._queued = self._queued, None
                 if self._is_aborted:
                     return encode(Error(b"EXECABORT Transaction discarded because of previous errors."), 2)
-                return finish(run_multi(database, queued))
+                return run(run_multi(database, queued), self._interpreter)
             case _ if self._queued is not None:
                 return encode(self._queue(words), 2)
             case _:
-                outcome = finish(run_command(database, words))
+                outcome = run(run_command(database, words), self._interpreter)
                 return encode(outcome.reply, database.protocol) if isinstance(outcome, Blocked) else outcome
         return encode(OK, 2)
 

@@ -51,6 +51,7 @@ class Run:
     def compare(self, protocol, command_count):
         for server in (self._real, self._ours):
             assert server.exchange([[b"HELLO", b"%d" % protocol], [b"FLUSHDB"]])[1] == ("+", b"OK")
+            server.exchange([[b"SCRIPT", b"FLUSH"]])
         while len(self._history) < command_count:
             step_count = self._draw.one(1, 1, 5, 30)
             self._exchange([sent for _ in range(step_count) for sent in self._step()])
