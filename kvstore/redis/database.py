@@ -69,6 +69,7 @@ class Database:
         self.protocol = protocol
         self.is_atomic = False
         """Inside a MULTI or a script."""
+        self.is_in_script = False
         self.has_run_script = False
         """In this MULTI."""
         self.keeps_scripts = True

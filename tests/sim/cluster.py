@@ -41,6 +41,7 @@ from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from kvstore.wire.peer import PeerProtocolError
+from tests.sim.interpreter import SimInterpreter
 from tests.sim.network import Network, SimTransport
 from tests.sim.world import DiskTimes, SimRuntime, World
 from tests.support.sim_files import Crashed, SimFiles
@@ -118,6 +119,9 @@ class Process:
         control = ClusterControl(self.node, view)
         self.api = build_api(
             self.node.router, view, control, config, self.runtime, self.node.watches, self.node.access
+        )
+        self.api.service.backend.start_interpreter = lambda: SimInterpreter(
+            self.runtime, lambda: cluster.lua_delay_s()
         )
         self.etcd_port: Any = None
         """Made by the first call to it (`etcd_clients.py`)."""
@@ -289,6 +293,8 @@ class SimCluster:
         """Transaction clients read single keys instead of snapshots until this time."""
         self.hurry_until = 0.0
         """Clients send requests faster until this time, because a fault has just occurred."""
+        self.lua_delay_s: Callable[[], float | None] = lambda: 0.0
+        """See `SimInterpreter`."""
         self.probed = Probed()
         self.headers: dict[str, str] = {}
         """Default headers of every request."""

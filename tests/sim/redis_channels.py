@@ -1,5 +1,5 @@
-"""Publishers and subscribers of the Redis port. Each message is unique, and all go through one database, so they
-have one order. A subscription must get an unbroken piece of it."""
+"""Publishers and subscribers of the Redis port. Each message is unique, and all go through one database, so
+they have one order. A subscription must get an unbroken piece of it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ class Publisher(RedisCaller):
     def _calls(self, message: str) -> Calls:
         publish = ("PUBLISH", CHANNEL, message)
         script = ("EVAL", "return redis.call(unpack(ARGV))", "0", *publish)
-        yield self.rng.choice(([publish], [script], [("MULTI",), ("SET", CHANNEL, message), publish, ("EXEC",)]))
+        yield self.rng.choice(
+            ([publish], [script], [("MULTI",), ("SET", CHANNEL, message), publish, ("EXEC",)])
+        )
         return "ok", None
 
 
@@ -104,7 +106,9 @@ def _misdelivered(subscription: Subscription, published: dict[str, Operation]) -
         begun = max(begun, publish.invoked)
     until = inf if subscription.is_complete else begun
     for message, publish in published.items():
-        is_due = publish.outcome == "ok" and subscription.confirmed < publish.invoked and publish.returned < until
+        is_due = (
+            publish.outcome == "ok" and subscription.confirmed < publish.invoked and publish.returned < until
+        )
         if is_due and message not in seen:
             yield f"the subscription of {subscription.asked:.3f} missed {message}"
 

@@ -20,6 +20,7 @@ from tests.sim.redis_link import ErrorReply, Link
 
 ERA_S = 3.0
 """Keys are used for this long, so that few operations of unknown outcome meet in one."""
+BACK_OFF_S = 0.15
 PATIENCE_S = 8.0
 """Longer than a node tries, so a client gives up only on a node that is paused or dead."""
 
@@ -60,11 +61,13 @@ class RedisCaller(Caller):
                 is_over, self._on_reply = True, self._on_unasked
                 self.history.complete(operation, outcome, self.world.now, result)
                 self.cluster.count(f"redis_{kind}_{outcome}")
-                self.world.note(f"client {self.number} at {operation.node}: {kind} {key} {argument} {outcome} {result}")
+                self.world.note(
+                    f"client {self.number} at {operation.node}: {kind} {key} {argument} {outcome} {result}"
+                )
                 if outcome in ("unknown", "refused"):
                     self.disappointed()
                     self._disconnect()
-                self.finished()
+                self.world.after(0.0 if outcome in ("ok", "conflict") else BACK_OFF_S, self.finished)
 
         if self.link is None or self.link.process is not self.cluster.processes.get(operation.node):
             self._disconnect()
@@ -97,7 +100,9 @@ class RedisCaller(Caller):
             self.link.close()
         self.link = None
 
-    def _look(self, link: Link, until: float, is_over: Callable[[], bool], give_up: Callable[[], None]) -> None:
+    def _look(
+        self, link: Link, until: float, is_over: Callable[[], bool], give_up: Callable[[], None]
+    ) -> None:
         if is_over():
             return
         if self.world.now >= until or not (link.is_open and link.process.runtime.is_alive):
@@ -167,7 +172,7 @@ class RegisterClient(RedisCaller):
             self.perform("put", key, {"value": self.unique(), **({"if_absent": True} if draw < 0.4 else {})})
 
     def read_finally(self) -> None:
-        for key in sorted({each.key for each in self.history.operations if each.client == self.number}):
+        for key in sorted({each.key for each in self.history.operations if each.process == self.number}):
             self.perform_now("get", key)
 
 
@@ -268,7 +273,9 @@ class DeadlineClient(RedisCaller):
             self.perform("set", key, life_ms, self._with_term(one_call("SET", key, "v", "PX", str(life_ms))))
         else:
             key = self.rng.choice(sets[-3:]).key
-            self.perform("look", key, None, self._with_term(calls_of("get", key, None, self.rng.choice(WAYS))))
+            self.perform(
+                "look", key, None, self._with_term(calls_of("get", key, None, self.rng.choice(WAYS)))
+            )
 
     def _with_term(self, calls: Calls) -> Calls:
         """The result is the reply, and the leadership if it was one and the same throughout."""

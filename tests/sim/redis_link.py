@@ -1,4 +1,4 @@
-"""A connection to the Redis port of a simulated node, and the node's Lua interpreter."""
+"""A connection to the Redis port of a simulated node."""
 
 from __future__ import annotations
 
@@ -8,11 +8,7 @@ from random import Random
 from typing import Any
 
 from kvstore.ports.redis.port import RedisPort
-from kvstore.redis.lua_messages import Killed, LuaAnswer, LuaRequest
-from kvstore.runtime.promises import Promise
 from tests.sim.cluster import Process
-from tests.sim.world import SimRuntime
-from tests.unit.lua.replayed import Replayed
 
 DELAY_S = (0.0002, 0.002)
 
@@ -109,36 +105,3 @@ def _read_reply(stream: io.BytesIO) -> Any:
     if kind == "$":
         return stream.read(int(text) + 2)[:-2].decode()
     return [_read_reply(stream) for _ in range(int(text))]
-
-
-class SimInterpreter:
-    """An `Interpreter` in virtual time. It answers at once or a little later, or it hangs or dies."""
-
-    def __init__(self, runtime: SimRuntime, is_failing: Callable[[], bool] = lambda: False) -> None:
-        self.ready: Promise[None] = Promise()
-        self.is_alive = True
-        self._runtime = runtime
-        self._is_failing = is_failing
-        self._lua = Replayed()
-        self._answer: Promise[LuaAnswer] = Promise()
-        runtime.call_later(0.05, self.ready.resolve, None)
-
-    def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
-        if not self.is_alive:
-            return self._answer
-        answer = self._answer = Promise()
-        rng = self._runtime.rng
-        if self._is_failing():
-            self._runtime.call_later(rng.choice((0.001, 0.001, 0.3, 100.0)), self.kill, "the interpreter died")
-        elif rng.random() < 0.5:
-            answer.resolve(self._lua.answer(request))
-        else:
-            self._runtime.call_later(rng.uniform(0, 0.005), answer.resolve, self._lua.answer(request))
-        return answer
-
-    def kill(self, reason: str) -> None:
-        self.is_alive = False
-        waiting, self._answer = self._answer, Promise()
-        self._answer.resolve(Killed(reason))
-        self.ready.resolve(None)
-        waiting.resolve(Killed(reason))

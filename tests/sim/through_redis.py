@@ -1,5 +1,5 @@
-"""A seed's faults and splits, aimed at the shard of Redis' database 0, with clients of the Redis port. The verdict
-is that of any other seed (`scenario.py`), and of the checks of queues, deadlines and subscriptions.
+"""A seed's faults and splits, aimed at the shard of Redis' database 0, with clients of the Redis port. The
+verdict is that of any other seed (`scenario.py`), and of the checks of queues, deadlines and subscriptions.
 
     python -m tests.sim --redis --seeds 1-20
 """
@@ -12,7 +12,6 @@ from typing import Any
 from chaos.history import History
 from chaos.redis_requests import STORED_PREFIX
 from tests.sim.caller import Caller
-from tests.sim.cluster import Process
 from tests.sim.crowd import Stage, probers
 from tests.sim.redis_channels import Publisher, Subscriber
 from tests.sim.redis_clients import (
@@ -23,7 +22,6 @@ from tests.sim.redis_clients import (
     RegisterClient,
     ScriptClient,
 )
-from tests.sim.redis_link import SimInterpreter
 from tests.sim.scenario import HEAL_S, LOOK_S, Scenario
 
 
@@ -31,15 +29,16 @@ class ThroughRedis(Scenario):
     def __init__(self, seed: int, **how: Any) -> None:
         super().__init__(seed, **how)
         self.faults.favourite = STORED_PREFIX
-        self._lua_fault_share = Random(f"{seed}/lua").choice((0.0, 0.0, 0.01))
+        self._lua_rng = Random(f"{seed}/lua")
+        self._lua_fault_share = self._lua_rng.choice((0.0, 0.003, 0.01))
+        self.cluster.lua_delay_s = self._lua_delay_s
 
-    def _watch(self, process: Process) -> None:
-        super()._watch(process)
-        backend = process.api.service.backend
-        backend.start_interpreter = lambda: SimInterpreter(process.runtime, self._is_lua_failing)
-
-    def _is_lua_failing(self) -> bool:
-        return not self.faults.is_healing and self.rng.random() < self._lua_fault_share
+    def _lua_delay_s(self) -> float | None:
+        """Mostly none or little. During the faults a script is sometimes slow, loops or loses its process."""
+        rng = self._lua_rng
+        if not self.faults.is_healing and rng.random() < self._lua_fault_share:
+            return rng.choice((None, 0.1, 0.4, 100.0))
+        return rng.choice((0.0, rng.uniform(0, 0.003)))
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
         rng, callers = stage.rng_of("redis"), list[Caller]()

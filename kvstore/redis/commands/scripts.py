@@ -114,7 +114,8 @@ def _compile(database: Database, source: bytes) -> Work[None]:
 
 
 def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
-    was_atomic, database.is_atomic = database.is_atomic, True
+    was_atomic = database.is_atomic
+    database.is_atomic = database.is_in_script = True
     try:
         answer: LuaAnswer = yield run
         while isinstance(answer, Call):
@@ -124,7 +125,7 @@ def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
                 reply = cast("Reply", (yield from call(database, answer.words)))
             answer = yield Resume((yield from encode_paced(database, reply, 0)))
     finally:
-        database.is_atomic, database.protocol = was_atomic, run.protocol
+        database.is_atomic, database.is_in_script, database.protocol = was_atomic, False, run.protocol
     return _reply_of(answer)
 
 
@@ -143,12 +144,10 @@ def _refusal(words: Arguments, is_read_only: bool) -> Error | None:
         if error.reply.text.startswith(b"ERR wrong number"):
             return Error(b"ERR Wrong number of args calling Redis command from script")
         return Error(b"ERR Unknown Redis command called from script")
-    if "noscript" in found.flags or found.handler is None:
+    if "noscript" in found.flags or "admin" in found.flags or found.handler is None:
         return Error(b"ERR This Redis command is not allowed from script")
     if is_read_only and "write" in found.flags:
         return Error(b"ERR Write commands are not allowed from read-only scripts.")
-    if "admin" in found.flags:
-        return Error(b"ERR '%b' needs the grant admin, which no script has" % found.name.encode())
     return None
 
 

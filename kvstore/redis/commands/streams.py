@@ -223,7 +223,7 @@ def _xread_keys(words: Arguments) -> Arguments:
 
 @command("xread", -4, "readonly blocking", _xread_keys)
 def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
-    count_max, timeout_ms, at = _xread_options(arguments)
+    count_max, timeout_ms, at = _xread_options(arguments, database.is_in_script)
     middle = (at + len(arguments)) // 2
     names, streams = arguments[at:middle], []
     for name, word in zip(names, arguments[middle:], strict=True):
@@ -247,12 +247,14 @@ def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
     return Blocked(names, timeout_ms, command=[b"xread", *arguments[:middle], *ids])
 
 
-def _xread_options(arguments: Arguments) -> tuple[int | None, int | None, int]:
+def _xread_options(arguments: Arguments, is_in_script: bool) -> tuple[int | None, int | None, int]:
     """COUNT, BLOCK, and the position of the first key."""
     count_max = timeout_ms = None
     for at in range(0, len(arguments), 2):
         option, left = arguments[at].lower(), len(arguments) - at - 1
         if option == b"block" and left:
+            if is_in_script:
+                raise CommandError("ERR xread command is not allowed with BLOCK option from scripts")
             timeout_ms = integer(arguments[at + 1], "ERR timeout is not an integer or out of range")
             if timeout_ms < 0:
                 raise CommandError(NEGATIVE_TIMEOUT)

@@ -1,8 +1,8 @@
 """Lets every database use the loaded scripts, which lie in database 0.
 
-There they are records like any other. Another database may lie in another shard. So the node that takes a batch
-for it sends SCRIPT to database 0, loads the scripts of EVAL there, and turns EVALSHA into EVAL. It reads each
-script linearizably, once for a batch: no node can go on using a script after SCRIPT FLUSH.
+There they are records like any other. Another database may lie in another shard. So the node that takes a
+batch for it sends SCRIPT to database 0, loads the scripts of EVAL there, and turns EVALSHA into EVAL. It
+reads each script linearizably, once for a batch: no node can go on using a script after SCRIPT FLUSH.
 """
 
 from __future__ import annotations
@@ -75,7 +75,9 @@ class _Sources:
         prepared: list[Step] = []
         for step in takewhile(lambda step: not _is_script_command(step), steps):
             if isinstance(step, Multi):
-                commands = [await self._with_source(words) if _is_eval(words) else words for words in step.commands]
+                commands = [
+                    await self._with_source(words) if _is_eval(words) else words for words in step.commands
+                ]
                 prepared.append(replace(step, commands=commands))
             else:
                 prepared.append(await self._with_source(step) if _is_eval(step) else step)
@@ -113,7 +115,9 @@ class _Sources:
         if sha not in self._found:
             key, router = prefix_of(0) + stored_scripts.key_of(sha), self._router
             try:
-                answer = await router.read(router.shard_of(key), ("get", key, None), "linearizable", self._deadline, key=key)
+                answer = await router.read(
+                    router.shard_of(key), ("get", key, None), "linearizable", self._deadline, key=key
+                )
             except KvError as error:
                 raise Unavailable(f"the scripts in database 0 could not be read: {error}") from error
             self._found[sha] = None if answer.value is None else Item(*answer.value).value

@@ -12,6 +12,7 @@ from kvstore.service.context import Context
 from kvstore.service.redis.batch import WINDOW, Batch
 from kvstore.service.redis.dispatch import Dispatch, EndWait, reply_for
 from kvstore.service.redis.runner import Runner
+from kvstore.service.redis.script_store import ScriptStore
 from kvstore.service.redis.scripts import Scripts
 from kvstore.store.kv.queries import Revisions
 from kvstore.store.redis.space import prefix_of
@@ -23,7 +24,7 @@ class Redis:
         self.scripts = Scripts(backend)
         runner = Runner(backend, self.scripts.ask)
         self.on_forwarded = runner.on_forwarded
-        self._dispatch = Dispatch(backend, runner)
+        self._script_store = ScriptStore(backend, Dispatch(backend, runner))
 
     def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
         """Runs the first steps of a batch, each at most once, and calls `done` with their encoded replies.
@@ -35,7 +36,7 @@ class Redis:
         except KvError as error:
             done([reply_for(error)] * len(batch.steps))
             return lambda wants_reply=False: None
-        return self._dispatch.run(batch, context.deadline, done)
+        return self._script_store.run(batch, context.deadline, done)
 
     def revision(
         self,

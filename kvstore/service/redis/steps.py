@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvstore.errors import Fatal
+from kvstore.errors import Fatal, Unavailable
 from kvstore.node.replication.replica import Replica
 from kvstore.redis import layout
 from kvstore.redis.database import Database, Limits
@@ -74,9 +74,12 @@ class Steps:
 
         Raises: Unavailable if the replica fails or goes meanwhile."""
         snapshot = self.overlay.snapshot
-        answer = None
+        answer, term = None, snapshot.replica.led_term
         try:
             while True:
+                if self._ask_lua is not None and snapshot.replica.led_term != term:
+                    # A group of the next term may be using the shard's interpreter.
+                    raise Unavailable(f"this node no longer leads shard {snapshot.replica.shard}")
                 snapshot.catch_up()
                 request = work.send(answer)
                 if request is PAUSE:
@@ -134,7 +137,9 @@ class Steps:
         if is_flushing:
             raise Stopped(NotRun.FLUSHING)
         self._database_number = batch.database
-        return Database(overlay, self._limits, batch.protocol)
+        database = Database(overlay, self._limits, batch.protocol)
+        database.keeps_scripts = batch.database == 0
+        return database
 
     def _run_step(self, database: Database, step: Step) -> Work[bytes | Blocked]:
         """A step that fails or is stopped leaves no effects."""

@@ -1,4 +1,4 @@
-"""Random Lua: conversions, errors and libraries. `runs.py` sends the other families' commands from scripts."""
+"""Random Lua: conversions, errors and libraries. `runs.py` sends the other commands from scripts."""
 
 from kvstore.redis.stored_scripts import sha_of
 from tests.integration.redis_comparison.draws import generates
@@ -10,14 +10,16 @@ _KNOWN = [
     b"#!lua\nreturn #ARGV",
     b"return (",
 ]
-_NUMBERS = "0 1 -1 3.99 -3.99 0.1 255 1e15 1e17 1e30 2^31 2^53 -2^63 1/0 -1/0".split()
-_STRINGS = r"""'' 'a' '-a\32b' 'a\r\nb\n' 'a\0b' '\255"\\/\127' '12' 'WRONGTYPE\32x'""".split()
-_WORDS = "0 1 -1 4 31 33 2.5 3.5 -8 2^31 2^32+5 0x12345678 0xfedcba98 '7'".split()
-_BIT = "tobit bnot band bor bxor lshift rshift arshift rol ror bswap tohex".split()
-_JSON = r"""
-    { } [ ] , : "a" "" " "\n\/" "\u00e9\u20ac\u0041" "\ud83d\ude00" "\ud83d" "\x" 1 -2.5e3 0x1f 1e - +1 .5
-    true false null nul [1,2] {"a":[null]} {"a":1,"b":{}}
-""".split()
+_NUMBERS = [0, 1, -1, 3.99, -3.99, 0.1, 255, 1e15, 1e17, 1e30, "2^31", "2^53", "-2^63", "1/0", "-1/0"]
+_STRINGS = ["''", "'a'", "'-a b'", r"'a\r\nb\n'", r"'a\0b'", r"'\255\34\\/\127'", "'12'", "'WRONGTYPE x'"]
+_WORDS = [0, 1, -1, 4, 31, 33, 2.5, 3.5, -8, 2**31, 2**32 + 5, 0x12345678, 0xFEDCBA98, "'7'"]
+_BIT = ["tobit", "bnot", "band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror", "bswap", "tohex"]
+_JSON = [
+    *'{}[],:"-',
+    *('"a"', '""', r'"\n\/"', r'"\u00e9\u20ac\u0041"', r'"\ud83d\ude00"', r'"\ud83d"', r'"\x"'),
+    *("1", "-2.5e3", "0x1f", "1e", "+1", ".5", "true", "false", "null", "nul"),
+    *("[1, 2]", '{"a": [null]}', '{"a": 1, "b": {}}'),
+]
 _SHEBANGS = ["#!lua", "#!js", "#!lua x=y", "#!lua flags=", "#!lua flags=x", "#!lua flags=no-writes,allow-oom"]
 _MISTAKES = [
     "return nothing",
@@ -93,7 +95,12 @@ def _source(draw):
 
 
 def _ending(draw):
-    text, value, json = draw.choice(_STRINGS), _value(draw), "".join(draw.choices(_JSON, k=draw.one(1, 1, 2, 4)))
+    text, value, json = (
+        draw.choice(_STRINGS),
+        _value(draw),
+        "".join(draw.choices(_JSON, k=draw.one(1, 1, 2, 4))),
+    )
+    words = ", ".join(map(str, draw.choices(_WORDS, k=draw.one(1, 2, 2, 3))))
     problem = draw.one(text, f"{text}, 0", f"{{err = {draw.choice(_STRINGS[1:3])}}}")
     return draw.one(
         f"return {value}",
@@ -104,14 +111,14 @@ def _ending(draw):
         f"return {{pcall(redis.call, {draw.one('INCR', 'GET', 'LLEN')!r}, KEYS[1])}}",
         f"return cjson.encode({value})",
         f"return cjson.encode(cjson.decode([=[{draw.one(json, f'[{json}]')}]=]))",
-        f"return bit.{draw.choice(_BIT)}({', '.join(draw.choices(_WORDS, k=draw.one(1, 2, 2, 3)))})",
+        f"return bit.{draw.choice(_BIT)}({words})",
         f"math.randomseed({draw.randint(-9, 2**31 - 1)}) return {{math.random(1e9), math.random(-5, 5)}}",
         draw.choice(_MISTAKES),
     )
 
 
 def _value(draw, depth=0):
-    number, text = draw.choice(_NUMBERS), draw.choice(_STRINGS)
+    number, text = str(draw.choice(_NUMBERS)), draw.choice(_STRINGS)
     if depth == 3 or draw.chance(0.4):
         return draw.one(number, text, "true", "false", "nil", "cjson.null", "{}")
     members = draw.some(lambda: _value(draw, depth + 1))
