@@ -41,7 +41,7 @@ def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
         # Even small collections become deep trees, whose garbage lasts.
         monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 150)
         monkeypatch.setattr(tree, "FREED_WORK_MAX", 1)
-    Run(real, MemoryServer(), seed, has_scripts=True).compare(2 + seed % 2, 1500)
+    Run(real, MemoryServer(), seed).compare(2 + seed % 2, 1500)
 
 
 @pytest.fixture(scope="module")
@@ -57,4 +57,4 @@ def test_three_nodes_answer_as_redis_does(real, addresses, seed):
     with closing(RespPeer(split_address(addresses[seed % len(addresses)]))) as ours:
         for server in (real, ours):
             assert server.exchange([[b"SELECT", b"5" if seed % 4 == 3 else b"0"]]) == [("+", b"OK")]
-        Run(real, ours, seed, has_scripts=True).compare(2 + seed % 2, 1500)
+        Run(real, ours, seed).compare(2 + seed % 2, 1500)

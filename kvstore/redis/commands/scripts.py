@@ -44,8 +44,12 @@ def evaluate(database: Database, arguments: Arguments, *, by_sha: bool, is_read_
     return (yield from _run(database, run, is_read_only or _NO_WRITES in (flags or ())))
 
 
+def has_valid_key_count(words: Arguments) -> bool:
+    return words[2].isdigit() and len(words[2]) < 10 and 3 + int(words[2]) <= len(words)
+
+
 def _declared_keys(words: Arguments) -> Arguments:
-    return words[3 : 3 + int(words[2])] if words[2].isdigit() and len(words[2]) < 10 else ()
+    return words[3 : 3 + int(words[2])] if has_valid_key_count(words) else ()
 
 
 @command("eval", -3, "write noscript", _declared_keys)
@@ -70,7 +74,6 @@ def eval_sha_read_only(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("script|load", 3, "write noscript", NO_KEYS)
 def script_load(database: Database, arguments: Arguments) -> Work[Reply]:
-    _require_store(database)
     (source,) = arguments
     _shebang_flags(source)
     stored_scripts.keep(database, source)
@@ -80,7 +83,6 @@ def script_load(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("script|exists", -3, "readonly noscript", NO_KEYS)
 def script_exists(database: Database, arguments: Arguments) -> Work[Reply]:
-    _require_store(database)
     found = []
     for sha in arguments:
         found.append(int(stored_scripts.find(database, sha) is not None))
@@ -90,7 +92,8 @@ def script_exists(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("script|flush", -2, "write admin noscript", NO_KEYS)
 def script_flush(database: Database, arguments: Arguments) -> Work[Reply]:
-    _require_store(database)
+    if not database.keeps_scripts:
+        raise CommandError("ERR SCRIPT FLUSH inside MULTI works only in database 0, which keeps the scripts")
     if not _is_flush_mode(arguments):
         raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     yield from stored_scripts.flush(database)
@@ -177,11 +180,6 @@ def _shares_time(database: Database) -> bool:
     """The scripts of a MULTI have one time limit, since the shard waits for all of them."""
     has_run, database.has_run_script = database.has_run_script, True
     return has_run and database.is_atomic
-
-
-def _require_store(database: Database) -> None:
-    if not database.keeps_scripts:
-        raise CommandError("ERR SCRIPT inside MULTI works only in database 0, which keeps the scripts")
 
 
 def _is_flush_mode(arguments: Arguments) -> bool:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.errors import KvError, TooLarge, Unavailable
 from kvstore.redis import stored_scripts
+from kvstore.redis.commands.scripts import has_valid_key_count
 from kvstore.runtime.promises import Promise, then
 from kvstore.service.backend import Backend
 from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
@@ -24,6 +25,7 @@ from kvstore.store.redis.space import prefix_of
 
 _WITH_SOURCE: Final = {b"evalsha": b"eval", b"evalsha_ro": b"eval_ro"}
 _EVALS: Final = frozenset({*_WITH_SOURCE, *_WITH_SOURCE.values()})
+_USING_STORE: Final = _EVALS | {b"script"}
 _LOOKUPS_MAX: Final = 16
 """No further step joins a batch once it has needed this many scripts."""
 
@@ -37,6 +39,7 @@ class ScriptStore:
         """As `Dispatch.run`."""
         if batch.database in (0, WINDOW) or not any(map(_needs_store, batch.steps)):
             return self._dispatch.run(batch, deadline, done)
+        first: list[Step]
         if first := list(takewhile(_is_script_command, batch.steps)):
             return self._dispatch.run(replace(batch, database=0, steps=first), deadline, done)
         is_wanted = True
@@ -75,20 +78,29 @@ class _Sources:
         prepared: list[Step] = []
         for step in takewhile(lambda step: not _is_script_command(step), steps):
             if isinstance(step, Multi):
-                commands = [
-                    await self._with_source(words) if _is_eval(words) else words for words in step.commands
-                ]
-                prepared.append(replace(step, commands=commands))
+                prepared.append(
+                    replace(step, commands=[await self._in_multi(each) for each in step.commands])
+                )
             else:
                 prepared.append(await self._with_source(step) if _is_eval(step) else step)
             if self._byte_count >= PARCEL_BYTES_MAX or len(self._found) >= _LOOKUPS_MAX:
                 break
         return prepared
 
+    async def _in_multi(self, words: list[bytes] | bytes) -> list[bytes] | bytes:
+        """SCRIPT LOAD and EXISTS run before the MULTI, and their replies take their place. SCRIPT FLUSH must
+        not run unless the MULTI does, so it is refused."""
+        if _is_eval(words):
+            return await self._with_source(words)
+        if _is_script_command(words) and words[1].lower() != b"flush":
+            return await self._run_in_store(words)
+        return words
+
     async def _with_source(self, words: list[bytes]) -> list[bytes]:
         name, script, *rest = words
         if name.lower() not in _WITH_SOURCE:
-            await self._load(script)
+            if has_valid_key_count(words):
+                await self._load(script)
             return words
         source = await self._find(script.lower()) if len(script) == stored_scripts.SHA_BYTES else None
         if source is None:
@@ -103,13 +115,17 @@ class _Sources:
         """If the script is refused, EVAL says why."""
         sha = stored_scripts.sha_of(source)
         if await self._find(sha) is None:
-            replies: Promise[list[bytes]] = Promise()
-            self._dispatch.run(Batch(0, 2, [[b"script", b"load", source]]), self._deadline, replies.resolve)
-            [reply] = await replies
-            if reply.startswith((b"-TRYAGAIN", b"-ERR outcome unknown")):
-                raise Unavailable("the script could not be stored in database 0")
-            if not reply.startswith(b"-"):
-                self._found[sha] = source
+            await self._run_in_store([b"script", b"load", source])
+
+    async def _run_in_store(self, words: list[bytes]) -> bytes:
+        replies: Promise[list[bytes]] = Promise()
+        self._dispatch.run(Batch(0, 2, [words]), self._deadline, replies.resolve)
+        [reply] = await replies
+        if reply.startswith((b"-TRYAGAIN", b"-ERR outcome unknown")):
+            raise Unavailable("database 0, which keeps the scripts, did not answer in time")
+        if words[1].lower() == b"load" and not reply.startswith(b"-"):
+            self._found[stored_scripts.sha_of(words[2])] = words[2]
+        return reply
 
     async def _find(self, sha: bytes) -> bytes | None:
         if sha not in self._found:
@@ -125,15 +141,14 @@ class _Sources:
 
 
 def _needs_store(step: Step) -> bool:
-    if isinstance(step, Multi):
-        return any(map(_is_eval, step.commands))
-    return _is_eval(step) or _is_script_command(step)
+    commands = step.commands if isinstance(step, Multi) else (step,)
+    return any(isinstance(words, list) and words[0].lower() in _USING_STORE for words in commands)
 
 
 def _is_eval(words: list[bytes] | bytes) -> TypeGuard[list[bytes]]:
     """In a MULTI, bytes are a reply that the connection has made."""
-    return isinstance(words, list) and len(words) > 1 and words[0].lower() in _EVALS
+    return isinstance(words, list) and len(words) > 2 and words[0].lower() in _EVALS
 
 
-def _is_script_command(step: Step) -> bool:
-    return not isinstance(step, Multi) and step[0].lower() == b"script"
+def _is_script_command(step: Step | bytes) -> TypeGuard[list[bytes]]:
+    return isinstance(step, list) and len(step) > 1 and step[0].lower() == b"script"

@@ -22,6 +22,7 @@ _READERS = {
     b"stream": ["xrange", "-", "+"],
     b"none": ["exists"],
 }
+_NOT_IN_MULTI = (b"flushall", b"script flush")
 _SHOWN_COMMANDS_MAX = 15
 
 
@@ -34,8 +35,8 @@ class Sent:
 class Run:
     """`real` and `ours` have the method `exchange` of `RespPeer`."""
 
-    def __init__(self, real, ours, seed, *, has_scripts):
-        self._real, self._ours, self._seed, self._has_scripts = real, ours, seed, has_scripts
+    def __init__(self, real, ours, seed):
+        self._real, self._ours, self._seed = real, ours, seed
         self._draw = Draw(seed)
         self._history = []
         family_names = sorted({COMMANDS[name.encode()].family for name in GENERATORS})
@@ -44,9 +45,8 @@ class Run:
         self._generators, self._weights = [], []
         for name, generator in sorted(GENERATORS.items()):
             family = COMMANDS[name.encode()].family
-            if has_scripts or family != "scripts":
-                self._generators.append(generator)
-                self._weights.append(generator.weight * (6 if family in favoured else 1))
+            self._generators.append(generator)
+            self._weights.append(generator.weight * (6 if family in favoured else 1))
 
     def compare(self, protocol, command_count):
         for server in (self._real, self._ours):
@@ -61,7 +61,7 @@ class Run:
         if not self._draw.chance(0.1):
             return [self._command()]
         queued = [self._command() for _ in range(self._draw.randint(0, 6))]
-        queued = [sent for sent in queued if sent.words[0].lower() != b"flushall"]
+        queued = [sent for sent in queued if not b" ".join(sent.words).lower().startswith(_NOT_IN_MULTI)]
 
         def normal(reply):
             if reply[0] != "*" or len(reply[1]) != len(queued):
@@ -81,7 +81,7 @@ class Run:
             at = draw.randint(0, len(arguments))
             arguments[at : at + draw.randint(0, 1)] = draw.maybe(draw.choice(_NONSENSE), probability=0.7)
         words = [*as_words(name), *arguments]
-        if self._has_scripts and generator.in_scripts and command.family != "scripts" and draw.chance(0.1):
+        if generator.in_scripts and command.family != "scripts" and draw.chance(0.1):
             words = [b"EVAL", draw.choice(_SCRIPTS), b"0", *words]
         return Sent(words, generator.normal)
 

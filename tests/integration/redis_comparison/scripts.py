@@ -67,7 +67,7 @@ def exists(draw, name):
     return draw.some(lambda: _sha(draw))
 
 
-@generates("script|flush", "function|flush", weight=0.2)
+@generates("script|flush", "function|flush", weight=0.2, may_spoil=False)
 def flush(draw, name):
     return draw.maybe(draw.one("sync", "ASYNC"))
 

@@ -170,7 +170,7 @@ def test_the_newest_scripts_are_kept_until_a_flush(redis, monkeypatch):
 
 def test_other_databases_keep_no_scripts(redis):
     redis.database.keeps_scripts = False
-    commands = [as_words(["EVAL", "return 1", 0]), as_words(["SCRIPT", "LOAD", "return 1"])]
+    commands = [as_words(["EVAL", "return 1", 0]), as_words(["SCRIPT", "FLUSH"])]
     reply = run(run_multi(redis.database, commands), redis.interpreter)
-    assert reply.startswith(b"*2\r\n:1\r\n-ERR SCRIPT inside MULTI works only in database 0")
+    assert reply.startswith(b"*2\r\n:1\r\n-ERR SCRIPT FLUSH inside MULTI works only in database 0")
     assert redis.records.rows == {}
