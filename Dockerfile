@@ -5,7 +5,7 @@ WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY kvstore kvstore
 RUN python -m venv /opt/kvstore \
- && /opt/kvstore/bin/pip install --no-cache-dir --disable-pip-version-check '.[auth,etcd]' \
+ && /opt/kvstore/bin/pip install --no-cache-dir --disable-pip-version-check '.[auth,etcd,redis]' \
  && /opt/kvstore/bin/pip uninstall --yes --quiet pip setuptools
 
 FROM python:3.11-slim-bookworm
@@ -20,7 +20,7 @@ COPY deploy/gateway.compose.yaml /etc/kvstore/gateway.yaml
 ENV PATH=/opt/kvstore/bin:$PATH PYTHONUNBUFFERED=1
 USER kvstore
 VOLUME /data
-EXPOSE 2379 7401 7501 8080 8081
+EXPOSE 2379 6379 7401 7501 8080 8081
 STOPSIGNAL SIGTERM
 # Runs the node's own command line with --probe, because only that command line determines the node's address.
 # The interval is long because each check costs the container engine and a new Python 0.1 s of CPU time.

@@ -24,6 +24,7 @@ from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.context import Context, Done
+from kvstore.service.guard import UNDERSCORE
 from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
@@ -137,6 +138,8 @@ def _plan(
                 byte_count += len(getattr(op, "value", b""))
             elif is_restricted or op.revision is not None or not 0 < len(key) <= key_bytes_max:
                 check_get(guard, caller, op, f"$.ops[{position}].")
+            elif key[0] == UNDERSCORE:
+                guard.check_readable(key, f"$.ops[{position}].key")
         except (TooLarge, Denied) as error:
             outcomes[position] = error
             continue

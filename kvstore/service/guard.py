@@ -12,7 +12,7 @@ from kvstore.config import Limits
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
-from kvstore.reserved import ETCD, RESERVED, prefix_end
+from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
 from kvstore.service.context import Context
 from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
@@ -21,7 +21,8 @@ from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,64}")
 UNDERSCORE: Final = ord("_")
 """The first byte of every reserved key."""
-_ETCD_END: Final = prefix_end(ETCD) or b""
+_OF_PORTS: Final = {prefix: prefix_end(prefix) or b"" for prefix in (ETCD, REDIS)}
+"""Where the keys of the other ports begin and end."""
 
 
 class Guard:
@@ -113,13 +114,28 @@ class Guard:
 
     def read_range(self, caller: Caller, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
         """Authorize a read of [start, end), and return the prefixes, in order, that the result must leave
-        out. Even for an administrator, etcd's keys are only in a range that lies within their prefix."""
+        out. Even for an administrator, etcd's keys are only in a range that lies within their prefix, and
+        Redis' records in none."""
         hidden = caller.read_range(start, end)
-        overlaps = start < _ETCD_END and (end is None or end > ETCD)
-        is_within = start >= ETCD and end is not None and end <= _ETCD_END
-        if overlaps and not is_within and self._feature_level() >= RESERVED[ETCD].level:
-            return tuple(sorted({*hidden, ETCD}))
+        for prefix, until in _OF_PORTS.items():
+            if start >= prefix and end is not None and end <= until:
+                self.check_readable(start, "every key of the range")
+            elif start < until and (end is None or end > prefix) and self._is_reserved(prefix):
+                hidden = tuple(sorted({*hidden, prefix}))
         return hidden
+
+    def read(self, caller: Caller, key: bytes) -> None:
+        """Authorize the read of a key."""
+        caller.read(key)
+        self.check_readable(key)
+
+    def check_readable(self, key: bytes, where: str = "the key") -> None:
+        if key.startswith(REDIS) and self._is_reserved(REDIS):
+            raise InvalidArgument(
+                f"{where} begins with {REDIS.decode()!r}: such keys {RESERVED[REDIS].purpose}, and cannot be "
+                "read",
+                reserved=REDIS.decode(),
+            )
 
     def writable_ranges(
         self, caller: Caller, start: bytes, end: bytes | None
@@ -166,6 +182,9 @@ class Guard:
                     "release that wrote it, move these keys, and upgrade that cluster",
                     reserved=prefix.decode(),
                 )
+
+    def _is_reserved(self, prefix: bytes) -> bool:
+        return self._feature_level() >= RESERVED[prefix].level
 
     def _protected(self) -> Iterable[bytes]:
         level = self._feature_level()

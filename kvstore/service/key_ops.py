@@ -34,7 +34,7 @@ _REVEALING: Final = ("prev", "if_absent", "if_present")
 def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:
     """Validate and authorize a get. Errors prefix field names with `where`, like `$.ops[3].` or `the `."""
     guard.check_key(op.key, f"{where}key")
-    caller.read(op.key)
+    guard.read(caller, op.key)
     if op.revision is not None:
         check_revision(op.revision, f"{where}revision")
 

@@ -64,8 +64,8 @@ class Keys:
         if not 0 < len(key) <= self._key_bytes_max:
             self._guard.check_key(key)
         shard = context.shard = self._router.shard_of(key)
-        if context.caller is not UNRESTRICTED:
-            context.caller.read(key)
+        if context.caller is not UNRESTRICTED or key[0] == UNDERSCORE:
+            self._guard.read(context.caller, key)
         if revision is not None:
             check_revision(revision, "the revision")
         self._backend.route(context, shard)
@@ -83,7 +83,7 @@ class Keys:
         cancels the wait, or None if there is nothing to cancel."""
         self._guard.check_key(key)
         shard = context.shard = self._router.shard_of(key)
-        context.caller.read(key)
+        self._guard.read(context.caller, key)
         check_duration(wait_ms, "the wait", 0, WAIT_MS_MAX)
         self._backend.route(context, shard)
         timeout_s = context.timeout_s or wait_ms / 1000 + WAIT_ANSWER_S

@@ -101,7 +101,7 @@ class Txns:
         guard.check_bytes("the transaction", "txn_bytes_max", sum(map(len, carried)))
         for number, compare in enumerate(compares):
             guard.check_key(compare.key, f"$.if[{number}].key")
-            caller.read(compare.key)
+            guard.read(caller, compare.key)
             if type(compare.operand) is int:
                 check_revision(compare.operand, f"the number in $.if[{number}]")
             plan.add_compare(plan.shard_map.shard_of(compare.key), compare)

@@ -117,5 +117,5 @@ class Watching:
         if interest.key is None and interest.keys is None:
             return self._backend.guard.read_range(caller, interest.prefix, prefix_end(interest.prefix))
         for key in chain.from_iterable(interest.keys.values()) if interest.keys else [interest.key or b""]:
-            caller.read(key)
+            self._backend.guard.read(caller, key)
         return ()

@@ -112,19 +112,22 @@ def pod_of(kind: str, name: str, **values: object) -> dict:
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_the_etcd_port_is_open_everywhere_or_nowhere(tmp_path: Path, is_open: bool) -> None:
-    made = rendered(store__etcd=is_open)
+@pytest.mark.parametrize(("name", "field", "port"), [("etcd", "etcd", 2379), ("redis", "resp", 6379)])
+def test_a_port_is_open_everywhere_or_nowhere(
+    tmp_path: Path, name: str, field: str, port: int, is_open: bool
+) -> None:
+    made = rendered(**{f"store__{name}": is_open})
     for kind in ("StatefulSet", "Service", "NetworkPolicy"):
-        assert ("etcd" in json.dumps(made[kind, "kvstore"]["spec"])) == is_open
+        assert (name in json.dumps(made[kind, "kvstore"]["spec"])) == is_open
     files = made["ConfigMap", "kvstore-nodes"]["data"]
-    address = f"kvstore-1.kvstore-nodes.{NAMESPACE}.svc:2379"
-    assert parse_config(files["cluster.yaml"]).nodes[1].etcd == (address if is_open else None)
+    address = f"kvstore-1.kvstore-nodes.{NAMESPACE}.svc:{port}"
+    assert getattr(parse_config(files["cluster.yaml"]).nodes[1], field) == (address if is_open else None)
     (tmp_path / "kvstore").mkdir()
     (tmp_path / "kvstore" / "cluster.yaml").write_text(files["cluster.yaml"])
     script = files["start"].replace("exec kvstored", "exec echo").replace("/etc/", "./")
     command = ["sh", "-c", script.replace("/data/", "./data/"), "start", "kvstore-3", "nodes", "all", "::1"]
     assert (
-        "--etcd kvstore-3.nodes:2379" in subprocess.check_output(command, cwd=tmp_path, text=True)
+        f"--{field} kvstore-3.nodes:{port}" in subprocess.check_output(command, cwd=tmp_path, text=True)
     ) == is_open
 
 

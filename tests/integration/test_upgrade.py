@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -19,10 +20,13 @@ from chaos.targets.local import free_ports
 from kvstore import __version__
 from kvstore.apps import Experiments, SharedCache
 from kvstore.client import Client
+from kvstore.config import split_address
 from kvstore.node.meta.joining import certificate_files
 from tests.support.busy_cluster import WRITES, BusyCluster, busy
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
+from tests.support.real_redis import RespPeer
+from tests.support.redis_nodes import wait_until_answering
 
 PROJECT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE = "2f8004d"
@@ -194,6 +198,30 @@ def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: P
         assert "the backup has the key _redis/mine" in refused.stderr
         assert kvctl(old, "backup", "restore", "--abort").returncode == 0
         assert kvctl(old, "put", "a", "1").returncode == 0
+
+
+def test_a_resp_address_that_a_release_ignored_does_not_stop_the_upgrade(tmp_path: Path) -> None:
+    second = {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
+    with served_cluster(tmp_path, nodes=1, shards=1, environment=second, redis=True) as old:
+        address = split_address(old.redis["n1"])
+        old.stop("n1")
+        old.environment.clear()
+        with socket.create_server(address):
+            old.start()
+            old.wait_until_served(60)
+            assert "cannot listen on resp address" in old.log("n1")
+        old.stop("n1")
+        old.start()
+        old.wait_until_served(60)
+        with closing(RespPeer(address)) as peer:
+            assert b"kvctl cluster upgrade" in peer.exchange([[b"INCR", b"a"]])[0][1]
+            assert kvctl(old, "cluster", "upgrade").returncode == 0
+            wait_until_answering(old.redis["n1"])
+            assert peer.exchange([[b"INCR", b"a"]]) == [(":", b"1")]
+        old.stop("n1")
+        with socket.create_server(address):
+            refused = subprocess.run(old.command("n1"), capture_output=True, text=True, timeout=60)
+        assert (refused.returncode, "cannot start: cannot listen on resp" in refused.stderr) == (1, True)
 
 
 OLD_PROGRAM = """

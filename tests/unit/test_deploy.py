@@ -117,14 +117,17 @@ def test_one_service_of_the_compose_file_builds_the_image_of_all() -> None:
     assert len({each["image"] for each in services.values()}) == 1
 
 
-def test_the_compose_cluster_with_the_etcd_port_differs_in_nothing_else() -> None:
+@pytest.mark.parametrize(("port", "field", "number"), [("etcd", "etcd", 2379), ("redis", "resp", 6379)])
+def test_the_compose_cluster_with_another_port_differs_in_nothing_else(
+    port: str, field: str, number: int
+) -> None:
     plain, with_port = (
         yaml.safe_load((DEPLOY / name).read_text())
-        for name in ("cluster.compose.yaml", "cluster.etcd.compose.yaml")
+        for name in ("cluster.compose.yaml", f"cluster.{port}.compose.yaml")
     )
-    services = yaml.safe_load((DEPLOY / "etcd.compose.yml").read_text())["services"]
+    services = yaml.safe_load((DEPLOY / f"{port}.compose.yml").read_text())["services"]
     for node in with_port["nodes"]:
-        assert node.pop("etcd") == f"{node['id']}:2379"
+        assert node.pop(field) == f"{node['id']}:{number}"
         [mount] = services[node["id"]]["volumes"]
         assert (DEPLOY.parent / mount.partition(":")[0]).exists()
     assert with_port == plain

@@ -46,6 +46,9 @@ spec:
             {{- if .etcd }}
             - {name: etcd, containerPort: 2379}
             {{- end }}
+            {{- if .redis }}
+            - {name: redis, containerPort: 6379}
+            {{- end }}
           # A start can be slow: a node replays its log before it opens its ports, and a new node waits for the cluster.
           startupProbe:
             httpGet: {path: /livez, port: client}

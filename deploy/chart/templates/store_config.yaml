@@ -26,6 +26,9 @@ data:
         {{- if $.Values.store.etcd }}
         etcd: {{ $address }}:2379
         {{- end }}
+        {{- if $.Values.store.redis }}
+        resp: {{ $address }}:6379
+        {{- end }}
         bind: {{ $.Values.bind | quote }}
         host: {{ $pod }}
         id: {{ $pod }}

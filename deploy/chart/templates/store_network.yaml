@@ -28,6 +28,9 @@ spec:
     {{- if .Values.store.etcd }}
     - {name: etcd, port: 2379, targetPort: etcd}
     {{- end }}
+    {{- if .Values.store.redis }}
+    - {name: redis, port: 6379, targetPort: redis}
+    {{- end }}
 ---
 # Only nodes may connect to the peer port.
 apiVersion: networking.k8s.io/v1
@@ -44,6 +47,9 @@ spec:
     - ports: [{port: client}]
     {{- if .Values.store.etcd }}
     - ports: [{port: etcd}]
+    {{- end }}
+    {{- if .Values.store.redis }}
+    - ports: [{port: redis}]
     {{- end }}
     - ports: [{port: peer}]
       from:

@@ -98,6 +98,7 @@ def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int | str, repl
         "# the addresses by which others reach the node. No two replicas of a shard are put on one `host`,",
         "# and zones are kept apart where possible. `weight: 2` gives a node twice the share.",
         "# `bind` is the IP address to listen on, where it differs from that of `client` and `peer`.",
+        '# `resp: "HOST:6379"` opens a port for Redis\' clients; Lua scripts need the package lupa.',
         '# `etcd: "HOST:2379"` opens a port for etcd\'s clients; it needs the packages h2 and protobuf.',
         "nodes:",
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -15,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway
     from kvstore.cli.demo.secure import DemoSecurity
 
-ETCD_PORT = 2379
+ETCD_PORT, REDIS_PORT = 2379, 6379
 POLL_S = 0.05
 STOP_S = 10.0
 """A process that has not exited this long after SIGTERM is killed."""
@@ -69,8 +71,9 @@ def demo(
     is_secure: bool,
 ) -> None:
     """Start a cluster of real node processes, print its endpoints and run until Ctrl-C. The data is deleted
-    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. If h2 and
-    protobuf are installed, they also serve etcd's clients on 2379 and up, and ETCDCTL_ENDPOINTS is set.
+    on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. They serve
+    Redis' clients on 6379 and up, and REDIS_URL is set. If h2 and protobuf are installed, they also serve
+    etcd's clients on 2379 and up, and ETCDCTL_ENDPOINTS is set.
 
     With --exec, CMD runs in a shell with KVCTL_ENDPOINTS set, and kvctl exits with CMD's exit code. --gateway
     also sets GATEWAY_URL and GATEWAY_TOKEN; --secure sets KVCTL_CA and KVCTL_TOKEN.
@@ -91,7 +94,7 @@ def demo(
     try:
         with graceful_termination(), _Cluster(directory, node_count, shards, is_secure) as cluster:
             took_s = cluster.wait_until_ready(cluster.nodes, ready_s)
-            cluster.wait_for_etcd_ports(ready_s)
+            cluster.wait_for_other_ports(ready_s)
             if cluster.security is not None:
                 cluster.security.enable_authentication(cluster.endpoints.split(","), ready_s)
             if has_gateway:
@@ -133,11 +136,13 @@ def _show(settings: Settings, cluster: _Cluster) -> None:
                 click.echo(f"export {name}={value}")
         for name, value in cluster.etcd_variables().items():
             click.echo(f"export {name}={value}")
+        click.echo(f"export REDIS_URL={shlex.quote(cluster.redis_urls[0])}")
         if cluster.gateway is not None:
             click.echo(f"\n{cluster.gateway.example}")
     else:
         shown: dict[str, Any] = {"endpoints": cluster.endpoints.split(","), "nodes": nodes}
         shown["console"] = cluster.console
+        shown["redis_urls"] = cluster.redis_urls
         if cluster.etcd_endpoints:
             shown["etcd_endpoints"] = cluster.etcd_endpoints
         if cluster.security is not None:
@@ -158,6 +163,7 @@ def _run(command: str, cluster: _Cluster) -> int:
         "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
+        "REDIS_URL": cluster.redis_urls[0],
         **cluster.etcd_variables(),
     }
     if cluster.security is not None:
@@ -187,9 +193,10 @@ class _Cluster:
              "host": f"h{at + 1}"}
             for at, (client, peer) in enumerate(zip(ports[:node_count], ports[node_count:], strict=True))
         ]  # fmt: skip
-        if has_etcd_extra():
-            for planned, port in zip(self._plan, _etcd_ports(node_count, ports), strict=True):
-                planned["etcd"] = f"127.0.0.1:{port}"
+        for name, first in {"resp": REDIS_PORT, **({"etcd": ETCD_PORT} if has_etcd_extra() else {})}.items():
+            for planned, port in zip(self._plan, _other_ports(first, node_count, ports), strict=True):
+                planned[name] = f"127.0.0.1:{port}"
+                ports.append(port)
         self.nodes: list[_Node] = []
         self.gateway: DemoGateway | None = None
         self.security: DemoSecurity | None = None
@@ -211,6 +218,13 @@ class _Cluster:
     def etcd_endpoints(self) -> list[str]:
         scheme = "http://" if self.security is None else "https://"
         return [scheme + planned["etcd"] for planned in self._plan if "etcd" in planned]
+
+    @property
+    def redis_urls(self) -> list[str]:
+        if self.security is None:
+            return [f"redis://{planned['resp']}/0" for planned in self._plan]
+        login, ca = f"default:{quote(self.security.token)}", quote(str(self.security.ca))
+        return [f"rediss://{login}@{planned['resp']}/0?ssl_ca_certs={ca}" for planned in self._plan]
 
     def etcd_variables(self) -> dict[str, str]:
         """The variables by which etcdctl finds the cluster."""
@@ -276,13 +290,15 @@ class _Cluster:
                 time.sleep(POLL_S)
         return time.monotonic() - begun
 
-    def wait_for_etcd_ports(self, limit_s: float) -> None:
-        """They refuse calls until the new cluster raises its feature level, a moment after it is ready."""
+    def wait_for_other_ports(self, limit_s: float) -> None:
+        """The etcd and Redis ports refuse calls until the new cluster raises its feature level."""
         deadline = time.monotonic() + limit_s
         for node, planned in zip(self.nodes, self._plan, strict=True):
-            while "etcd" in planned and _status_of(planned["etcd"], "/health") == 503:
+            while _is_loading(planned["resp"]) or (
+                "etcd" in planned and _status_of(planned["etcd"], "/health") == 503
+            ):
                 if time.monotonic() > deadline:
-                    message = f"the etcd port of {node.id} is not ready after {limit_s:g} s"
+                    message = f"the etcd and Redis ports of {node.id} are not ready after {limit_s:g} s"
                     raise _failure(node, message, exit_codes.UNAVAILABLE)
                 time.sleep(POLL_S)
 
@@ -329,6 +345,13 @@ def _is_ready(endpoint: str) -> bool:
     return _status_of(endpoint, "/readyz") == 200
 
 
+def _is_loading(redis_address: str) -> bool:
+    with suppress(OSError), socket.create_connection(split_address(redis_address), 1.0) as connection:
+        connection.sendall(b"PING\r\n")
+        return connection.recv(4096).startswith(b"-LOADING")
+    return False
+
+
 def _status_of(endpoint: str, path: str) -> int | None:
     try:
         return request_once(split_address(endpoint), path, 1.0).status
@@ -349,9 +372,10 @@ def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:
     return found if background.are_free(found) else []
 
 
-def _etcd_ports(node_count: int, taken: list[int]) -> list[int]:
-    """Only the demo that has the default client ports may take etcd's. `taken` are not listened on yet."""
-    usual = [ETCD_PORT + at for at in range(node_count)]
+def _other_ports(first: int, node_count: int, taken: list[int]) -> list[int]:
+    """Only the demo that has the default client ports may take the usual ones, from `first` on. `taken` are
+    not listened on yet."""
+    usual = [first + at for at in range(node_count)]
     if taken[0] == CLIENT_PORT and background.are_free(usual):
         return usual
     return [port for port in background.free_ports(node_count + len(taken)) if port not in taken][:node_count]

@@ -213,7 +213,7 @@ class Connection:
 
     async def pause(self) -> None:
         """Wait while the client is behind with reading, and give other work its turn."""
-        if self._output_bytes >= FLUSH_BYTES:
+        if self._output_bytes >= FLUSH_BYTES or self.socket.is_paused:
             self.flush()
         while self.socket.is_paused and self.is_open:
             drained = self._drained = Promise()

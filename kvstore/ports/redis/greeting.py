@@ -11,7 +11,7 @@ from kvstore.redis.arguments import SYNTAX_ERROR, integer
 from kvstore.redis.replies import OK, CommandError, Map, Reply, Status, Verbatim
 from kvstore.redis.table import Arguments, quoted, wrong_arity
 from kvstore.service.redis.batch import WINDOW
-from kvstore.service.redis.checks import ANY_USER, is_admitted, is_restricted
+from kvstore.service.redis.checks import ANY_USER, is_admitted, may_see
 from kvstore.service.redis.subscriptions import Kind
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ async def list_clients(connection: Connection, arguments: Arguments) -> Reply:
         raise CommandError(SYNTAX_ERROR)
     lines = []
     for each in chosen:
-        if not is_restricted(caller) or caller.rights.is_admin or each.caller.name == caller.name:
+        if may_see(caller, each.caller):
             lines.append(_line_of(each))
         await connection.pause()
     return Verbatim(b"".join(lines))

@@ -11,7 +11,7 @@ from kvstore.redis import globs
 from kvstore.redis.replies import OK, CommandError, Map, Reply, Set, Status, Verbatim, encode
 from kvstore.redis.table import COMMANDS, NO_KEYS, Arguments, Command
 from kvstore.service.redis.batch import WINDOW
-from kvstore.service.redis.checks import is_restricted
+from kvstore.service.redis.checks import may_use
 from kvstore.service.redis.subscriptions import Kind
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ async def _key_counts(connection: Connection) -> dict[str, object]:
     """Of the databases that the caller may use."""
     counts: dict[str, object] = {}
     for database in range(WINDOW):
-        if is_restricted(caller := connection.caller) and not caller.rights.may_use_database(database):
+        if not may_use(connection.caller, database):
             continue
         for reply in await connection.pipeline.run(database, [[b"dbsize"]]):
             if not reply.startswith(b":"):

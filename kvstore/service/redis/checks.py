@@ -49,7 +49,7 @@ class Checks:
         authorization = f"Bearer {password.decode('latin-1')}"
         is_token = token_in(authorization) is not None
         caller = await self.authenticate((authorization if is_token else "", "", before[2]))
-        if is_admitted(caller) and (not is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
+        if is_admitted(caller) and (not _is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
             return (authorization, *before[1:]) if is_token else before
         with suppress(Unauthenticated):
             self._guard.admit(caller)  # Logs the refusal.
@@ -76,15 +76,24 @@ class Checks:
             ) from None
 
 
-def is_restricted(caller: Caller) -> bool:
-    """Whether a missing grant leads to a refusal."""
-    return caller is not UNRESTRICTED and not caller.is_observed
-
-
 def is_admitted(caller: Caller) -> bool:
     """Whether the caller may send other commands than those that authenticate."""
-    return bool(caller.name) or not is_restricted(caller)
+    return bool(caller.name) or not _is_restricted(caller)
 
 
 def may_publish(caller: Caller) -> bool:
     return caller.is_observed or caller.rights.may(PUBSUB)
+
+
+def may_use(caller: Caller, database: int) -> bool:
+    return caller.is_observed or caller.rights.may_use_database(database)
+
+
+def may_see(caller: Caller, other: Caller) -> bool:
+    """Whether the caller may know of the other's connection."""
+    return caller.is_observed or caller.rights.is_admin or caller.name == other.name
+
+
+def _is_restricted(caller: Caller) -> bool:
+    """Whether a missing grant leads to a refusal."""
+    return caller is not UNRESTRICTED and not caller.is_observed

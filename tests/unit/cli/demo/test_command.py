@@ -86,6 +86,13 @@ def test_etcd_ports_are_opened_if_their_packages_are_there(
     assert output.read_text().count("http://127.0.0.1:") == 2 * has_extra
 
 
+def test_a_command_gets_the_url_of_the_redis_port(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDIS_URL", "redis://production")
+    output = scratch.parent / "redis-url"
+    assert run("--nodes", "2", "--exec", f'echo "$REDIS_URL" > {output}').exit_code == 0
+    assert output.read_text().startswith("redis://127.0.0.1:")
+
+
 def test_with_a_command_stdout_is_the_commands_alone(scratch: Path) -> None:
     done = run("--exec", "true")
     assert done.stdout == ""

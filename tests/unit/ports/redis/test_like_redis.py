@@ -1,0 +1,44 @@
+"""The commands of the connection give the replies of a real redis-server."""
+
+import pytest
+
+from tests.support.real_redis import real_redis
+from tests.support.redis_calls import packed, plain
+
+CONVERSATIONS = [
+    "PING; PING a; PING a b; ECHO a; ECHO; NOPE a b; CLIENT; CLIENT NOPE; CONFIG GET; AUTH a b c",
+    "SELECT 1; SELECT -1; SELECT 17; SELECT x; SELECT 9999999999; SELECT 1 2",
+    "HELLO 4; HELLO x; HELLO 3 NOPE; HELLO 3 AUTH a; HELLO 3 SETNAME; HELLO 3 SETNAME \x7f; GET a",
+    "CLIENT GETNAME; CLIENT SETNAME a; CLIENT GETNAME; CLIENT SETNAME \x7f; CLIENT GETNAME x",
+    "CLIENT LIST x; CLIENT LIST TYPE x; CLIENT LIST ID x; CLIENT LIST ID 0; CLIENT LIST TYPE master",
+    "CONFIG GET databases; CONFIG GET nope; CONFIG GET MAXMEMORY-POL*; INFO nope; INFO cluster",
+    "COMMAND INFO nope; COMMAND DOCS nope; COMMAND COUNT x; COMMAND NOPE",
+    "EXEC; DISCARD; MULTI; MULTI; SET a 1; WATCH a; EXEC; GET a",
+    "MULTI; SET a 1; NOPE; EXEC; GET a; MULTI; GET; DISCARD; MULTI; EXEC",
+    "MULTI; SET a 1; EXEC x; GET a; EXEC x; MULTI; WATCH; EXEC; WATCH; MULTI; EXEC",
+    "MULTI; SET a x; INCR a; PING; ECHO b; UNWATCH; CLIENT GETNAME; BLPOP l 0; EXEC; MULTI; RESET; EXEC",
+    "UNSUBSCRIBE; PUNSUBSCRIBE; UNSUBSCRIBE a; SUBSCRIBE a; SUBSCRIBE a; PSUBSCRIBE a*; PING; PING a; GET a; "
+    "CLIENT GETNAME; NOPE; UNSUBSCRIBE; UNSUBSCRIBE; PUNSUBSCRIBE b; PUNSUBSCRIBE; GET a",
+    "SUBSCRIBE ab; PSUBSCRIBE *; PUBSUB CHANNELS; PUBSUB CHANNELS b*; PUBSUB CHANNELS a b; "
+    "PUBSUB NUMSUB ab c; PUBSUB NUMSUB; PUBSUB NUMPAT; RESET; PUBSUB NUMPAT",
+    "SET a 1; FLUSHALL x; FLUSHALL ASYNC; GET a",
+]
+
+
+@pytest.fixture(scope="module")
+def real():
+    with real_redis() as peer:
+        yield peer
+
+
+@pytest.mark.parametrize("protocol", [b"2", b"3"])
+@pytest.mark.parametrize("conversation", CONVERSATIONS, ids=lambda text: text[:20])
+def test_same_replies(real, client, conversation, protocol):
+    real.exchange([[b"RESET"], [b"FLUSHALL"]])
+    (hello,) = real.exchange([[b"HELLO", protocol]])
+    assert client("HELLO", protocol)[::2] == plain(hello)[::2]
+    for command in conversation.encode().split(b"; "):
+        client.connection.receive(packed(command.split()))
+        kind = client.received[:1].decode()
+        (expected,) = real.exchange([command.split()])
+        assert (kind, client.read()) == (expected[0], [plain(expected)]), command

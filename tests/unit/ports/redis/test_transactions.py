@@ -1,0 +1,46 @@
+"""What a connection makes of MULTI and WATCH. `test_like_redis.py` has the replies that Redis gives too."""
+
+from kvstore.service.redis.batch import Watch
+
+ABORTED = "-EXECABORT Transaction discarded because of previous errors."
+
+
+def watches_of_exec(node, client):
+    assert client.send("MULTI", "EXEC") == ["+OK", []]
+    return node.redis.batches[-1].steps[-1].watches
+
+
+def test_watch_notes_the_revision_after_the_earlier_commands_and_keeps_the_first(node, client):
+    client.send("SET a 1", "WATCH a", "SET a 2", "WATCH a b")
+    assert watches_of_exec(node, client) == [Watch(b"a", 1), Watch(b"b", 2)]
+    assert watches_of_exec(node, client) == []
+    for ending in (["UNWATCH"], ["MULTI", "DISCARD"], ["RESET"]):
+        client.send("WATCH a", *ending)
+        assert watches_of_exec(node, client) == []
+
+
+def test_exec_does_not_run_unguarded_after_a_failed_watch(node, client):
+    node.redis.error = b"-TRYAGAIN no leader\r\n"
+    assert client.send("WATCH a", "MULTI", "INCR a", "EXEC") == [
+        "-TRYAGAIN no leader",
+        "+OK",
+        "+QUEUED",
+        None,
+    ]
+    assert node.redis.batches == []
+
+
+def test_a_watch_in_another_database_is_refused(node, client):
+    assert "another database" in client.send("WATCH a", "SELECT 1", "MULTI", "INCR a", "EXEC")[-1]
+    assert node.redis.batches == []
+
+
+def test_commands_that_change_the_connection_are_refused_inside(client):
+    for command in ("SELECT 1", "SUBSCRIBE c", "HELLO 3", "CLIENT SETNAME a", "FLUSHALL"):
+        refusal = "-ERR Command not allowed inside a transaction"
+        assert client.send("MULTI", command, "EXEC") == ["+OK", refusal, ABORTED]
+
+
+def test_questions_to_the_connection_are_answered_in_their_place(client):
+    replies = client.send("MULTI", "INCR a", "CLIENT ID", "UNWATCH", "PING", "EXEC")
+    assert replies[-1] == [1, client.connection.id, "+OK", "+PONG"]
