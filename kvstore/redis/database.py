@@ -16,6 +16,9 @@ WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of
 
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """Of a hash's field, and of a member of a set or sorted set: they are part of a record's key."""
+WRITTEN_RECORDS_MAX: Final = 50_000
+"""Of one command, MULTI or script. Replicas apply them without a pause, at about 7 microseconds each, and
+that must stay well below an election timeout."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
 """Between two pauses. A unit of work is one record, or `_UNIT_BYTES` of its value: about 10 microseconds."""
@@ -239,6 +242,11 @@ class Database:
             counted_bytes = self._counted_bytes.get(key, 0)
             size_bytes = max(size_bytes - counted_bytes, 0)
             self._counted_bytes[key] = counted_bytes + size_bytes
+            if len(self._counted_bytes) > WRITTEN_RECORDS_MAX:
+                raise TooLarge(
+                    f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
+                    "for a member of a set): nothing was written; send it in parts"
+                )
         self.written_bytes += size_bytes
         self.check_write(self.written_bytes)
 

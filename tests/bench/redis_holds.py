@@ -130,7 +130,7 @@ def keys(bench):
 
 
 def large_writes(bench):
-    for size in (1000, 10_000, 50_000):
+    for size in (1000, 10_000, 24_000):
         bench.fill("SADD", f"large:{size}", step=size, size=size)
 
 

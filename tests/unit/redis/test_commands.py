@@ -129,6 +129,11 @@ def test_a_refused_command_says_why_and_leaves_nothing(redis, words, text):
     assert not redis.records.rows
 
 
+def test_the_number_of_written_records_is_limited(redis):
+    assert b"more than 50000 records" in run(redis, "sadd", "s", *range(25_000))
+    assert not redis.records.rows
+
+
 def test_copy_refuses_a_collection_by_name(redis):
     redis("sadd", "s", 1)
     assert redis("copy", "s", "t") == Error(b"ERR COPY supports only strings, and the source is a set")
