@@ -57,4 +57,4 @@ def test_three_nodes_answer_as_redis_does(real, addresses, seed):
     with closing(RespPeer(split_address(addresses[seed % len(addresses)]))) as ours:
         for server in (real, ours):
             assert server.exchange([[b"SELECT", b"5" if seed % 4 == 3 else b"0"]]) == [("+", b"OK")]
-        Run(real, ours, seed).compare(2 + seed % 2, 1500)
+        Run(real, ours, seed, has_connection=True).compare(2 + seed % 2, 1500)

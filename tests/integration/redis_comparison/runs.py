@@ -33,9 +33,13 @@ class Sent:
 
 
 class Run:
-    """`real` and `ours` have the method `exchange` of `RespPeer`."""
+    """`real` and `ours` have the method `exchange` of `RespPeer`.
 
-    def __init__(self, real, ours, seed):
+    `has_connection` adds what only a real connection does: WATCH, and transactions in the wrong order.
+    """
+
+    def __init__(self, real, ours, seed, *, has_connection=False):
+        self._has_connection = has_connection
         self._real, self._ours, self._seed = real, ours, seed
         self._draw = Draw(seed)
         self._history = []
@@ -69,7 +73,16 @@ class Run:
             return [sent.normal(item) for sent, item in zip(queued, reply[1], strict=True)]
 
         end = Sent([b"EXEC"], normal) if self._draw.chance(0.95) else Sent([b"DISCARD"])
-        return [Sent([b"MULTI"]), *(Sent(sent.words) for sent in queued), end]
+        return [*self._before_multi(), Sent([b"MULTI"]), *(Sent(sent.words) for sent in queued), end]
+
+    def _before_multi(self):
+        draw = self._draw
+        if not self._has_connection or draw.chance(0.5):
+            return []
+        between = self._command()
+        keys = [word for word in between.words if word in ALL_KEYS and draw.chance(0.8)]
+        last = draw.maybe(draw.one(b"UNWATCH", b"EXEC", b"DISCARD", b"WATCH", b"NONSENSE"), probability=0.2)
+        return [Sent([b"WATCH", draw.key(), *keys]), between, *(Sent([word]) for word in last)]
 
     def _command(self):
         draw = self._draw
