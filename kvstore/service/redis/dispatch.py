@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from enum import Enum
+from collections.abc import Callable, Iterator
+from enum import IntEnum
 from functools import partial
 from typing import Final, Protocol
 
@@ -15,6 +15,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
 from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
 from kvstore.service.redis.delivery import Delivery
+from kvstore.service.redis.gathering import Answered, Gathering
 from kvstore.service.redis.parcel import BATCHES_MAX, NotRun, Parcel, Replies, pack
 from kvstore.service.redis.runner import Runner
 from kvstore.service.redis.steps import OOM, STEP_BYTES_MAX, error_reply
@@ -32,7 +33,7 @@ class EndWait(Protocol):
         callback is not called any more, and an element that is being popped just now is lost."""
 
 
-class Mode(Enum):
+class Mode(IntEnum):
     READS = 0
     WRITES = 1
     WAITS = 2
@@ -74,7 +75,9 @@ class Dispatch:
         self._runner = runner
         # Each parcel under way has a session to itself, so a wait of any length holds back no other result.
         self._identities = Identities(backend, "Redis", 1)
-        self._gathered: dict[tuple[bytes, Mode], list[Job]] = {}
+        self._gatherings: dict[Mode, Gathering[Job]] = {
+            mode: Gathering(backend.runtime, partial(self._send_wave, mode)) for mode in (Mode.READS, Mode.WRITES)
+        }
 
     def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
         """See `Redis.run`."""
@@ -96,43 +99,34 @@ class Dispatch:
         return job.end_wait
 
     def _gather(self, job: Job) -> None:
-        if not self._gathered:
-            self._runtime.call_soon(self._send_gathered)
-        key = job.batch.home if job.batch.database == WINDOW else prefix_of(job.batch.database)
-        self._gathered.setdefault((key, job.mode), []).append(job)
+        if job.mode is not Mode.WAITS:
+            self._gatherings[job.mode].add(job)
+        elif job.done is not None:
+            self._send_wave(job.mode, [job], lambda _: None)
 
-    def _send_gathered(self) -> None:
-        gathered, self._gathered = self._gathered, {}
-        for (key, mode), all_jobs in gathered.items():
-            jobs: list[Job] = []
-            byte_count = 0
-            for job in all_jobs:
-                if job.done is None and mode is Mode.WAITS:
-                    continue
-                is_full = len(jobs) == BATCHES_MAX or byte_count + job.byte_count > PARCEL_BYTES_MAX
-                if jobs and (is_full or mode is Mode.WAITS):
-                    self._send(key, mode, jobs, byte_count)
-                    jobs, byte_count = [], 0
-                jobs.append(job)
-                byte_count += job.byte_count
-            if jobs:
-                self._send(key, mode, jobs, byte_count)
+    def _send_wave(self, mode: Mode, wave: list[Job], on_answered: Answered) -> None:
+        by_key: dict[bytes, list[Job]] = {}
+        for job in wave:
+            batch = job.batch
+            by_key.setdefault(batch.home if batch.database == WINDOW else prefix_of(batch.database), []).append(job)
+        for key, jobs in by_key.items():
+            for part in _parts(jobs):
+                self._send(key, mode, part, on_answered)
 
-    def _send(self, key: bytes, mode: Mode, jobs: list[Job], byte_count: int) -> None:
+    def _send(self, key: bytes, mode: Mode, jobs: list[Job], on_answered: Answered) -> None:
         identity = None if mode is Mode.READS else self._identities.take()
-        batches = [job.batch for job in jobs]
-        parcel = Parcel(
-            self._backend.view.me, identity, batches, byte_count, jobs[0].began_s, mode is Mode.WAITS
-        )
-        deadline = max(job.deadline for job in jobs)
-        delivery = Delivery(
-            self._backend, self._runner, parcel, key, deadline, partial(self._on_end, parcel, jobs)
-        )
+        batches, byte_count = [job.batch for job in jobs], sum(job.byte_count for job in jobs)
+        parcel = Parcel(self._backend.view.me, identity, batches, byte_count, jobs[0].began_s)
+        done = partial(self._on_end, parcel, jobs, on_answered)
+        delivery = Delivery(self._backend, self._runner, parcel, key, max(job.deadline for job in jobs), done)
         if mode is Mode.WAITS:
-            jobs[0].delivery, parcel.gives_up = delivery, jobs[0].gives_up
+            parcel.may_wait, parcel.gives_up, jobs[0].delivery = True, jobs[0].gives_up, delivery
         delivery.send()
 
-    def _on_end(self, parcel: Parcel, jobs: list[Job], outcome: list[Replies] | KvError) -> None:
+    def _on_end(
+        self, parcel: Parcel, jobs: list[Job], on_answered: Answered, outcome: list[Replies] | KvError
+    ) -> None:
+        on_answered(len(jobs))
         if parcel.identity is not None:
             self._identities.release(parcel.identity)
         if not isinstance(outcome, KvError) and len(outcome) != len(jobs):
@@ -167,6 +161,17 @@ class Dispatch:
             self._runtime.call_later(PAUSE_S[reason], self._gather, job)
         else:
             self._gather(job)
+
+
+def _parts(jobs: list[Job]) -> Iterator[list[Job]]:
+    """Divides jobs into parcels."""
+    start = byte_count = 0
+    for end, job in enumerate(jobs):
+        if end > start and (end - start == BATCHES_MAX or byte_count + job.byte_count > PARCEL_BYTES_MAX):
+            yield jobs[start:end]
+            start, byte_count = end, 0
+        byte_count += job.byte_count
+    yield jobs[start:]
 
 
 def reply_for(error: BaseException) -> bytes:
