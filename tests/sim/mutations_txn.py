@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from kvstore.node.backup import cut
 from kvstore.node.txn import coordinator as transactions
 from kvstore.node.txn import resolver as recovery
 from kvstore.node.txn.coordinator import ShardReply
@@ -65,6 +66,20 @@ def backup_without_pause() -> Iterator[None]:
 
     kind = OPS[PAUSE]
     with patch.dict(OPS, {PAUSE: kind._replace(apply=pause)}):
+        yield
+
+
+@planted(
+    0,
+    "a partial backup does not look for transactions that only some of its shards have committed",
+    shown_by="tests/sim/test_backup.py::"
+    "test_a_partial_backup_passes_a_stuck_transaction_and_waits_for_a_half_done_one",
+)
+def partial_backup_tears() -> Iterator[None]:
+    async def never(*arguments: Any) -> bool:
+        return False
+
+    with patch.object(cut, "_is_half_done", never):
         yield
 
 

@@ -13,11 +13,11 @@ from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.meta import access
 from kvstore.store import commands
-from kvstore.store.txn.ops import DECIDE, Pause
+from kvstore.store.txn.ops import ASK, DECIDE, Pause
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.access_clients import bearer
-from tests.sim.bank import JSON, OPENING, Bank
+from tests.sim.bank import JSON, OPENING, Bank, put
 from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.test_access import ANN, secured
@@ -112,6 +112,38 @@ def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
     bank.script.network.sift = None
     found = backed_up(bank, N1)
     assert [found[account] for account in bank.accounts] == [OPENING - 1, OPENING + 1, OPENING]
+    bank.settle()
+
+
+def test_a_partial_backup_passes_a_stuck_transaction_and_waits_for_a_half_done_one() -> None:
+    bank = Bank()
+    script, is_half_done = bank.script, True
+
+    def sift(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        if isinstance(message, peer.ForwardWrite) and is_half_done and N2 in (source, target):
+            return None if {ASK, DECIDE} & set(_codes(message.command)) else message
+        return None if isinstance(message, peer.ForwardWrite) and message.shard == 2 else message
+
+    script.network.sift = sift
+    stuck = [bank.key_in(shard, "stuck-") for shard in range(3)]
+    bank.send(N1, [put(key, "1") for key in stuck])
+    bank.transfer(N3)
+    bank.wait_until_held(0, 1)
+    script.run_until(lambda: not bank.is_held(0), 1.0, "the first shard has carried the transfer out")
+
+    pending = script.send(N1, "POST", "/v1/backup?partial=1", b"", ACCEPT | {"KV-Timeout": "30s"})
+    script.run(10.0)
+    is_half_done = False
+    script.run_until(lambda: pending.is_done, 20.0, "the backup has begun")
+    cut = _decode(pending.response.body)  # type: ignore[union-attr]
+    assert cut["missing"] == [2]
+    assert script.replica(N1).machine.intents.prepared_count == 1
+    pages = (
+        ask(bank, N1, "GET", f"/v1/backup/{each['id']}?revision={each['revision']}") for each in cut["shards"]
+    )
+    found = {key.decode(): int(value) for page in pages for key, value, *_ in page["items"]}
+    assert found == {bank.accounts[0]: OPENING - 1, bank.accounts[1]: OPENING + 1}
+    script.network.sift = None
     bank.settle()
 
 
