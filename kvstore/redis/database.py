@@ -21,8 +21,8 @@ WRITTEN_RECORDS_MAX: Final = 50_000
 that must stay well below an election timeout."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
-"""Between two pauses. A unit of work is one record, or `_UNIT_BYTES` of its value: about 10 microseconds."""
-_UNIT_BYTES: Final = 4096
+"""Between two pauses. A unit of work is one record, or `UNIT_BYTES` of its value: about 10 microseconds."""
+UNIT_BYTES: Final = 4096
 _WRITE_OVERHEAD_BYTES: Final = 24
 """What a write takes in the log beside its key and value."""
 _REPLY_OVERHEAD_BYTES: Final = 6
@@ -94,14 +94,14 @@ class Database:
         if record is None:
             self.work += 1
             return None
-        self.work += 1 + len(record[0]) // _UNIT_BYTES
+        self.work += 1 + len(record[0]) // UNIT_BYTES
         if record[1] is not None and record[1] <= self.records.now_ms:
             self.drop_overdue(name, record[0])
             return None
         return record
 
     def store(self, name: bytes, value: bytes, deadline_ms: int | None) -> None:
-        """Writes a key. If that replaces a collection by something else, the caller calls `abandon`."""
+        """Writes a key. If that replaces a collection by something else, the caller calls `replace`."""
         if len(name) > self.limits.key_bytes_max:
             raise CommandError(
                 f"ERR the key has {len(name)} bytes, and key_bytes_max is {self.limits.key_bytes_max}"
@@ -122,6 +122,10 @@ class Database:
     def drop_overdue(self, name: bytes, value: bytes) -> None:
         self.drop(layout.key_of(name), value)
         self.overdue.append(name)
+
+    def replace(self, name: bytes, old_value: bytes) -> None:
+        """Call this before a key gets a value that owes nothing to its old one."""
+        self.abandon(old_value)
 
     def abandon(self, value: bytes) -> None:
         """Leaves the members of the key that had this value to the sweep."""
@@ -178,7 +182,7 @@ class Database:
 
     def get(self, key: bytes) -> bytes | None:
         record = self.records.get(key)
-        self.work += 1 if record is None else 1 + len(record[0]) // _UNIT_BYTES
+        self.work += 1 if record is None else 1 + len(record[0]) // UNIT_BYTES
         return None if record is None else record[0]
 
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:
@@ -192,7 +196,7 @@ class Database:
     def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False) -> list[Row]:
         """See `Records.scan`: only an empty answer means that there is no more."""
         rows = self.records.scan(start, end, limit, reverse)
-        self.work += 2 + len(rows) + sum(len(key) + len(value) for key, value, _ in rows) // _UNIT_BYTES
+        self.work += 2 + len(rows) + sum(len(key) + len(value) for key, value, _ in rows) // UNIT_BYTES
         return rows
 
     def pages(
@@ -234,7 +238,7 @@ class Database:
 
     def count_write(self, size_bytes: int, key: bytes | None = None) -> None:
         """A record reaches the log once however often it is written, so it counts with its largest size."""
-        self.work += 1 + size_bytes // _UNIT_BYTES
+        self.work += 1 + size_bytes // UNIT_BYTES
         size_bytes += _WRITE_OVERHEAD_BYTES
         if not self.written_bytes:
             self._counted_bytes.clear()

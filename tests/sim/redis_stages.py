@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.access.caller import UNRESTRICTED
 from kvstore.service.redis.batch import Batch, Multi, Watch
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
@@ -66,7 +67,10 @@ class Sent:
 
 
 def context_of(process: Any) -> Any:
-    return SimpleNamespace(deadline=process.runtime.now() + process.node.config.timeouts.request_s)
+    now = process.runtime.now()
+    return SimpleNamespace(
+        caller=UNRESTRICTED, started_s=now, deadline=now + process.node.config.timeouts.request_s
+    )
 
 
 class RedisScript(Script):

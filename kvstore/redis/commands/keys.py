@@ -89,7 +89,7 @@ def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: 
     if old := database.find(name):
         if not may_replace:
             return False
-        database.abandon(old[0])
+        database.replace(name, old[0])
     database.store(name, *record)
     return True
 

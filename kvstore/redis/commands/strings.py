@@ -54,7 +54,11 @@ def set_(database: Database, arguments: Arguments) -> Reply:
     old = database.find(name)
     if options.condition == (b"xx" if old is None else b"nx"):
         return answer
-    _replace(database, name, old, value, old[1] if old and options.expiry == b"keepttl" else deadline_ms)
+    if old is not None and options.expiry == b"keepttl":
+        database.abandon(old[0])
+        database.store_string(name, value, old[1])
+    else:
+        _replace(database, name, old, value, deadline_ms)
     return answer if options.wants_old else OK
 
 
@@ -99,7 +103,7 @@ def getex(database: Database, arguments: Arguments) -> Reply:
         return None
     deadline_ms = options.deadline_ms(database, "getex")
     if options.expiry and (deadline_ms, record[1]) != (None, None):
-        _replace(database, arguments[0], database.find(arguments[0]), record[0], deadline_ms)
+        _replace(database, arguments[0], None, record[0], deadline_ms)
     return record[0]
 
 
@@ -222,12 +226,12 @@ def _add(database: Database, name: bytes, increment: int) -> int:
 def _replace(
     database: Database, name: bytes, old: Record | None, value: bytes, deadline_ms: int | None
 ) -> None:
-    """`old` is what `find` gave."""
+    """`old` is what `find` gave, or None if the key stays the string that it was."""
     if deadline_ms is not None and deadline_ms <= database.records.now_ms:
         database.remove(name)
         return
     if old is not None:
-        database.abandon(old[0])
+        database.replace(name, old[0])
     database.store_string(name, value, deadline_ms)
 
 

@@ -71,7 +71,14 @@ class Group:
         if not writes and not replies:
             return None
         shape = WriteShrink if self.steps.is_disk_full else Write
-        return shape(term, self._overlay.snapshot.revision, self._overlay.guards, writes, replies)
+        return shape(
+            term,
+            self._overlay.snapshot.revision,
+            self._overlay.guards,
+            writes,
+            replies,
+            self._overlay.keeps(),
+        )
 
     def _take(self, task: Task) -> None:
         task.is_in_group = True

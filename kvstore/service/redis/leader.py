@@ -69,6 +69,7 @@ class Leader:
         self._waiters = Waiters()
         self._group: Group | None = None
         self._is_proposed = False
+        self._lost_races = 0
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
@@ -170,6 +171,8 @@ class Leader:
             # This resumes inside the loop that applies entries, which must not be held up.
             await self._backend.turns.next()
         self._is_working = False
+        if not self._has_ended:
+            self._avoid_starving(False)
 
     def _refuse_all(self, error: KvError) -> None:
         while self._queue:
@@ -199,9 +202,19 @@ class Leader:
             self._is_proposed = False
         if self.check_term():
             self._group, self._is_proposed = None, False
+            self._avoid_starving(not is_valid and failure is None and bool(steps.overlay.ordinary_keys))
             self._settle(group, is_valid, failure)
             if failure is not None:
                 await sleep(self._runtime, TICK_S)
+
+    def _avoid_starving(self, has_lost_race: bool) -> None:
+        """Steady writes to an ordinary key would make every group void that reads it. So they wait during the
+        next two groups at most: the first may still meet writes that are in the log already."""
+        self._lost_races = (self._lost_races + 1) % 3 if has_lost_race else 0
+        if self._lost_races:
+            self._replica.defer_writes()
+        else:
+            self._replica.resume_writes()
 
     async def _confirm(self, group: Group) -> bool:
         """Commits the group's op, or runs a read round. Returns False if the group is void."""
@@ -322,6 +335,7 @@ class Leader:
         self._has_ended = True
         self._on_end()
         replica = self._replica
+        replica.resume_writes()
         # A stopping node's replica still counts as the leader, so the router would bring the calls back here.
         is_stuck = replica.led_term == self._term and not self._router.shard_map.is_sealed(replica.shard)
         for task in sorted(self._tasks.values(), key=lambda task: task.place):

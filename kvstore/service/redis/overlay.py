@@ -8,11 +8,12 @@ from kvstore.node.replication.replica import Replica
 from kvstore.redis import layout
 from kvstore.redis.records import Row
 from kvstore.redis.replies import CommandError
+from kvstore.redis.window import CROSS_SLOT
 from kvstore.service.backend import Backend
 from kvstore.service.redis import messages
 from kvstore.service.redis.batch import WINDOW, Batch
 from kvstore.service.redis.parcel import NotRun
-from kvstore.service.redis.snapshot import Snapshot, record_of, revision_of
+from kvstore.service.redis.snapshot import Snapshot, has_attributes, record_of, revision_of
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.redis.ops import Record
 from kvstore.store.redis.space import prefix_of
@@ -51,6 +52,8 @@ class Overlay:
         record of messages with True."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
+        self.ordinary_keys: dict[bytes, None] = {}
+        """Those that the window's commands have read or written."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
@@ -121,10 +124,11 @@ class Overlay:
     def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
         """Only ordinary keys can lie in another shard, or be locked by a transaction."""
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
-            raise CommandError("CROSSSLOT Keys in request don't hash to the same slot")
+            raise CommandError(CROSS_SLOT)
         lock = self.snapshot.machine.intents.locks.get(key)
         if lock is not None and (is_write or lock.is_exclusive):
             raise Stopped(NotRun.LOCKED)
+        self.ordinary_keys[key] = None
 
     def publish(self, channel: bytes, message: bytes, /) -> int:
         if not self._is_writable:
@@ -175,6 +179,17 @@ class Overlay:
         """The messages come last, so that subscribers get them after the writes."""
         published = {key: (messages.pack(each), None) for key, each in self._published.items() if each}
         return self._writes | published if published else self._writes
+
+    def keeps(self) -> list[bytes]:
+        """The ordinary keys that were put, and not deleted before that: see `Write.keeps`."""
+        if not self.ordinary_keys:
+            return []
+        deleted = {key for key, before in self._effects if before is None}
+        return [
+            key
+            for key in self.ordinary_keys
+            if self._writes.get(key) and key not in deleted and has_attributes(self.snapshot.head(key))
+        ]
 
     def are_guards_current(self) -> bool:
         """Whether the replica still has the keys as the commands saw them, and no transaction writes them."""

@@ -14,6 +14,7 @@ from kvstore.service.redis.dispatch import Dispatch, EndWait, reply_for
 from kvstore.service.redis.runner import Runner
 from kvstore.service.redis.script_store import ScriptStore
 from kvstore.service.redis.scripts import Scripts
+from kvstore.service.redis.window import Window
 from kvstore.store.kv.queries import Revisions
 from kvstore.store.redis.space import prefix_of
 
@@ -24,7 +25,9 @@ class Redis:
         self.scripts = Scripts(backend)
         runner = Runner(backend, self.scripts.ask)
         self.on_forwarded = runner.on_forwarded
-        self._script_store = ScriptStore(backend, Dispatch(backend, runner))
+        dispatch = Dispatch(backend, runner)
+        self._script_store = ScriptStore(backend, dispatch)
+        self._window = Window(backend, dispatch)
 
     def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
         """Runs the first steps of a batch, each at most once, and calls `done` with their encoded replies.
@@ -36,6 +39,8 @@ class Redis:
         except KvError as error:
             done([reply_for(error)] * len(batch.steps))
             return lambda wants_reply=False: None
+        if batch.database == WINDOW:
+            return self._window.run(context, batch, done)
         return self._script_store.run(batch, context.deadline, done)
 
     def revision(
@@ -53,6 +58,9 @@ class Redis:
             elif error is not None:
                 done(None, reply_for(error))
 
+        if database == WINDOW and (refusal := self._window.check_watch(context, home)):
+            done(None, refusal)
+            return
         router, key = self._backend.router, home if database == WINDOW else prefix_of(database)
         router.read_then(
             router.shard_of(key), ("revision",), "linearizable", context.deadline, on_read, None, key

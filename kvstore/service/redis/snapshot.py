@@ -102,5 +102,9 @@ def record_of(head: bytes | None) -> Record | None:
     return value, attributes.deadline_ms
 
 
+def has_attributes(head: bytes | None) -> bool:
+    return head is not None and head[0] != 0
+
+
 def revision_of(head: bytes | None) -> int:
     return 0 if head is None else unpack_head(head)[1]

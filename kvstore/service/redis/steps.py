@@ -6,15 +6,19 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvstore.errors import Fatal, Unavailable
+from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.replication.replica import Replica
 from kvstore.redis import layout
 from kvstore.redis.database import Database, Limits
 from kvstore.redis.execution import run_command, run_multi
 from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, encode
+from kvstore.redis.table import lookup
+from kvstore.redis.window import WindowDatabase
+from kvstore.reserved import RESERVED
 from kvstore.runtime.promises import Promise
 from kvstore.service.backend import Backend
+from kvstore.service.guard import check_duration
 from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
 from kvstore.service.redis.overlay import Overlay, Stopped
 from kvstore.service.redis.parcel import NotRun, Replies
@@ -31,6 +35,7 @@ STEP_BYTES_MAX: Final = 14 << 20
 REPLY_OVERHEAD_BYTES: Final = 8
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+_READ_ONLY: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
 
 T = TypeVar("T")
 AskLua = Callable[[ShardId, Any], Promise[Any]]
@@ -137,9 +142,19 @@ class Steps:
         if is_flushing:
             raise Stopped(NotRun.FLUSHING)
         self._database_number = batch.database
+        if batch.database == WINDOW:
+            return WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, _READ_ONLY)
         database = Database(overlay, self._limits, batch.protocol)
         database.keeps_scripts = batch.database == 0
         return database
+
+    def _check_put(self, value_bytes: int, ttl_ms: int) -> None:
+        """The limits of ordinary keys."""
+        try:
+            self._backend.guard.check_bytes("the value", "value_bytes_max", value_bytes)
+            check_duration(ttl_ms, "the time to live", 0, self._backend.limits.ttl_ms_max)
+        except KvError as error:
+            raise CommandError(f"ERR {error}") from error
 
     def _run_step(self, database: Database, step: Step) -> Work[bytes | Blocked]:
         """A step that fails or is stopped leaves no effects."""
@@ -192,6 +207,12 @@ class Steps:
 
     def _run_multi(self, database: Database, multi: Multi) -> Work[bytes]:
         overlay = self.overlay
+        if self._database_number == WINDOW:
+            # After a split some keys may lie in another shard, and then no command may run.
+            for words in multi.commands:
+                for key in () if isinstance(words, bytes) else lookup(words).keys(words):
+                    overlay.get(key)
+                    yield from database.pace(1)
         for watch in multi.watches:
             # This guards the key, and deletes it if it is overdue, which then counts as a change.
             database.written_bytes = 0

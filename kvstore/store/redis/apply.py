@@ -21,11 +21,14 @@ def _apply_write(batch: WriteBatch, op: Write) -> Result:
     if _is_void(batch, op) or not all(batch.sessions.is_new(identity) for identity, _ in replies):
         return [OK, batch.revision, True]
     batch.share_revision(True)
+    keeps = set(op.keeps)
     for key, record in op.writes.items():
         old = batch.head(keys.HEAD + key)
         if record is not None:
             value, deadline_ms = record
             attributes = NO_ATTRIBUTES if deadline_ms is None else Attributes(None, None, deadline_ms)
+            if old is not None and key in keeps:
+                attributes = records.value_and_attributes(old)[1]._replace(deadline_ms=deadline_ms)
             mvcc.write_head(batch, key, old, value, attributes)
         elif old is not None:
             mvcc.remove(batch, key, CHANGE_DELETE, old)

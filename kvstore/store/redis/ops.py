@@ -40,6 +40,8 @@ class Write(BaseOp, frozen=True, tag=WRITE):
     """None deletes the key. Being a map, this cannot name a key twice."""
     replies: list[tuple[RequestIdentity, bytes]]
     """Each is stored whole, whatever the limits of sessions: it may hold a value that the op deletes."""
+    keeps: list[Key] = []
+    """The written keys that keep their lease and content type. Only ordinary keys have those."""
 
     def problem(self) -> str | None:
         requests = {(identity.session, identity.sequence) for identity, _ in self.replies}
