@@ -6,6 +6,8 @@
     n                       the last id given to a collection
     g, id                   a dropped collection whose members are still to be deleted
     p                       published messages
+    f                       a flush is under way
+    x, y                    loaded scripts, in database 0
 
 A hash has 6 bytes and an id 8, both big-endian.
 """

@@ -22,7 +22,15 @@ def _trim(draw):
     return [threshold[0], *draw.maybe("="), threshold[1], *extra]
 
 
-@generates("xadd", weight=8)
+def _without_stale_error(reply):
+    """If the sequence of `MS-*` would overflow, Redis chooses its text by an `errno` that it has not set."""
+    if reply[0] != "-":
+        return reply
+    usual = b"The ID specified in XADD is equal or smaller than the target stream top item"
+    return "-", reply[1].replace(b"Elements are too large to be stored", usual)
+
+
+@generates("xadd", weight=8, normal=_without_stale_error)
 def xadd(draw, name):
     ms = draw.one(draw.randint(0, 60), 60, 61)
     id_ = _id(draw, *[f"{ms}-*"] * 6) if draw.chance(0.995) else f"{_LAST}-{_LAST}"
