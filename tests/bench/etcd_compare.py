@@ -76,7 +76,7 @@ class Running:
 
 @dataclass
 class System:
-    """One of the compared systems. `api` is etcd or kvstore; `samples` are keyed by case."""
+    """One of the compared systems. `api` is as in `load.go`; `samples` are keyed by case."""
 
     name: str
     api: str
@@ -146,11 +146,11 @@ def our_cluster(shards: int, source: Path, directory: Path, etcd: bool = False) 
         yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)))
 
 
-def measure(load: Load, system: System, running: Running, cases: Sequence[str], seconds: float) -> None:
+def measure(load: Load, system: System, running: Running, cases: dict[str, tuple[str, int]], seconds: float) -> None:
     """Fill the keys, then run every case once."""
     load.fill(system.api, running.address)
-    for case in cases:
-        run = partial(load.measure, system.api, running.address, *CASES[case])
+    for case, (kind, callers) in cases.items():
+        run = partial(load.measure, system.api, running.address, kind, callers)
         run(WARM_UP_S)
         cpu_before_s = running.cpu_s()
         operations, took_s, p50_ms, p99_ms = run(seconds)
@@ -164,10 +164,10 @@ def report(systems: Sequence[System], cases: Sequence[str]) -> None:
     """Medians over the rounds, and the ratios of the rates in each round, with their spread."""
     for case in cases:
         print(f"\n{case}")
-        for system in systems:
+        for system in (each for each in systems if case in each.samples):
             samples = system.samples[case]
             line = f"  {system.name:<14} {Sample(*map(statistics.median, zip(*samples, strict=True)))}"
-            for peer in system.peers:
+            for peer in (each for each in system.peers if case in each.samples):
                 pairs = zip(samples, peer.samples[case], strict=True)
                 ratios = sorted(own.per_s / theirs.per_s for own, theirs in pairs)
                 line += f"  {statistics.median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f}) of {peer.name}"
@@ -232,7 +232,7 @@ def main() -> None:
             # Reverse the order in every other round, so that a machine that slows down favours no system.
             for system in systems if number % 2 == 0 else reversed(systems):
                 with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
-                    measure(load, system, running, options.cases, options.seconds)
+                    measure(load, system, running, {case: CASES[case] for case in options.cases}, options.seconds)
     report(systems, options.cases)
     if options.json:
         options.json.write_text(json.dumps({system.name: _plain(system) for system in systems}, indent=1))

@@ -1,4 +1,4 @@
-// One load for both stores, from the same kind of client: etcd by its own client (gRPC), kvstore by net/http.
+// One load for all stores, from the same kind of client: etcd by its own client (gRPC), kvstore by net/http.
 // load.py builds and runs it. It prints one line of JSON, and fails at the first call that does not succeed.
 package main
 
@@ -111,6 +111,9 @@ func (k kvstore) putAll(keys []string) error {
 }
 
 func connect(api, address string, callers int) store {
+	if api == "redis" {
+		return connectRedis(address, callers)
+	}
 	if api != "etcd" {
 		transport := &http.Transport{MaxIdleConnsPerHost: callers, DisableCompression: true}
 		return kvstore{&http.Client{Timeout: timeout, Transport: transport}, "http://" + address}
@@ -145,9 +148,9 @@ func must(err error) {
 }
 
 func main() {
-	api := flag.String("api", "kvstore", "kvstore or etcd")
+	api := flag.String("api", "kvstore", "kvstore, etcd or redis")
 	address := flag.String("address", "", "HOST:PORT")
-	kind := flag.String("kind", "put", "put, get, batch, or fill to write every key once")
+	kind := flag.String("kind", "put", "put, get, batch, fill to write every key once, or one of load_redis.go")
 	callers := flag.Int("callers", 64, "calls at the same time")
 	keyCount := flag.Int("keys", 100_000, "a multiple of 100")
 	seconds := flag.Float64("seconds", 3, "length of the run")
@@ -172,6 +175,9 @@ func main() {
 		call = func() error { return target.get(keys[rand.IntN(len(keys))]) }
 	case "batch":
 		call, operations = func() error { return target.putAll(batches[rand.IntN(len(batches))]) }, batchSize
+	case "put":
+	default:
+		call, operations = target.(redis).callOf(*kind, keys)
 	}
 	start := time.Now()
 	durations := measure(call, *callers, *seconds)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ETCD_VERSION = "v3.7.5"
-SOURCE = Path(__file__).with_suffix(".go")
+SOURCES = ("load.go", "load_redis.go")
 
 
 class Measured(NamedTuple):
@@ -25,14 +25,21 @@ class Load:
             raise SystemExit("this benchmark needs Go, to build etcd and its client")
         self._directory = directory
         self._keys = keys
-        self.etcd = directory / f"etcd-{ETCD_VERSION}"
-        if not self.etcd.exists():
+        if not (directory / "load").exists():
             directory.mkdir(parents=True, exist_ok=True)
             (directory / "go.mod").write_text("module load\n")
+            self._go("get", f"go.etcd.io/etcd/client/v3@{ETCD_VERSION}")
+        for source in SOURCES:
+            shutil.copy(Path(__file__).with_name(source), directory)
+        self._go("build", "-o", "load", *SOURCES)
+
+    @property
+    def etcd(self) -> Path:
+        binary = self._directory / f"etcd-{ETCD_VERSION}"
+        if not binary.exists():
             self._go("get", f"go.etcd.io/etcd/server/v3@{ETCD_VERSION}")
-            self._go("build", "-o", str(self.etcd), "go.etcd.io/etcd/server/v3")
-        shutil.copy(SOURCE, directory)
-        self._go("build", "-o", "load", SOURCE.name)
+            self._go("build", "-o", str(binary), "go.etcd.io/etcd/server/v3")
+        return binary
 
     def fill(self, api: str, address: str) -> None:
         self._run(api, address, "-kind=fill")

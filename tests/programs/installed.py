@@ -49,6 +49,16 @@ def kubernetes():
     return place / "env/bin"
 
 
+def redis_py(version):
+    """The unpacked source package of redis-py, which has its tests."""
+    with _place(f"redis-py-{version}") as place:
+        if not (place / "tests").exists():
+            only_source = ["--no-deps", "--no-binary", "redis", f"redis=={version}"]
+            _run(sys.executable, "-m", "pip", "download", "--quiet", *only_source, cwd=place)
+            _run("tar", "--strip-components=1", "-xf", f"redis-{version}.tar.gz", cwd=place)
+    return place
+
+
 @contextmanager
 def _place(name):
     """One worker at a time may install."""

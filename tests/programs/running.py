@@ -6,19 +6,21 @@ import signal
 import subprocess
 import threading
 import time
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 
 WAIT_S = 120.0
 
 
 class Program:
-    """A process in the background. Leaving the context kills it. Its errors go to `log`, or to the test's."""
+    """A process in the background. Leaving the context kills it. Its errors go to `log`, or to the test's.
+    With `start_new_session`, its children are killed with it."""
 
     def __init__(self, command, log=None, **options):
         with open(log, "ab") if log else nullcontext() as errors:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, **options
             )
+        self._has_own_session = options.get("start_new_session", False)
         self._lines = queue.SimpleQueue()
         threading.Thread(target=self._read, daemon=True).start()
 
@@ -58,6 +60,9 @@ class Program:
         self.process.send_signal(signal.SIGCONT)
 
     def kill(self):
+        if self._has_own_session:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
         self.process.kill()
         self.process.wait()
         self.process.stdin.close()

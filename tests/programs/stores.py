@@ -15,35 +15,55 @@ SETTINGS = {"placement": {"moves_max": 0}}
 
 
 class Nodes(ExitStack):
-    """`addresses` are those of the etcd ports. They stay the same through `restore_into`."""
+    """`addresses` are those of the `port`. They stay the same through `restore_into`."""
+
+    port = "etcd"
+    stored_prefix = STORED_PREFIX
+    settings = SETTINGS
 
     def __init__(self, directory):
         super().__init__()
         self._directory = directory
-        self.cluster = self._start(LocalCluster(directory / "first", shards=2, settings=SETTINGS, etcd=True))
-        self.addresses = list(self.cluster.etcd.values())
+        self.cluster = self._start(self._new_cluster("first", shards=2))
+        self._addresses = getattr(self.cluster, self.port)
+        self.addresses = list(self._addresses.values())
+
+    @staticmethod
+    def answers(address):
+        return post(address, "/v3/kv/range", {"key": "AA=="})
+
+    def _new_cluster(self, name, shards):
+        return LocalCluster(self._directory / name, 3, shards, self.settings, **{self.port: True})
 
     def _start(self, cluster):
         self.enter_context(cluster).start()
         cluster.wait_until_served(START_S)
-        for address in cluster.etcd.values():
-            eventually(lambda address=address: post(address, "/v3/kv/range", {"key": "AA=="}))
+        for address in getattr(cluster, self.port).values():
+            eventually(lambda address=address: self.answers(address))
         return cluster
 
     def follower(self):
         """The address of a node that does not lead the key space's shard."""
         leader = self._leader()
-        return next(address for name, address in self.cluster.etcd.items() if name != leader)
+        return next(address for name, address in self._addresses.items() if name != leader)
 
-    def kill_leader(self):
-        """Returns at once, so the next calls meet the election."""
-        self.heal()
+    def leader(self):
+        return self._addresses[self._leader()]
+
+    def kill_leader(self, spared=None):
+        """Returns at once, so the next calls meet the election. `spared` is as in `heal`."""
+        self.heal(spared)
         self.cluster.kill(self._leader())
 
-    def heal(self):
+    def heal(self, spared=None):
+        """Start the dead nodes. If the node with the address `spared` leads, another takes over."""
         self.cluster.complain_about_dead()
         self.cluster.start()
         self.cluster.wait_until_served(START_S)
+        others = [name for name, address in self._addresses.items() if address != spared]
+        while self._leader() not in others:
+            # This fails while the successor is still catching up.
+            kvctl(self.cluster, "shard", "transfer", str(self._explain()["shard"]), "--to", others[0])
 
     def split(self):
         """Double the shards, and wait until the key space lies in a child."""
@@ -54,13 +74,13 @@ class Nodes(ExitStack):
         assert self._explain()["shard"] != parent
 
     def restore_into(self, shards):
-        """Replace the cluster with a new one that has its backup, and its etcd addresses."""
+        """Replace the cluster with a new one that has its backup, and its `addresses`."""
         old, backup = self.cluster, str(self._directory / "backup")
         self._kvctl("backup", "create", backup)
-        new = LocalCluster(self._directory / "restored", shards=shards, etcd=True)
-        for name, address in old.etcd.items():
-            new.config.write_text(new.config.read_text().replace(new.etcd[name], address))
-        new.etcd = old.etcd
+        new = self._new_cluster("restored", shards)
+        for name, address in getattr(new, self.port).items():
+            new.config.write_text(new.config.read_text().replace(address, self._addresses[name]))
+        setattr(new, self.port, self._addresses)
         old.close()
         self.cluster = self._start(new)
         self._kvctl("backup", "restore", backup)
@@ -73,7 +93,7 @@ class Nodes(ExitStack):
         return eventually(lambda: self._explain()["leader"])
 
     def _explain(self):
-        key = urllib.request.quote(STORED_PREFIX, safe="")
+        key = urllib.request.quote(self.stored_prefix, safe="")
         return self.cluster.get(self.cluster.running()[0], f"/v1/keys/{key}/explain")
 
 

@@ -1,0 +1,66 @@
+"""A pytest plugin for redis-py's own tests, which says why a test cannot pass here.
+
+Most reasons are found by running the test: it counts as left out if the server has refused one of its commands
+as unknown, and that command is in `NOT_BUILT`. The other reasons name their tests.
+"""
+
+import os
+import re
+from collections import Counter
+
+import pytest
+from redis._parsers.base import BaseParser
+
+NOT_BUILT = {
+}
+"""Maps a reason to the commands that it explains."""
+
+DIFFERENCES = {
+}
+"""Maps a reason to the tests that it explains."""
+
+EVERYWHERE = {
+}
+"""Likewise for the tests that fail with a real Redis 7.0 too."""
+
+_UNKNOWN = re.compile(r"unknown command '(?P<name>[^']+)'|unknown subcommand '(?P<sub>[^']+)'. Try (?P<of>\w+)")
+_refused = []
+_reasons = Counter()
+
+
+@pytest.fixture(autouse=True)
+def note_refusals(monkeypatch):
+    parse_error = BaseParser.parse_error.__func__
+
+    def noted(cls, response):
+        if found := _UNKNOWN.search(response):
+            _refused.append((found["name"] or f"{found['of']}|{found['sub']}").upper())
+        return parse_error(cls, response)
+
+    _refused.clear()
+    monkeypatch.setattr(BaseParser, "parse_error", classmethod(noted))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.failed and (reason := _reason_for(item.originalname)):
+        _reasons[reason] += report.when != "teardown"
+        report.outcome, report.longrepr = "skipped", (item.nodeid, 0, reason)
+    return report
+
+
+def _reason_for(test):
+    tables = [(EVERYWHERE, [test])]
+    if os.environ["SERVER"] == "nodes":
+        tables += [(NOT_BUILT, _refused), (DIFFERENCES, [test])]
+    for table, names in tables:
+        for reason, listed in table.items():
+            if set(names) & set(listed.split()):
+                return reason
+    return None
+
+
+def pytest_terminal_summary(terminalreporter):
+    for reason, count in _reasons.most_common():
+        terminalreporter.write_line(f"left out: {count:3} {reason}")

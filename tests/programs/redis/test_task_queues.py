@@ -1,0 +1,86 @@
+"""Celery, with the store as its broker and its backend, and RQ."""
+
+import time
+from datetime import timedelta
+
+import pytest
+import redis
+from celery import chord
+from rq import Queue, Retry, Worker
+
+from tests.programs.redis import tasks
+from tests.programs.redis.servers import url_of
+from tests.programs.running import WAIT_S, eventually
+
+TASKS = 1000
+KILLS = 5
+
+
+def test_celery_runs_a_task_a_countdown_and_a_chord_and_answers_a_ping(server, tmp_path):
+    with tasks.celery_worker(server.address, tmp_path) as app:
+        add, total, now = (app.tasks[name] for name in ("add", "total", "now"))
+        first = add.delay(1, 2)
+        assert first.get(WAIT_S) == 3
+        due = time.time() + 1
+        later = now.apply_async(countdown=1)
+        summed = chord(add.s(number, number) for number in range(20))(total.s())
+
+        server.disturb()
+
+        assert summed.get(WAIT_S) == 380
+        assert later.get(WAIT_S) >= due
+        assert app.control.ping(["w@test"], timeout=WAIT_S) == [{"w@test": {"ok": "pong"}}]
+        assert app.AsyncResult(first.id).result == 3
+        with pytest.raises(TypeError):
+            add.delay(1, "2").get(WAIT_S)
+
+
+def test_rq_runs_a_job_a_dependency_a_retry_and_a_delay(server, tmp_path):
+    with tasks.rq_worker(server.address, tmp_path, "--with-scheduler") as connection:
+        queue = Queue(connection=connection)
+        assert queue.enqueue(tasks.add, 1, 2).latest_result(timeout=int(WAIT_S)).return_value == 3
+        due = time.time() + 1
+        # The scheduler counts in whole seconds.
+        later = queue.enqueue_in(timedelta(seconds=2), tasks.now)
+        dependent = queue.enqueue(tasks.now, depends_on=later)
+        retried = queue.enqueue(tasks.fail_until_the_last_try, retry=Retry(2))
+
+        server.disturb()
+
+        failed = queue.enqueue(tasks.add, 1, "2")
+        eventually(lambda: dependent.is_finished and retried.is_finished and failed.is_failed)
+        assert due <= later.return_value() <= dependent.return_value()
+        assert retried.return_value() == "at last"
+        assert "TypeError" in failed.latest_result().exc_string
+        assert queue.failed_job_registry.get_job_ids() == [failed.id]
+        assert [worker.queue_names() for worker in Worker.all(connection)] == [["default"]]
+
+
+@pytest.mark.slow
+def test_celery_loses_no_task_through_five_kills(empty_nodes, tmp_path):
+    address = empty_nodes.follower()
+    with tasks.celery_worker(address, tmp_path) as app:
+        enqueue_through_kills(empty_nodes, address, app.tasks["record"].delay)
+
+
+@pytest.mark.programs
+def test_rq_loses_no_job_through_five_kills(empty_nodes, tmp_path):
+    address = empty_nodes.follower()
+    with tasks.rq_worker(address, tmp_path, "--worker-class", "rq.SimpleWorker") as connection:
+        queue = Queue(connection=connection)
+        enqueue_through_kills(empty_nodes, address, lambda *given: queue.enqueue(tasks.record, *given))
+
+
+def enqueue_through_kills(nodes, address, enqueue):
+    """Each kill comes in the midst of enqueueing and working. Every task must run exactly once."""
+    url, share = url_of(address), TASKS // KILLS
+    with redis.from_url(url) as client:
+        for number in range(TASKS):
+            if number % share == 0:
+                nodes.heal(address)
+            if number % share == share // 2:
+                eventually(lambda number=number: client.llen("done") > number - share // 2)
+                nodes.kill_leader(address)
+            enqueue(url, number)
+        eventually(lambda: client.llen("done") >= TASKS)
+        assert sorted(map(int, client.lrange("done", 0, -1))) == list(range(TASKS))
