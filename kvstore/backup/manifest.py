@@ -11,7 +11,7 @@ from kvstore.backup.blocks import Sum
 from kvstore.errors import Corrupt, Unsupported
 
 FORMAT: Final = 2
-"""The newest format. It adds etcd's keys and leases; a backup that can have none keeps format 1."""
+"""The newest format. It adds the keys of etcd and Redis; a backup that can have none keeps format 1."""
 MANIFEST: Final = "manifest.json"
 UNFINISHED: Final = "unfinished.json"
 """The manifest of a backup in progress. Its files have no sizes or checksums yet."""

@@ -28,16 +28,17 @@ from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
-from kvstore.reserved import ELECTIONS, ETCD, LOCKS, RESERVED
-from kvstore.runtime.promises import Promise, spawn
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS, RESERVED, prefix_end
+from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
 from kvstore.store import commands
 from kvstore.store.etcd.queries import State
-from kvstore.store.etcd.space import PREFIX, PREFIX_END
+from kvstore.store.etcd.space import PREFIX
 from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.redis.space import PREFIXES as DATABASES
 from kvstore.store.restore.ops import PinHistory, PinResult
 from kvstore.store.results import require_ok
 from kvstore.types import META_SHARD, ShardId
@@ -50,6 +51,8 @@ PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
 SERVES_S: Final = 5.0
 """A partial backup leaves out a shard that does not answer for this long, which outlasts an election."""
+_PUBLISHED: Final = frozenset(prefix + b"p" for prefix in DATABASES)
+"""The records that carry published messages to Redis' subscribers. A message is not delivered twice."""
 
 
 class CutShard(msgspec.Struct, frozen=True):
@@ -64,7 +67,7 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
 
     shards: list[CutShard]
     format: int = 1
-    """2 if the etcd port is in use. Ask for the pages in this format."""
+    """2 if the etcd port or the Redis port is in use. Ask for the pages in this format."""
     missing: list[int | str] = []
     """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
 
@@ -93,22 +96,32 @@ class Backups:
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
 
     async def _format_for(self, shards: list[CutShard], format_max: int, deadline: float) -> int:
-        router = self._router
-        home = router.shard_of(PREFIX)
-        shard = next((each for each in shards if home in router.shard_map.descendants_of(each.id)), None)
-        if shard is None:
+        async def has_keys(prefix: bytes) -> bool:
+            if (shard := self._shard_with(prefix, shards)) is None:
+                return False
+            # One of the two may be a record that is left out.
+            options = {"revision": shard.revision, "limit": 2, "keys_only": True}
+            page = await self._read(shard.id, ("scan", prefix, prefix_end(prefix), options), deadline)
+            return any(Row(*row).key not in _PUBLISHED for row in ScanPage(*page).rows)
+
+        for port, prefixes in (("etcd", (PREFIX,)), ("Redis", DATABASES)):
+            if any(await gather(spawn(has_keys(prefix)) for prefix in prefixes)):
+                if format_max < 2:
+                    raise Unsupported(
+                        f"the store has keys of the {port} port, which need backup format 2: take the backup "
+                        "with the kvctl of release 0.3.0 or later"
+                    )
+                return 2
+        if (shard := self._shard_with(PREFIX, shards)) is None:
             return 1
-        first = ("scan", PREFIX, PREFIX_END, {"revision": shard.revision, "limit": 1, "keys_only": True})
-        with _unless_split(shard.id):
-            has_keys = ScanPage(*(await router.read(shard.id, first, "linearizable", deadline)).value).rows
-            state = State(*(await router.read(shard.id, ("etcd_state",), "linearizable", deadline)).value)
-        if has_keys and format_max < 2:
-            raise Unsupported(
-                "the store has keys of the etcd port, which need backup format 2: take the backup with the "
-                "kvctl of release 0.3.0 or later"
-            )
-        # An open key space may have leases even if it has no keys.
-        return min(format_max, 2) if has_keys or state.history_limits is not None else 1
+        # An open key space of etcd may have leases even if it has no keys.
+        state = State(*await self._read(shard.id, ("etcd_state",), deadline))
+        return 1 if state.history_limits is None else min(format_max, 2)
+
+    def _shard_with(self, prefix: bytes, shards: list[CutShard]) -> CutShard | None:
+        """None if a partial backup leaves it out."""
+        home = self._router.shard_of(prefix)
+        return next((each for each in shards if home in self._router.shard_map.descendants_of(each.id)), None)
 
     async def _pinned_cut(
         self, deadline: float, is_partial: bool
@@ -158,7 +171,8 @@ class Backups:
     async def keys(
         self, context: Context, shard: ShardId, revision: int, after: bytes | None, backup_format: int = 1
     ) -> BackupPage:
-        """Return a shard's keys in order, without the keys that show the holders of locks and elections."""
+        """Return a shard's keys in order, without the keys that show the holders of locks and elections, and
+        without Redis' published messages."""
         await self._authorize(context, shard)
         check_revision(revision, "the revision")
         rows: list[Row] = []
@@ -171,6 +185,8 @@ class Backups:
             rows += read
             bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
             has_more, after = page.has_more, page.last_key
+        if self._backend.view.feature_level() >= RESERVED[REDIS].level:
+            rows = [row for row in rows if row.key not in _PUBLISHED]
         items = [_item(row, backup_format) for row in rows if not row.key.startswith((LOCKS, ELECTIONS))]
         return BackupPage(items, after if has_more else None)
 
@@ -195,10 +211,11 @@ class Backups:
         )
 
     async def _scan(self, context: Context, shard: ShardId, **options: object) -> ScanPage:
-        query = ("scan", b"", None, options)
+        return ScanPage(*await self._read(shard, ("scan", b"", None, options), context.deadline))
+
+    async def _read(self, shard: ShardId, query: tuple[Any, ...], deadline: float) -> Any:
         with _unless_split(shard):
-            answer = await self._router.read(shard, query, "linearizable", context.deadline)
-        return ScanPage(*answer.value)
+            return (await self._router.read(shard, query, "linearizable", deadline)).value
 
 
 def _item(row: Row, backup_format: int) -> tuple[Any, ...]:

@@ -24,7 +24,7 @@ from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unav
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.node.replication.parts import ask_shards
-from kvstore.reserved import ETCD
+from kvstore.reserved import ETCD, REDIS
 from kvstore.runtime.promises import gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -35,6 +35,7 @@ from kvstore.store.etcd.space import PREFIX, TAG
 from kvstore.store.kv.ops import Put
 from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import Key
+from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops
 from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
 from kvstore.store.restore.queries import RestoreAnswer
@@ -103,6 +104,8 @@ class Restores:
                 await shards.put_keys(step.id, _rows(step, list[KeyRow]))
             case "etcd":
                 await shards.put_etcd_keys(step.id, _rows(step, list[EtcdRow]))
+            case "redis":
+                await shards.put_redis_records(step.id, _rows(step, list[RedisRow]))
             case "end":
                 await shards.end(step.id, _rows(step, list[RecordRow]))
             case "abort":
@@ -198,6 +201,15 @@ class _AllShards:
         if problem := op.problem():
             raise InvalidArgument(f"$.rows: {problem}")
         await self._write(self._router.shard_of(PREFIX), op)
+
+    async def put_redis_records(self, restore_id: bytes, rows: list[RedisRow]) -> None:
+        self._backend.guard.check_reserved(REDIS, "the backup's keys of Redis")
+        if problem := RedisRestore(restore_id, rows).problem():
+            raise InvalidArgument(f"$.rows: {problem}")
+        parts: dict[ShardId, list[RedisRow]] = {}
+        for row in rows:
+            parts.setdefault(self._router.shard_of(row.key), []).append(row)
+        await gather(spawn(self._write(shard, RedisRestore(restore_id, each))) for shard, each in parts.items())
 
     async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:
         """Open all shards. The caller must have received the answers to all earlier steps.

@@ -82,6 +82,21 @@ def test_runs_through_the_etcd_port_find_the_planted_bugs_and_nothing_else(
     assert sign in output
 
 
+@pytest.mark.parametrize(
+    ("mutant", "workload", "sign"),
+    [
+        ("reads-anywhere", "register", "not linearizable"),
+        *(("", workload, "ok: ") for workload in ("register", "counter", "queue")),
+    ],
+)
+def test_runs_through_the_redis_port_find_the_planted_bugs_and_nothing_else(
+    mutant: str, workload: str, sign: str, tmp_path: Path
+) -> None:
+    code, output = run("local", "kill-leader,pause", workload, "2-5", tmp_path, mutant, port="redis")
+    assert code == (VIOLATION if mutant else OK)
+    assert sign in output
+
+
 def test_replicas_that_differ_are_found_although_all_answers_are_right(tmp_path: Path) -> None:
     code, output = run("local", "kill-leader", "register", "2-5", tmp_path, "states-differ")
     assert code == VIOLATION

@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
-from kvstore.reserved import ETCD, RESERVED
+from kvstore.reserved import ETCD, REDIS, RESERVED
 
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
@@ -28,6 +28,15 @@ def records(driver: Driver) -> Iterator[list[Any]]:
         yield [row[:2] for row in rows]
         if after is None:
             return
+
+
+def redis_records(driver: Driver) -> Iterator[list[Any]]:
+    """Yields the present records of Redis' databases as `[key, value, content type]`. No scan shows them."""
+    for shard in driver.call(api_calls.fetch("POST", "/v1/backup?format=2"), None)["shards"]:
+        after: bytes | None = REDIS
+        while after is not None and after.startswith(REDIS):
+            rows, after = driver.call(page(shard["id"], after, shard["revision"], 2), None)
+            yield from (row[:3] for row in rows if row[0].startswith(REDIS))
 
 
 def page(

@@ -17,7 +17,7 @@ from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
 from kvstore.backup.manifest import BackupFile, encode
 from kvstore.cli import exit_codes
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, records, redis_records, restore_step
 from kvstore.cli.backup.sources import Source, no_progress
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
@@ -25,7 +25,7 @@ from kvstore.cli.progress import Progress
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.reserved import ELECTIONS, LOCKS
+from kvstore.reserved import ELECTIONS, LOCKS, REDIS
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
@@ -92,7 +92,7 @@ class Restorer:
             self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
         ):
             raise Failure(
-                "the backup is of a cluster that uses the etcd port, which needs feature level 2",
+                "the backup is of a cluster that uses the etcd or the Redis port, which needs feature level 2",
                 exit_codes.CHECK_FAILED,
                 "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
             )
@@ -124,7 +124,7 @@ class Restorer:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
                 for block in self._source.rows_of(part, on_block):
-                    for step, rows in _steps(block, part.clock_ms):
+                    for step, rows in _steps(block, part.clock_ms, self._manifest.format):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         sent.append(threads.submit(send, step, rows))
@@ -144,7 +144,8 @@ class Restorer:
             for item in stored
             if not item.key.startswith((LOCKS, ELECTIONS))
         )
-        return (count, digest) == _summary(islice(found, count + 1))
+        of_redis = redis_records(self._driver) if self._manifest.format > 1 else ()
+        return (count, digest) == _summary(islice(chain(found, of_redis), count + 1))
 
     def _summary_of_keys(self, leases: list[list[Any]]) -> tuple[int, int]:
         """Reads the rest of the backup, and returns the `_summary` of the keys that a restore writes."""
@@ -177,8 +178,12 @@ def _summary(rows: Iterable[list[Any]]) -> tuple[int, int]:
     return count, digest
 
 
-def _steps(block: list[Any], clock_ms: int) -> Iterator[tuple[str, list[Any]]]:
+def _steps(block: list[Any], clock_ms: int, backup_format: int) -> Iterator[tuple[str, list[Any]]]:
     """Yields the name and the rows of each request that restores the block."""
+    if backup_format > 1:
+        for rows in _slices([row for row in block if row[0].startswith(REDIS)]):
+            yield "redis", [[key, value, due and max(1, due - clock_ms)] for key, value, _, _, due in rows]
+        block = [row for row in block if not row[0].startswith(REDIS)]
     for rows in _slices([row for row in block if len(row) <= PLAIN_ROW_FIELDS]):
         yield "keys", [_with_ttl(row, clock_ms) for row in rows]
     for rows in _slices([row for row in block if len(row) > PLAIN_ROW_FIELDS]):

@@ -87,7 +87,7 @@ async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     errors=(404, 413, 501, 503, 504, 507),
 )
 async def restore(exchange: Exchange) -> None:
-    """Run one step of filling an empty store: begin, leases, keys, etcd, end or abort. MessagePack only."""
+    """Run one step of a restore: begin, leases, keys, etcd, redis, end or abort. MessagePack only."""
     step = bodies.decoded(_RESTORE_DECODER, exchange.request.body, 'an object with a "step", in MessagePack')
     exchange.reply(await exchange.service.restores.run(exchange, step))
 

@@ -1,0 +1,53 @@
+"""Restores the records of Redis' databases."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
+
+from kvstore.store.format import keys
+from kvstore.store.format.records import Attributes
+from kvstore.store.kv.mvcc import write_head
+from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
+from kvstore.store.redis.space import PREFIXES
+from kvstore.store.restore.ops import RestoreId
+from kvstore.store.results import CLOSED, OK, Ok, Result
+from kvstore.store.write_batch import WriteBatch
+
+REDIS_RESTORE: Final = 59
+
+
+class RedisRow(NamedTuple):
+    key: Key
+    """With the prefix of its database."""
+    value: bytes
+    ttl_ms: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None
+
+
+class RedisRestore(BaseOp, frozen=True, tag=REDIS_RESTORE):
+    """Adds records to a shard that this restore has closed. It skips those that exist.
+
+    It also skips a collection that has expired since an earlier attempt of the restore added it, because its
+    members are about to be swept."""
+
+    SPEC = Spec(level=2, result=Ok, runs=Runs.WHILE_CLOSED)
+    restore_id: RestoreId
+    rows: list[RedisRow]
+
+    def problem(self) -> str | None:
+        if not all(row.key.startswith(PREFIXES) for row in self.rows):
+            return f"expected keys below {PREFIXES[0].decode()} to {PREFIXES[-1].decode()}"
+        return None
+
+
+@applies(RedisRestore)
+def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Result:
+    if not batch.restoring.is_filled_by(op.restore_id):
+        return [CLOSED]
+    for key, value, ttl_ms in op.rows:
+        dropped = dropped_key(key, value)
+        if batch.head(keys.HEAD + key) is None and not (dropped and batch.head(keys.HEAD + dropped)):
+            deadline_ms = None if ttl_ms is None else min(batch.clock_ms + ttl_ms, INT64_MAX)
+            write_head(batch, key, None, value, Attributes(None, None, deadline_ms))
+    return [OK]

@@ -1,0 +1,66 @@
+"""The records of the Redis port in backups and restores."""
+
+import msgpack
+import pytest
+
+from kvstore.redis import layout
+from tests.support.api_node import ApiNode
+from tests.unit.ports.http.test_restore import REVISION, done, step
+
+DB3 = b"_redis/{db3}/"
+HEADER = bytes([layout.Kind.HASH]) + (7).to_bytes(layout.ID_BYTES)
+COLLECTION = [DB3 + layout.key_of(b"user"), HEADER, 60_000]
+DROPPED = [DB3 + layout.dropped_key(HEADER), b"", None]
+STRING = [b"_redis/{db15}/" + layout.key_of(b"name"), b"\0Ann", None]
+PUBLISHED = [DB3 + layout.PUBLISHED, b"\x90", None]
+
+
+def restored(*steps):
+    node = ApiNode()
+    restore_id = done(node, "begin", revision=REVISION)["id"]
+    for rows in steps:
+        done(node, "redis", restore_id, rows=rows)
+    done(node, "end", restore_id)
+    assert step(node, "redis", restore_id, rows=[STRING]).status == 503
+    return node
+
+
+def backed_up(node):
+    """Maps each key to its value and to whether it has a deadline."""
+    found = {}
+    for shard in node.ask("POST", "/v1/backup?format=2").content["shards"]:
+        target = f"/v1/backup/{shard['id']}?revision={shard['revision']}&format=2"
+        page = msgpack.unpackb(node.ask("GET", target, accept="application/msgpack").body)
+        found |= {key: (value, due is not None) for key, value, _, _, due in page["items"]}
+    return found
+
+
+def test_a_backup_has_the_records_and_their_deadlines_but_no_published_message():
+    node = restored([COLLECTION, STRING, PUBLISHED], [[STRING[0], b"\0a repeated step", None]])
+    assert backed_up(node) == {COLLECTION[0]: (HEADER, True), STRING[0]: (STRING[1], False)}
+
+
+def test_a_client_that_knows_only_format_1_is_refused_while_there_are_records():
+    node = restored([STRING])
+    assert node.ask("POST", "/v1/backup?format=2").content["format"] == 2
+    refusal = node.problem(node.ask("POST", "/v1/backup"), 501, "unsupported")
+    assert "keys of the Redis port, which need backup format 2" in refusal["detail"]
+    assert "format" not in restored([PUBLISHED]).ask("POST", "/v1/backup").content
+
+
+def test_a_collection_that_expired_during_an_earlier_attempt_does_not_return():
+    assert list(backed_up(restored([DROPPED], [COLLECTION]))) == [DROPPED[0]]
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("redis", [b"plain", b"", None]),
+        ("redis", [b"_redis/{db16}/k", b"", None]),
+        ("redis", [STRING[0], b"\0", 0]),
+        ("keys", [STRING[0], b"a user's value in an older backup", None, None, None]),
+    ],
+)
+def test_a_row_that_is_no_record_of_a_database_is_refused(name, row):
+    node = ApiNode()
+    assert step(node, name, done(node, "begin", revision=REVISION)["id"], rows=[row]).status == 400
