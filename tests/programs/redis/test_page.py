@@ -1,0 +1,44 @@
+"""The balancer and the settings of the page "Coming from Redis" let programs outlive their node."""
+
+import pytest
+from django.core.cache.backends.redis import RedisCache
+
+from chaos.targets.local import free_ports
+from tests.programs.redis import tasks
+from tests.programs.redis.servers import RedisNodes
+from tests.programs.running import WAIT_S, Program, eventually
+from tests.support.pages import ROOT, blocks_of
+
+pytestmark = pytest.mark.slow
+
+
+def block_in(language):
+    blocks = blocks_of((ROOT / "docs/guides/redis.md").read_text())
+    [text] = (block.text for block in blocks if block.language == language)
+    return text
+
+
+def test_programs_behind_the_balancer_outlive_the_death_of_each_node(empty_nodes, tmp_path):
+    cluster, address = empty_nodes.cluster, f"127.0.0.1:{free_ports(1)[0]}"
+    balancer = block_in("haproxy").replace("127.0.0.1:6379", address)
+    for number, name in enumerate(cluster.names, 1):
+        own = f"{cluster.redis[name]} check port {cluster.client[name].partition(':')[2]}"
+        balancer = balancer.replace(f"10.0.0.{number}:6379 check port 7401", own)
+    assert "10.0.0." not in balancer
+    (tmp_path / "haproxy.cfg").write_text(balancer)
+    settings = {}
+    exec(block_in("python").replace("127.0.0.1:6379", address), {}, settings)
+    cache = RedisCache(settings["CACHES"]["default"]["LOCATION"], {})
+
+    with Program(["haproxy", "-f", tmp_path / "haproxy.cfg"]):
+        eventually(lambda: RedisNodes.answers(address))
+        with tasks.celery_worker(address, tmp_path) as app:
+            app.conf.update({name: value for name, value in settings.items() if name.islower()})
+            for number, name in enumerate(cluster.names):
+                cache.set(name, number)
+                assert app.tasks["add"].delay(number, 1).get(WAIT_S) == number + 1
+                empty_nodes.heal()
+                eventually(lambda: all(map(RedisNodes.answers, empty_nodes.addresses)))
+                cluster.kill(name)
+                assert cache.get(name) == number
+            assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
