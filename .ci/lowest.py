@@ -11,6 +11,8 @@ PYPROJECT = Path(__file__).resolve().parent.parent / "pyproject.toml"
 BOUNDED = re.compile(r"(?P<name>[\w.-]+)(\[.*\])?>=(?P<lowest>[\w.]+)[^;]*(?P<marker>;.*)?")
 LINTERS = ("import-linter", "ruff")
 """Left out: no test needs the linters, and they would raise the versions of their dependencies."""
+REDIS_PROGRAMS = ("Flask-Caching", "Flask-Session", "celery", "django-redis", "rq")
+"""Left out likewise: no unit test needs them."""
 
 
 def main() -> int:
@@ -30,7 +32,7 @@ def requirements(project: dict[str, Any]) -> Iterator[str]:
         bounded = BOUNDED.fullmatch(requirement)
         if bounded is None:
             raise SystemExit(f"pyproject.toml: {requirement!r} has no lower bound, as in 'name>=1.2'")
-        if bounded["name"] not in LINTERS:
+        if bounded["name"] not in LINTERS + REDIS_PROGRAMS:
             yield f"{bounded['name']}=={bounded['lowest']}{bounded['marker'] or ''}"
 
 

@@ -209,7 +209,9 @@ class _AllShards:
         parts: dict[ShardId, list[RedisRow]] = {}
         for row in rows:
             parts.setdefault(self._router.shard_of(row.key), []).append(row)
-        await gather(spawn(self._write(shard, RedisRestore(restore_id, each))) for shard, each in parts.items())
+        await gather(
+            spawn(self._write(shard, RedisRestore(restore_id, each))) for shard, each in parts.items()
+        )
 
     async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:
         """Open all shards. The caller must have received the answers to all earlier steps.

@@ -32,7 +32,7 @@ for _module in (
     *("counters.apply", "counters.queries", "restore.apply", "restore.queries"),
     *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
-    "redis.apply",
+    *("redis.apply", "redis.restore"),
 ):
     import_module(f"{__name__}.{_module}")
 

@@ -146,7 +146,9 @@ def our_cluster(shards: int, source: Path, directory: Path, etcd: bool = False) 
         yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)))
 
 
-def measure(load: Load, system: System, running: Running, cases: dict[str, tuple[str, int]], seconds: float) -> None:
+def measure(
+    load: Load, system: System, running: Running, cases: dict[str, tuple[str, int]], seconds: float
+) -> None:
     """Fill the keys, then run every case once."""
     load.fill(system.api, running.address)
     for case, (kind, callers) in cases.items():
@@ -232,7 +234,9 @@ def main() -> None:
             # Reverse the order in every other round, so that a machine that slows down favours no system.
             for system in systems if number % 2 == 0 else reversed(systems):
                 with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
-                    measure(load, system, running, {case: CASES[case] for case in options.cases}, options.seconds)
+                    measure(
+                        load, system, running, {case: CASES[case] for case in options.cases}, options.seconds
+                    )
     report(systems, options.cases)
     if options.json:
         options.json.write_text(json.dumps({system.name: _plain(system) for system in systems}, indent=1))

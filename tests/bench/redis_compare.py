@@ -5,12 +5,12 @@
 
 Needs Go and redis-server. Redis is one process without a replica: once with `appendfsync always`, so that a
 write is on one disk before its answer, and once without any file. The store is three nodes with one shard and
-default settings, asked at the leader and at a follower. All are driven by `load.go`, with 2,000 keys and values
-of 64 bytes. Rounds are as in `etcd_compare.py`.
+default settings, asked at the leader and at a follower. All are driven by `load.go`, with 2,000 keys and
+values of 64 bytes. Rounds are as in `etcd_compare.py`.
 
-Cases: `put` and `get` (SET and GET), `lpush`, `hset` and `zadd` (into 2,000 collections) and `script` (INCR and
-PEXPIRE of one key) have 64 callers. `-1` means one caller, and `-16` pipelines of 16 commands, whose latency is
-that of the whole pipeline. The processor time leaves out the processes that run Lua for the store.
+Cases: `put` and `get` (SET and GET), `lpush`, `hset` and `zadd` (into 2,000 collections) and `script` (INCR
+and PEXPIRE of one key) have 64 callers. `-1` means one caller, and `-16` pipelines of 16 commands, whose
+latency is that of the whole pipeline. The processor time leaves out the processes that run Lua for the store.
 """
 
 import argparse
@@ -78,7 +78,10 @@ def main() -> None:
         print(f"round {number + 1} of {options.rounds}", flush=True)
         for system in systems if number % 2 == 0 else reversed(systems):
             cases = {case: CASES[case] for case in options.cases if system is not http or case in OF_HTTP}
-            with tempfile.TemporaryDirectory(dir=options.directory) as place, system.start(Path(place)) as running:
+            with (
+                tempfile.TemporaryDirectory(dir=options.directory) as place,
+                system.start(Path(place)) as running,
+            ):
                 measure(load, system, running, cases, options.seconds)
     report(systems, options.cases)
     report_shares(port)
@@ -86,7 +89,9 @@ def main() -> None:
 
 def report_shares(port: System) -> None:
     """The port's other cases, as shares of its own plain SET or GET."""
-    rates = {case: statistics.median(each.per_s for each in samples) for case, samples in port.samples.items()}
+    rates = {
+        case: statistics.median(each.per_s for each in samples) for case, samples in port.samples.items()
+    }
     print(f"\n{port.name}")
     for case, rate in rates.items():
         if case not in OF_HTTP and (plain := "get" if case == "get-16" else "put") in rates:

@@ -19,6 +19,7 @@ from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
@@ -153,6 +154,11 @@ OPS = {
     ),
     "etcd-restore-future": EtcdRestore(b"etcd", [EtcdRow(b"_etcd/{etcd}/b", b"", None, 2_001, 4, 2)]),
     "etcd-restore-end": backup_commands.EndRestore(b"etcd", True),
+    "redis-restore-not-begun": RedisRestore(b"redis", [RedisRow(b"_redis/{db0}/n", b"1", None)]),
+    "redis-empty": DeleteRange(b"", None),
+    "redis-restore-begin": backup_commands.BeginRestore(b"redis", 3_000),
+    "redis-restore": RedisRestore(b"redis", [RedisRow(b"_redis/{db0}/k123456a", b"\0v", 60_000)]),
+    "redis-restore-end": backup_commands.EndRestore(b"redis", True),
 }
 
 

@@ -92,7 +92,7 @@ class Restorer:
             self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
         ):
             raise Failure(
-                "the backup is of a cluster that uses the etcd or the Redis port, which needs feature level 2",
+                "the backup is of a cluster that uses the etcd or Redis port, which needs feature level 2",
                 exit_codes.CHECK_FAILED,
                 "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
             )

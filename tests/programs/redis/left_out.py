@@ -1,7 +1,7 @@
 """A pytest plugin for redis-py's own tests, which says why a test cannot pass here.
 
-Most reasons are found by running the test: it counts as left out if the server has refused one of its commands
-as unknown, and that command is in `NOT_BUILT`. The other reasons name their tests.
+Most reasons are found by running the test: it counts as left out if the server has refused one of its
+commands as unknown, and that command is in `NOT_BUILT`. The other reasons name their tests.
 """
 
 import os
@@ -11,19 +11,18 @@ from collections import Counter
 import pytest
 from redis._parsers.base import BaseParser
 
-NOT_BUILT = {
-}
+NOT_BUILT = {}
 """Maps a reason to the commands that it explains."""
 
-DIFFERENCES = {
-}
+DIFFERENCES = {}
 """Maps a reason to the tests that it explains."""
 
-EVERYWHERE = {
-}
+EVERYWHERE = {}
 """Likewise for the tests that fail with a real Redis 7.0 too."""
 
-_UNKNOWN = re.compile(r"unknown command '(?P<name>[^']+)'|unknown subcommand '(?P<sub>[^']+)'. Try (?P<of>\w+)")
+_UNKNOWN = re.compile(
+    r"unknown command '(?P<name>[^']+)'|unknown subcommand '(?P<sub>[^']+)'. Try (?P<of>\w+)"
+)
 _refused = []
 _reasons = Counter()
 

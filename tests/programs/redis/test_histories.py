@@ -1,9 +1,6 @@
 """Short chaos runs through the Redis port. The long ones are in `tests/integration/test_mutants.py`."""
 
 import asyncio
-import time
-
-import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import History

@@ -83,7 +83,7 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
             first.publish("news", published)
             heard = [int(subscriber.get_message(timeout=WAIT_S)["data"]) for _ in range(published + 1)]
             assert heard == list(range(published + 1))
-            assert not (popped.done() or read.done())
+            assert (popped.done(), read.done()) == (False, False)
             first.pipeline().rpush("jobs", "a", "b").xadd("events", {"n": 1}, "5-1").execute()
             assert (popped.result(WAIT_S)[1], first.lrange("jobs", 0, -1)) == (b"a", [b"b"])
             assert "5-1" in str(read.result(WAIT_S))
@@ -97,12 +97,16 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
         for client in (first, fifth):
             client.connection_pool.disconnect()
         assert content_of(fifth) == before
-        assert "still matches it" in kvctl(nodes.cluster, "backup", "restore", str(tmp_path / "backup")).stderr
+        assert (
+            "still matches it" in kvctl(nodes.cluster, "backup", "restore", str(tmp_path / "backup")).stderr
+        )
         assert fifth.evalsha(sha, 0) == len(MEMBERS)
         # A new collection must not get the id of a restored one.
         fifth.hset("new", "field", 1)
         assert fifth.hgetall("new") == {b"field": b"1"}
-        assert "has changed since" in kvctl(nodes.cluster, "backup", "restore", str(tmp_path / "backup")).stderr
+        assert (
+            "has changed since" in kvctl(nodes.cluster, "backup", "restore", str(tmp_path / "backup")).stderr
+        )
         with tasks.celery_worker(address, tmp_path) as app:
             assert [app.AsyncResult(each).get(WAIT_S) for each in (finished.id, waiting)] == [5, 7]
 
