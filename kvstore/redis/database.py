@@ -25,6 +25,8 @@ SLICE_WORK_MAX: Final = 500
 UNIT_BYTES: Final = 4096
 _WRITE_OVERHEAD_BYTES: Final = 24
 """What a write takes in the log beside its key and value."""
+_RESTORE_OVERHEAD_BYTES: Final = 128
+"""What the request that restores a record takes beside it. `limits.batch_bytes_max` must allow both."""
 _REPLY_OVERHEAD_BYTES: Final = 6
 """The least that RESP adds to a string."""
 _HEADER: Final = struct.Struct(">B8sQQqq")
@@ -186,6 +188,7 @@ class Database:
         return None if record is None else record[0]
 
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:
+        self.check_write(len(key) + len(value) + _RESTORE_OVERHEAD_BYTES)
         self.count_write(len(key) + len(value), key)
         self.records.put(key, value, deadline_ms)
 

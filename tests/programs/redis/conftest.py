@@ -36,13 +36,11 @@ def empty_nodes(redis_nodes):
 
 
 def pytest_generate_tests(metafunc):
-    """The runs on a real Redis are marked `programs`. The others are `slow`, unless the whole test is
-    marked."""
+    """The run with a kill is `slow`. The other two are marked `programs`."""
     if "server" in metafunc.fixturenames:
-        marks = () if metafunc.definition.get_closest_marker("programs") else pytest.mark.slow
-        ours = [pytest.param(name, marks=marks) for name in ("calm", "leader-killed")]
-        real = pytest.param("real-redis", marks=pytest.mark.programs)
-        metafunc.parametrize("server", [*ours, real], indirect=True)
+        others = [pytest.param(name, marks=pytest.mark.programs) for name in ("calm", "real-redis")]
+        killed = pytest.param("leader-killed", marks=pytest.mark.slow)
+        metafunc.parametrize("server", [killed, *others], indirect=True)
 
 
 @pytest.fixture

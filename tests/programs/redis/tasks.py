@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from contextlib import contextmanager
+from functools import cache
 
 import redis
 from celery import Celery, shared_task
@@ -33,12 +34,13 @@ def fail_until_the_last_try():
 
 
 def record(url, number):
-    with redis.from_url(url) as client:
-        client.rpush("done", number)
+    client_of(url).rpush("done", number)
 
+
+client_of = cache(redis.from_url)
 
 for task in (add, total, now, record):
-    shared_task(name=task.__name__)(task)
+    shared_task(name=task.__name__, ignore_result=task is record)(task)
 
 
 def celery_app(address):

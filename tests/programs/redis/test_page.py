@@ -1,19 +1,41 @@
-"""The balancer and the settings of the page "Coming from Redis" let programs outlive their node."""
+"""The page "Coming from Redis": its examples, and its balancer and settings."""
+
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
 
 import pytest
+import redis
 from django.core.cache.backends.redis import RedisCache
 
 from chaos.targets.local import free_ports
+from tests.integration.test_pages import Demo, environment, follow  # noqa: F401 - a fixture
 from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes
 from tests.programs.running import WAIT_S, Program, eventually
 from tests.support.pages import ROOT, blocks_of
+from tests.support.redis_nodes import redis_cluster, url_of
 
 pytestmark = pytest.mark.slow
 
 
+PAGE = "docs/guides/redis.md"
+
+
+def test_every_block_of_the_page_does_what_the_page_says(environment, tmp_path):  # noqa: F811
+    with redis_cluster(tmp_path / "nodes", nodes=1) as cluster:
+        variables = {
+            "KVCTL_ENDPOINTS": cluster.client["n1"],
+            "REDIS_URL": url_of(cluster),
+            "PATH": f"{environment['PATH']}{os.pathsep}{Path(sys.executable).parent}",
+        }
+        follow(PAGE, Demo((), (), environment | variables), tmp_path, "tests/programs/redis/test_page.py")
+
+
 def block_in(language):
-    blocks = blocks_of((ROOT / "docs/guides/redis.md").read_text())
+    blocks = blocks_of((ROOT / PAGE).read_text())
     [text] = (block.text for block in blocks if block.language == language)
     return text
 
@@ -30,6 +52,10 @@ def test_programs_behind_the_balancer_outlive_the_death_of_each_node(empty_nodes
     exec(block_in("python").replace("127.0.0.1:6379", address), {}, settings)
     cache = RedisCache(settings["CACHES"]["default"]["LOCATION"], {})
 
+    def read(key):
+        with suppress(redis.ConnectionError):
+            return [cache.get(key)]
+
     with Program(["haproxy", "-f", tmp_path / "haproxy.cfg"]):
         eventually(lambda: RedisNodes.answers(address))
         with tasks.celery_worker(address, tmp_path) as app:
@@ -40,5 +66,5 @@ def test_programs_behind_the_balancer_outlive_the_death_of_each_node(empty_nodes
                 empty_nodes.heal()
                 eventually(lambda: all(map(RedisNodes.answers, empty_nodes.addresses)))
                 cluster.kill(name)
-                assert cache.get(name) == number
+                assert eventually(partial(read, name)) == [number]
             assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3

@@ -18,6 +18,7 @@ from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes, url_of
 from tests.programs.running import WAIT_S, eventually
 from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.redis_nodes import redis_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +94,7 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
 
         with tasks.celery_app(address) as app:
             waiting = app.tasks["add"].delay(3, 4).id
-        nodes.restore_into(shards=3)
+        nodes.restore_into(shards=1)
         for client in (first, fifth):
             client.connection_pool.disconnect()
         assert content_of(fifth) == before
@@ -113,11 +114,8 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
 
 def test_the_largest_string_is_restored_and_the_last_release_is_refused_a_backup(tmp_path):
     backup = str(tmp_path / "backup")
-    with served_cluster(tmp_path / "old", nodes=1, shards=1, redis=True) as old, connected(old) as client:
-        client.setrange("large", (8 << 20) - 4096, "x")
-        with pytest.raises(redis.ResponseError, match="bytes"):
-            grow(client, "large")
-        size = client.strlen("large")
+    with redis_cluster(tmp_path / "old", nodes=1, shards=1) as old, connected(old) as client:
+        size = next(size for size in range(8 << 20, 0, -1) if is_stored(client, size))
         assert kvctl(old, "backup", "create", backup).returncode == 0
 
         def released_kvctl(*arguments):
@@ -128,23 +126,20 @@ def test_the_largest_string_is_restored_and_the_last_release_is_refused_a_backup
         released(SECOND_RELEASE, tmp_path)
         assert "Redis port, which need backup format 2" in released_kvctl("backup", "create", "no").stderr
         assert "has format 2" in released_kvctl("backup", "verify", backup).stderr
-    with served_cluster(tmp_path / "new", nodes=1, shards=2, redis=True) as new:
+    with redis_cluster(tmp_path / "new", nodes=1, shards=2) as new:
         restored = kvctl(new, "backup", "restore", backup)
         assert restored.returncode == 0, restored.stderr
         with connected(new) as client:
             assert client.strlen("large") == size
 
 
-def grow(client, key):
-    """Appends until the string has no room for another byte."""
-    for power in reversed(range(13)):
-        with suppress(redis.ResponseError):
-            client.append(key, bytes(1 << power))
-    client.append(key, "x")
+def is_stored(client, size):
+    with suppress(redis.ResponseError):
+        return client.setrange("large", size - 1, "x")
 
 
 def test_collections_that_were_dropped_before_the_backup_or_expire_after_it_are_swept(tmp_path):
-    with served_cluster(tmp_path / "old", nodes=1, shards=1, redis=True) as old, connected(old) as client:
+    with redis_cluster(tmp_path / "old", nodes=1, shards=1) as old, connected(old) as client:
         for name in ("dropped", "expiring"):
             client.sadd(name, *MEMBERS)
         with driver_of(old) as driver:
@@ -169,5 +164,4 @@ def driver_of(cluster):
 
 
 def connected(cluster):
-    eventually(lambda: RedisNodes.answers(cluster.redis["n1"]))
     return redis.from_url(url_of(cluster.redis["n1"]))

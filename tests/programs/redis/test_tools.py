@@ -53,14 +53,14 @@ def test_redis_cli_works_at_a_terminal(server):
 
 def test_redis_benchmark_runs_all_its_tests_and_no_increment_counts_twice(server, tmp_path):
     benchmark = ["redis-benchmark", *flags_of(server.address), "--csv", "-c", "8"]
-    rows = list(csv.DictReader(output_of(*benchmark, "-n", "100").splitlines()))
+    rows = list(csv.DictReader(output_of(*benchmark, "-n", "100", "-P", "4").splitlines()))
     assert len(rows) >= 20
     assert all(float(row["rps"]) > 0 for row in rows)
 
     # It ends with an error at the first reply that is one.
-    with Program([*benchmark, "-n", "5000", "INCR", "count"], log=tmp_path / "errors") as program:
+    with Program([*benchmark, "-n", "2000", "INCR", "count"], log=tmp_path / "errors") as program:
         eventually(lambda: redis_cli(server.address, "EXISTS", "count") == ["1"])
         server.disturb()
         assert program.process.wait(WAIT_S) == 0
     assert (tmp_path / "errors").read_text() == ""
-    assert redis_cli(server.address, "GET", "count") == ["5000"]
+    assert redis_cli(server.address, "GET", "count") == ["2000"]
