@@ -82,6 +82,8 @@ class Database:
         self.overdue: list[bytes] = []
         """The names of the keys that this step has deleted as overdue."""
         self.work = 0
+        self.freed_work = 0
+        """What was spent on the garbage of trees. The steps of one log entry share a bound on it."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """What each record has added to `written_bytes`."""

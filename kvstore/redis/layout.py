@@ -2,7 +2,7 @@
 
     k, hash, name           a key: its kind, then the string or a collection's header. It has the deadline.
     m, id, ...              a member of the collection with that id
-    s, id, ...              a second order of its members: by score in a sorted set, by position in a set
+    s, id, ...              a set's members by position, or the pages of a tree (`tree.py`)
     n                       the last id given to a collection
     g, id                   a dropped collection whose members are still to be deleted
     p                       published messages

@@ -5,8 +5,8 @@ position touches one page of each level, and nothing is ever scanned. The root l
 header, so a small collection has no other page. Pages split when they are full and go when they are empty;
 they are never merged.
 
-Removing a range only unlinks the subtrees within it. They become *garbage*, of which every write of the
-collection deletes a bounded part.
+Removing a range only unlinks the subtrees within it. They become *garbage*, of which later writes of the
+collection each delete a bounded part.
 """
 
 from bisect import bisect_left, bisect_right
@@ -24,7 +24,7 @@ from kvstore.redis.outcomes import Work
 PAGE_BYTES_MAX: Final = 2048
 """A larger item has a page to itself."""
 FREED_WORK_MAX: Final = 500
-"""How much garbage one write deletes: about this many records."""
+"""About this many records of garbage are deleted in one log entry, and as many more as its commands add."""
 INSERTED_ITEMS_MAX: Final = 500
 """Between two pauses."""
 _ENTRY_BYTES: Final = 16
@@ -181,6 +181,7 @@ class Tree:
         self._replace(top.root, start, stop, items, place, removed)
         self.header.size += len(items) - (stop - start)
         self.database.work += 2
+        self.database.freed_work -= 2 * (1 + len(items))
         while top.root.is_too_large():
             parts, top.root = _split(top.root, place), Page()
             self._link(top.root, slice(0, 0), parts, [self._new_number() for _ in parts])
@@ -236,15 +237,14 @@ class Tree:
     def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
         """Writes the changes and the header. `release` gets each item of the garbage that is deleted."""
         database, header, garbage = self.database, self.header, self._top.garbage
-        work = 0
-        while garbage and work < FREED_WORK_MAX:
+        while garbage and database.freed_work < FREED_WORK_MAX:
             work_before = database.work
             page = self._unlink(garbage.pop())
             garbage += page.children
             if release is not None and not page.children:
                 for item in page.entries:
                     release(item)
-            work += max((database.work - work_before) // 2, 1)
+            database.freed_work += max((database.work - work_before) // 2, 1)
             yield from database.pace()
         if garbage and not header.size and header.kind != Kind.STREAM:
             database.remove(header.name)

@@ -61,7 +61,7 @@ class Steps:
         self._limits = Limits(
             backend.limits.key_bytes_max, settings.reply_bytes_max, settings.write_bytes_max
         )
-        self._work = 0
+        self._work = self._freed_work = 0
         self._database_number = 0
         self.overlay = Overlay(backend, replica, is_writable=ask_lua is not None)
         self.is_disk_full = backend.router.is_read_only
@@ -162,7 +162,7 @@ class Steps:
         if self._is_flushing[self._database_number]:
             raise Stopped(NotRun.FLUSHING)
         mark, bytes_before, guard_count = overlay.mark(), overlay.byte_count, len(overlay.guards)
-        database.work = self._work
+        database.work, database.freed_work = self._work, self._freed_work
         if pause := database.pace(1):
             yield from pause
             overlay.read_clocks()
@@ -183,7 +183,7 @@ class Steps:
             log.exception("a Redis command failed unexpectedly")
             overlay.undo(mark)
             reply = error_reply(f"ERR internal error ({type(error).__name__}): nothing was written")
-        self._work = database.work
+        self._work, self._freed_work = database.work, database.freed_work
         if isinstance(reply, Blocked):
             return reply
         if isinstance(reply, Unfinished):

@@ -23,6 +23,7 @@ class MemoryServer:
         records = self._database.records
         records.now_ms = time.time_ns() // 1_000_000 - records.wall_offset_ms
         records.commit()
+        self._database.freed_work = 0
         return [read_reply(io.BytesIO(self._answer(words))) for words in commands]
 
     def _answer(self, words):

@@ -103,7 +103,7 @@ class MemoryRedis:
         self.database = Database(self.records, Limits(**limits), protocol)
 
     def __call__(self, *words):
-        self.database.written_bytes = 0
+        self.database.written_bytes = self.database.freed_work = 0
         return finish(call(self.database, as_words(words)))
 
 

@@ -36,6 +36,7 @@ def cost_of(redis, *words):
     """The reply, the records that were touched, the most of them between two pauses, and those written."""
     records = redis.records
     records.commit()
+    redis.database.freed_work = 0
     work, marks = call(redis.database, as_words(words)), [records.steps]
     try:
         while True:
@@ -73,6 +74,7 @@ def test_it_behaves_as_a_list_and_leaves_no_page_behind(small_pages, seed):
         items = [dice.randbytes(dice.choice([0, 3, 20, 200])) for _ in range(dice.choice([0, 1, 1, 40]))]
         changed = opened(redis, Kind.STREAM)
         changed.replace(start, stop, items)
+        redis.database.freed_work = 0
         finish(changed.save())
         model[start:stop] = items
         low, high = sorted(dice.randint(0, len(model)) for _ in range(2))
@@ -85,6 +87,7 @@ def test_it_behaves_as_a_list_and_leaves_no_page_behind(small_pages, seed):
     found.replace(0, found.size)
     finish(found.save())
     while (found := opened(redis, Kind.STREAM)).has_garbage:
+        redis.database.freed_work = 0
         finish(found.save())
     assert count_of(redis, layout.ORDER) == 0
 
@@ -220,6 +223,13 @@ def test_a_reply_that_is_too_large_is_refused_early(queue, words):
     with pytest.raises(TooLarge, match="reply_bytes_max"):
         queue(*words)
     assert queue.records.steps - steps < 20
+
+
+def test_the_commands_of_a_transaction_share_the_bound_on_freeing(ranking):
+    ranking("ZREMRANGEBYSCORE", "k", 1, 4990)
+    ranking.database.freed_work, before = 0, len(ranking.records.rows)
+    finish(run_multi(ranking.database, [[b"ZINCRBY", b"k", b"1", job(0)]] * 20))
+    assert 300 < before - len(ranking.records.rows) < 700
 
 
 def test_a_page_that_a_transaction_rewrites_counts_once():
