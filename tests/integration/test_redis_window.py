@@ -157,7 +157,10 @@ def test_scans_list_the_ordinary_keys_only(cluster, store, port):
     assert (port.keys("_r*"), list(port.scan_iter(_type="list"))) == ([], [])
     cursor, page = port.scan(0, count=100)
     assert (page, port.scan(cursor, count=100)) == (keys[:100], (0, keys[100:]))
-    with redis.Redis.from_url(url_of(cluster, "n3", 16)) as elsewhere, pytest.raises(redis.ResponseError, match="invalid cursor"):
+    with (
+        redis.Redis.from_url(url_of(cluster, "n3", 16)) as elsewhere,
+        pytest.raises(redis.ResponseError, match="invalid cursor"),
+    ):
         elsewhere.scan(cursor)
 
 
