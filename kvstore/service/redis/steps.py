@@ -82,9 +82,7 @@ class Steps:
         answer, term = None, snapshot.replica.led_term
         try:
             while True:
-                if self._ask_lua is not None and snapshot.replica.led_term != term:
-                    # A group of the next term may be using the shard's interpreter.
-                    raise Unavailable(f"this node no longer leads shard {snapshot.replica.shard}")
+                self._check_term(term)
                 snapshot.catch_up()
                 request = work.send(answer)
                 if request is PAUSE:
@@ -97,6 +95,12 @@ class Steps:
             return result
         except Fatal as error:
             raise snapshot.replica.read_failed(error) from error
+
+    def _check_term(self, term: int | None) -> None:
+        """A group must stop with its term, because one of the next may be using the shard's interpreter."""
+        replica = self.overlay.snapshot.replica
+        if self._ask_lua is not None and replica.led_term != term:
+            raise Unavailable(f"this node no longer leads shard {replica.shard}")
 
     def run(
         self, batch: Batch, after_step: Callable[[int], Work[None] | None] | None = None

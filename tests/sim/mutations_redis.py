@@ -1,0 +1,163 @@
+"""Planted bugs in the Redis port. They are hunted in the histories of `through_redis.py`, or by a staged test
+of `test_through_redis.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore import errors
+from kvstore.redis import layout
+from kvstore.redis.commands import scripts
+from kvstore.redis.database import Database
+from kvstore.redis.replies import Error
+from kvstore.service.redis import delivery, runner, script_store, steps
+from kvstore.service.redis.leader import Leader
+from kvstore.service.redis.overlay import Overlay
+from kvstore.service.redis.snapshot import Snapshot
+from kvstore.service.redis.subscriptions import Subscriptions
+from kvstore.store.redis import apply
+from kvstore.store.sessions import Sessions
+from tests.sim.plant import planted
+
+TESTS = "tests/sim/test_through_redis.py::"
+
+
+@planted(
+    0,
+    "a group is applied although a key that it read has changed",
+    shown_by=TESTS + "test_a_slow_script_does_not_bring_back_a_key_that_has_expired",
+)
+def redis_guards_ignored() -> Iterator[None]:
+    with patch.object(apply, "_is_void", lambda batch, op: op.term != batch.term):
+        yield
+
+
+@planted(
+    0,
+    "a group goes on, and is applied, in a later term",
+    shown_by=TESTS + "test_a_script_of_an_earlier_term_runs_again_and_sees_what_came_between",
+)
+def redis_term_not_checked() -> Iterator[None]:
+    is_void = apply._is_void
+
+    def in_any_term(batch, op):
+        return is_void(batch, replace(op, term=batch.term))
+
+    with (
+        patch.object(apply, "_is_void", in_any_term),
+        patch.object(Leader, "check_term", lambda leader: not leader._has_ended),
+        patch.object(steps.Steps, "_check_term"),
+    ):
+        yield
+
+
+@planted(23, "no replies are kept, so a batch that is sent again runs again", port="redis")
+def redis_kept_replies_not_used() -> Iterator[None]:
+    with patch.object(Sessions, "keep_decided"):
+        yield
+
+
+@planted(0, "a group without effects is answered without a read round", port="redis")
+def redis_no_read_round() -> Iterator[None]:
+    confirm = Leader._confirm
+
+    async def at_once(leader, group):
+        return group.op(leader._term) is None or await confirm(leader, group)
+
+    with patch.object(Leader, "_confirm", at_once):
+        yield
+
+
+@planted(0, "any replica answers a reading batch from its own state", port="redis")
+def redis_reads_are_stale() -> Iterator[None]:
+    read = runner.read
+
+    def stale(backend, replica, call):
+        read_then = backend.router.read_then
+        with patch.object(
+            backend.router,
+            "read_then",
+            lambda shard, query, _, *rest: read_then(shard, query, "stale", *rest),
+        ):
+            read(backend, replica, call)
+
+    with patch.object(runner, "read", stale):
+        yield
+
+
+@planted(0, "EXEC runs although a watched key has changed", port="redis")
+def redis_watch_ignored() -> Iterator[None]:
+    with patch.object(Snapshot, "has_changed", lambda *_: False):
+        yield
+
+
+@planted(0, "a key is read until the store removes it", port="redis")
+def redis_overdue_key_is_read() -> Iterator[None]:
+    with patch.object(Database, "find", lambda database, name: database.records.get(layout.key_of(name))):
+        yield
+
+
+@planted(0, "a write of unknown outcome is reported as not applied", port="redis")
+def redis_doubt_is_refusal() -> Iterator[None]:
+    with patch.object(delivery, "OutcomeUnknown", errors.Unavailable):
+        yield
+
+
+@planted(
+    0,
+    "the wait of a closed connection still pops",
+    shown_by=TESTS + "test_a_connection_that_is_closed_while_it_waits_takes_no_element",
+)
+def redis_cancelled_wait_pops() -> Iterator[None]:
+    with patch.object(delivery.Delivery, "end_wait"):
+        yield
+
+
+@planted(0, "a killed script keeps its writes", port="redis")
+def redis_killed_script_keeps_writes() -> Iterator[None]:
+    reply_of = scripts._reply_of
+
+    def without_undo(answer):
+        return Error(b"ERR nothing was written") if isinstance(answer, scripts.Killed) else reply_of(answer)
+
+    with patch.object(scripts, "_reply_of", without_undo):
+        yield
+
+
+@planted(0, "a node goes on using a script after SCRIPT FLUSH", port="redis")
+def redis_flushed_script_stays_cached() -> Iterator[None]:
+    find = script_store._Sources._find
+
+    async def cached(sources, sha):
+        cache = vars(sources._dispatch).setdefault("cache", {})
+        cache[sha] = cache.get(sha) or await find(sources, sha)
+        return cache[sha]
+
+    with patch.object(script_store._Sources, "_find", cached):
+        yield
+
+
+@planted(0, "only the last message of a group is published", port="redis")
+def redis_messages_overwrite_each_other() -> Iterator[None]:
+    all_writes = Overlay.all_writes
+
+    def last_only(overlay):
+        overlay._published = {key: messages[-1:] for key, messages in overlay._published.items()}
+        return all_writes(overlay)
+
+    with patch.object(Overlay, "all_writes", last_only):
+        yield
+
+
+@planted(0, "a subscription begins after the revision at which it was confirmed", port="redis")
+def redis_subscription_begins_late() -> Iterator[None]:
+    present = Subscriptions.present
+
+    async def late(subscriptions, deadline):
+        return [revision + 3 for revision in await present(subscriptions, deadline)]
+
+    with patch.object(Subscriptions, "present", late):
+        yield
