@@ -42,6 +42,15 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.ports.etcd.not_built",
         "kvstore.server.etcd_listener",
     ),
+    "tests.sim.redis_link (the socket of the Redis port)": (
+        "kvstore.server.redis_listener",
+        "kvstore.server.side_port",
+    ),
+    "tests.sim.interpreter (the Lua process)": (
+        "kvstore.lua.child",
+        "kvstore.lua.frames",
+        "kvstore.lua.process",
+    ),
     "tests.sim.cluster.Process (process: signals, memory, metrics' export, watchdog thread)": (
         "kvstore.server.main",
         "kvstore.runtime.allocator",
@@ -52,6 +61,9 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.node.__main__",
         "kvstore.http.single_request",
         "kvstore.server.scrape",
+        "kvstore.server.check",
+        "kvstore.server.measures",
+        "kvstore.runtime.stacks",
         "kvstore.server.process",
         "kvstore.node.disk.watchdog",
     ),
@@ -60,10 +72,8 @@ FAKES: dict[str, tuple[str, ...]] = {
     "nothing (a tool to look at logs)": ("kvstore.wal.dump",),
     "nothing (the simulated network speaks no TLS)": (
         "kvstore.server.certificates",
-        "kvstore.tls",
         "kvstore.tls.certificates",
         "kvstore.tls.client",
-        "kvstore.tls.dates",
         "kvstore.tls.failures",
         "kvstore.tls.transport",
     ),

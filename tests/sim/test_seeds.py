@@ -85,7 +85,8 @@ def test_watches_of_several_keys_get_every_change_through_faults(monkeypatch: py
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     """Lists the modules in a fresh process, into which no other test has imported anything."""
     listing = (
-        "import pkgutil, sys, kvstore, tests.sim.through_etcd\n"
+        "import pkgutil, sys, kvstore, tests.sim.through_etcd, tests.sim.through_redis\n"
+        "import kvstore.service.redis.service  # A node imports it at the first command.\n"
         "for module in pkgutil.walk_packages(kvstore.__path__, 'kvstore.'):\n"
         "    if module.name not in sys.modules: print(module.name)"
     )
