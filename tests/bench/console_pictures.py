@@ -17,16 +17,17 @@ from pathlib import Path
 from tests.support.console import PAGES, Api, chromium, furnish
 from tests.support.local_cluster import served_cluster
 
-LOOKS = {"light": ("light", 1280, 800), "dark": ("dark", 1280, 800), "narrow": ("light", 390, 800)}
-PLOTTED_S = 56
+LOOKS = {"light": ("light", 1280, 736), "dark": ("dark", 1280, 736), "narrow": ("light", 390, 800)}
+PLOTTED_S = 59
 
 
-def write(api: Api, stop: threading.Event) -> None:
-    for number in itertools.count():
-        count = round(12 + 5 * math.sin(time.monotonic() / 5))
-        ops = [{"op": "put", "key": f"orders/{number % 900}-{each}", "value": "1"} for each in range(count)]
-        api("POST", "/v1/batch", {"ops": ops})
-        if stop.wait(0.25):
+def call(nodes: list[Api], stop: threading.Event) -> None:
+    for number, api in enumerate(itertools.cycle(nodes)):
+        if number % 4:
+            api("GET", "/v1/kv/config/checkout")
+        else:
+            api("PUT", f"/v1/kv/orders/{number}", b"1")
+        if stop.wait(0.012 + 0.005 * math.sin(time.monotonic() / 4)):
             return
 
 
@@ -37,13 +38,14 @@ def main() -> None:
     options, stop = parser.parse_args(), threading.Event()
     with (
         tempfile.TemporaryDirectory() as folder,
-        served_cluster(Path(folder)) as cluster,
+        served_cluster(Path(folder), settings={"cluster": "demo"}) as cluster,
         chromium() as browser,
     ):
-        api = Api(cluster.url("n1"))
+        nodes = [Api(cluster.url(name)) for name in cluster.names]
+        api = nodes[0]
         furnish(api)
-        writer = threading.Thread(target=write, args=(api, stop), daemon=True)
-        writer.start()
+        caller = threading.Thread(target=call, args=(nodes, stop), daemon=True)
+        caller.start()
         for look, (scheme, width, height) in LOOKS.items():
             page = browser.new_page(color_scheme=scheme, viewport={"width": width, "height": height})
             if not options.all:
@@ -57,7 +59,7 @@ def main() -> None:
                 page.screenshot(path=options.path / f"{look}-{number:02}.png", full_page=True)
             page.close()
         stop.set()
-        writer.join()
+        caller.join()
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.status import Status, request_too_large
-from kvstore.ports.http.origins import refuse_cross_origin
+from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 
 PIECES_PER_TURN: Final = 1000
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}
@@ -82,6 +82,8 @@ class JsonApi:
         port, headers = self._port, request.headers
         try:
             refuse_cross_origin(headers)
+            if "Origin" in headers and port.service.backend.access.is_open:
+                refuse_rebinding(headers, ())
         except Denied as error:
             raise Status(status.PERMISSION_DENIED, f"kvstore: {error}") from None
         messages = from_json(method.request, request.body)

@@ -68,7 +68,9 @@ export async function* stream(path, query, signal) {
   const end = new AbortController();
   let timer = setTimeout(() => end.abort(), TIMEOUT_MS);
   try {
-    const response = await reaching(signal, () => send("GET", path, query, undefined, AbortSignal.any([signal, end.signal])));
+    const response = await reaching(signal, () =>
+      send("GET", path, query, undefined, AbortSignal.any([signal, end.signal])),
+    );
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (;;) {
       clearTimeout(timer);

@@ -42,19 +42,23 @@ export function escapeCharacter(character) {
 /** Writes any bytes as one line of visible text, which `unescaped` turns into the same bytes. */
 export function escaped(bytes) {
   const visible = (text) => text.replaceAll("\\", "\\\\").replace(INVISIBLE, escapeCharacter);
-  const one = (each) => (toText(each) === null ? each.replace(/[^]/g, (byte) => `\\x${hexOf(byte)}`) : visible(toText(each)));
+  const one = (each) =>
+    toText(each) === null ? each.replace(/[^]/g, (byte) => `\\x${hexOf(byte)}`) : visible(toText(each));
   const text = toText(bytes);
   return (text === null ? bytes.replace(CHARACTER, one) : visible(text)).replace(/^ | $/g, "\\x20");
 }
 
 export function unescaped(text) {
-  return fromText(text).replace(/\\(?:x([\da-fA-F]{2})|u\{(10[\da-fA-F]{4}|[\da-fA-F]{1,5})\}|[^]?)/g, (all, byte, code) => {
-    if (byte) return byteOf(byte);
-    if (code) return fromText(String.fromCodePoint(parseInt(code, 16)));
-    const character = Object.keys(ESCAPES).find((each) => ESCAPES[each] === all);
-    if (!character) throw new Error("A backslash must begin one of \\\\, \\n, \\r, \\t, \\xFF and \\u{202E}.");
-    return character;
-  });
+  return fromText(text).replace(
+    /\\(?:x([\da-fA-F]{2})|u\{(10[\da-fA-F]{4}|[\da-fA-F]{1,5})\}|[^]?)/g,
+    (all, byte, code) => {
+      if (byte) return byteOf(byte);
+      if (code) return fromText(String.fromCodePoint(parseInt(code, 16)));
+      const character = Object.keys(ESCAPES).find((each) => ESCAPES[each] === all);
+      if (!character) throw new Error("A backslash must begin one of \\\\, \\n, \\r, \\t, \\xFF and \\u{202E}.");
+      return character;
+    },
+  );
 }
 
 export function toHex(bytes) {

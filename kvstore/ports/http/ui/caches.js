@@ -16,7 +16,11 @@ export function caches(page) {
     cells,
     nothing: ["No caches. ", h("code", "kvctl cache create"), " makes one."],
   });
-  const fields = h("div.fields", input("Cache", { name: "cache", required: true }), input("Key", { name: "key", required: true }));
+  const fields = h(
+    "div.fields",
+    input("Cache", { name: "cache", required: true }),
+    input("Key", { name: "key", required: true }),
+  );
   const actions = h("div.actions.start", h("button.primary", "Look up"), muted("This counts as a hit or a miss."));
   return [heading("Caches"), listing, card("Look up an entry", form("stack", [fields, actions], lookUp))];
 }

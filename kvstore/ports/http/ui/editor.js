@@ -28,28 +28,31 @@ export function edit(key, item, onSaved) {
   ];
   // After a lost race, the key and revision that the user was shown. Only the button "Replace" uses them.
   let rival = null;
-  const element = dialog(item ? "Edit key" : "New key", form("stack", content, async (fields, submitter) => {
-    const target = unescaped(fields.key);
-    const base = submitter?.name === "replace" && rival.key === target ? rival.item : item;
-    // An untouched time to live goes on counting while the dialog is open.
-    const leftMs = () => Math.max(1000, Math.round(item.ttl_ms - (performance.now() - openedAt)));
-    const put = {
-      value_b64: btoa(value.read()),
-      content_type: fields.type || undefined,
-      ttl: ttl && fields.ttl === ttl ? `${leftMs()}ms` : fields.ttl || undefined,
-      lease: fields.lease || undefined,
-      ...(base ? { if_revision: base.revision } : { if_absent: true }),
-    };
-    try {
-      await written(() => operate("put", target, put));
-    } catch (error) {
-      if (error.status !== 412) throw error;
-      rival = { key: target, item: await operate("get", target) };
-      return lostRace(rival.item, Boolean(item));
-    }
-    element.close();
-    onSaved(target);
-  }));
+  const element = dialog(
+    item ? "Edit key" : "New key",
+    form("stack", content, async (fields, submitter) => {
+      const target = unescaped(fields.key);
+      const base = submitter?.name === "replace" && rival.key === target ? rival.item : item;
+      // An untouched time to live goes on counting while the dialog is open.
+      const leftMs = () => Math.max(1000, Math.round(item.ttl_ms - (performance.now() - openedAt)));
+      const put = {
+        value_b64: btoa(value.read()),
+        content_type: fields.type || undefined,
+        ttl: ttl && fields.ttl === ttl ? `${leftMs()}ms` : fields.ttl || undefined,
+        lease: fields.lease || undefined,
+        ...(base ? { if_revision: base.revision } : { if_absent: true }),
+      };
+      try {
+        await written(() => operate("put", target, put));
+      } catch (error) {
+        if (error.status !== 412) throw error;
+        rival = { key: target, item: await operate("get", target) };
+        return lostRace(rival.item, Boolean(item));
+      }
+      element.close();
+      onSaved(target);
+    }),
+  );
   if (item) element.querySelector("textarea").focus();
   else element.querySelector("input").setSelectionRange(1e6, 1e6);
 }
@@ -79,12 +82,25 @@ function valueInput(bytes) {
 function lostRace(current, isEdit) {
   const { element, show } = viewer();
   if (current) show(field(current, "value"));
-  const what = !current ? "The key was deleted meanwhile." : isEdit ? "The key was changed meanwhile." : "The key exists already.";
+  const what = !current
+    ? "The key was deleted meanwhile."
+    : isEdit
+      ? "The key was changed meanwhile."
+      : "The key exists already.";
   const outcome = h(
     "div.stack",
-    h("p.notice.warning", { tabindex: "-1" }, h("strong", "Not saved. "), what, current && ` This is its value at revision ${current.revision}:`),
+    h(
+      "p.notice.warning",
+      { tabindex: "-1" },
+      h("strong", "Not saved. "),
+      what,
+      current && ` This is its value at revision ${current.revision}:`,
+    ),
     current && element,
-    h("div.actions", h("button.danger", { name: "replace" }, current ? `Replace revision ${current.revision}` : "Create it again")),
+    h(
+      "div.actions",
+      h("button.danger", { name: "replace" }, current ? `Replace revision ${current.revision}` : "Create it again"),
+    ),
   );
   requestAnimationFrame(() => {
     outcome.firstChild.focus();

@@ -32,29 +32,42 @@ export function key(page) {
     patch(actions, write, item && button("Delete", () => remove(key, item, folder)));
     value.element.hidden = !item;
     if (item) value.show(field(chosen ?? item, "value"));
-    const earlier = chosen && h("p.notice.quiet", `This is the earlier version ${chosen.version}, of revision ${chosen.revision}.`);
+    const earlier =
+      chosen && h("p.notice.quiet", `This is the earlier version ${chosen.version}, of revision ${chosen.revision}.`);
     patch(notice, item ? earlier : parts.empty("This key does not exist."));
     drawFacts();
     const row = (each) =>
-      h("li", h("button", { type: "button", "aria-pressed": `${each.revision === (chosen ?? item).revision}`, onclick: choose(each) },
-        `Version ${each.version}`, muted(`revision ${each.revision} · ${size(each.size)}`)));
+      h(
+        "li",
+        h(
+          "button",
+          { type: "button", "aria-pressed": `${each.revision === (chosen ?? item).revision}`, onclick: choose(each) },
+          `Version ${each.version}`,
+          muted(`revision ${each.revision} · ${size(each.size)}`),
+        ),
+      );
     const hasMore = versions.at(-1)?.version > 1 && versions.length < VERSIONS_MAX;
     patch(
       history,
       h("ol.versions", versions.map(row)),
-      hasMore && (isCompacted ? h("p.muted", "Earlier versions are no longer kept.") : button("Earlier versions", more)),
+      hasMore &&
+        (isCompacted ? h("p.muted", "Earlier versions are no longer kept.") : button("Earlier versions", more)),
     );
   };
 
   const drawFacts = () => {
     const [item] = versions;
-    patch(details, item && parts.facts({
-      Revision: item.revision,
-      "Created at revision": item.create_revision,
-      "Time to live": item.ttl_ms === null ? muted("–") : duration(item.ttl_ms - (performance.now() - readAt)),
-      Lease: item.lease ? parts.leaseLink(item.lease) : muted("–"),
-      "Content type": parts.brief(item.content_type),
-    }));
+    patch(
+      details,
+      item &&
+        parts.facts({
+          Revision: item.revision,
+          "Created at revision": item.create_revision,
+          "Time to live": item.ttl_ms === null ? muted("–") : duration(item.ttl_ms - (performance.now() - readAt)),
+          Lease: item.lease ? parts.leaseLink(item.lease) : muted("–"),
+          "Content type": parts.brief(item.content_type),
+        }),
+    );
   };
 
   const load = async (signal) => {
@@ -62,7 +75,9 @@ export function key(page) {
     const item = await read(key, undefined, signal);
     if (askedAt < readAt) return;
     readAt = askedAt;
-    const older = versions.filter((each) => each.create_revision === item?.create_revision && each.version < item.version);
+    const older = versions.filter(
+      (each) => each.create_revision === item?.create_revision && each.version < item.version,
+    );
     const isGapless = older[0]?.version === item?.version - 1;
     versions = item ? [item, ...(isGapless ? older : [])].slice(0, VERSIONS_MAX) : [];
     isCompacted &&= isGapless;
@@ -92,7 +107,11 @@ export function key(page) {
   page.signal.addEventListener("abort", () => clearInterval(timer));
   return [
     h("div", trail(folder), parts.heading(name(key), actions)),
-    h("div.split", card("Value", state, notice, value.element), h("div.stack", card("Details", details), card("Versions", history))),
+    h(
+      "div.split",
+      card("Value", state, notice, value.element),
+      h("div.stack", card("Details", details), card("Versions", history)),
+    ),
   ];
 }
 

@@ -34,7 +34,12 @@ export function keys(page) {
     const key = field(event, "key");
     changes.unshift({ key, type: event.type, at: new Date() });
     changes.splice(CHANGES_MAX);
-    patch(feed, changes.map((each) => h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key), muted(clock(each.at)))));
+    patch(
+      feed,
+      changes.map((each) =>
+        h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key), muted(clock(each.at))),
+      ),
+    );
     if (shown?.isWhole && concerns(event.type, key)) changeCount++;
     return shownCount !== changeCount;
   };
@@ -43,11 +48,22 @@ export function keys(page) {
     return key >= start && (shown.next === null || key < shown.next) && !isInKnownFolder;
   };
   follow(page, { prefix }, { load, onChange, onState: (now) => patch(state, parts.watchState(now)) });
-  const grouping = h("a.button", { href: address("keys", { prefix, flat: flat ? "" : "1" }) }, flat ? "Group by /" : "Flat list");
+  const grouping = h(
+    "a.button",
+    { href: address("keys", { prefix, flat: flat ? "" : "1" }) },
+    flat ? "Group by /" : "Flat list",
+  );
   return [
-    parts.heading("Keys", parts.button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary")),
+    parts.heading(
+      "Keys",
+      parts.button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary"),
+    ),
     parts.prefixForm(page, grouping),
-    h("div.split", h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing), card("Changes", state, feed)),
+    h(
+      "div.split",
+      h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing),
+      card("Changes", state, feed),
+    ),
   ];
 }
 
@@ -55,7 +71,11 @@ export function keys(page) {
 export function trail(path, flat) {
   const folders = path.match(/[^/]*\/|[^/]+/g) ?? [];
   const link = (text, prefix) => h("a", { href: address("keys", { prefix, flat }) }, text);
-  return h("p.trail", link("All keys"), folders.map((each, at) => link(name(each), folders.slice(0, at + 1).join(""))));
+  return h(
+    "p.trail",
+    link("All keys"),
+    folders.map((each, at) => link(name(each), folders.slice(0, at + 1).join(""))),
+  );
 }
 
 /** Yields the page after each scan. Unless it is flat, all keys of a folder make one row, without `item`. */
@@ -96,5 +116,8 @@ function keyTable(page, { rows, next, isWhole }) {
         ]
       : [h("a.folder", { href: address("keys", { prefix: key }) }, rest(key)), "", "", ""];
   const nothing = prefix || page.query.start ? "No key begins with this prefix." : "The store has no keys yet.";
-  return [parts.table(["Key", "#Revision", "#Version", "#Expires"], rows.map(cells), nothing), isWhole && parts.pager(page, next)];
+  return [
+    parts.table(["Key", "#Revision", "#Version", "#Expires"], rows.map(cells), nothing),
+    isWhole && parts.pager(page, next),
+  ];
 }

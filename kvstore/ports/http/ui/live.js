@@ -4,12 +4,13 @@ import { parse, stream } from "./api.js";
 
 const RETRY_MS = 2000;
 /** A watch that brings more than this in one second pauses for `FLOOD_PAUSE_MS`. */
-const CHANGES_PER_S_MAX = 100;
+const CHANGES_PER_S_MAX = 50;
 const CHARACTERS_PER_S_MAX = 2 << 20;
 const FLOOD_PAUSE_MS = 10_000;
 /** The share of the time that a page may spend on reading again after changes, and how much it may save up. */
-const REFRESH_SHARE = 0.015;
-const SAVED_MS_MAX = 500;
+const REFRESH_SHARE = 0.01;
+const SAVED_MS_MAX = 400;
+const REFRESH_PAUSE_MS_MAX = 8000;
 
 function sleep(ms, signal) {
   return new Promise((resolve) => {
@@ -37,7 +38,10 @@ function whileVisible(signal, start) {
 
 /** Runs `load`, and passes its error, or null, to `report`. Returns that too. */
 async function attempt(load, signal, report) {
-  const error = await load(signal).then(() => null, (thrown) => thrown);
+  const error = await load(signal).then(
+    () => null,
+    (thrown) => thrown,
+  );
   if (!signal.aborted) report(error);
   return error;
 }
@@ -114,7 +118,7 @@ function paced(work, signal) {
       const error = await work();
       const isDone = !error || isFinal(error);
       countedAt = performance.now();
-      savedMs = Math.max(-SAVED_MS_MAX / 2, savedMs - (countedAt - startedAt));
+      savedMs = Math.max(-REFRESH_PAUSE_MS_MAX * REFRESH_SHARE, savedMs - (countedAt - startedAt));
       isWanted ||= !isDone;
       await sleep(isDone ? Math.max(100, -savedMs / REFRESH_SHARE) : RETRY_MS, signal);
     }

@@ -20,12 +20,23 @@ export function locks(page) {
     const found = await get("v1/kv", { prefix: `_${kind}/${prefix}`, start, limit: ROWS_MAX }, signal);
     const rows = await Promise.all(found.items.map((item) => rowOf(kind, item, signal)));
     const columns = ["Name", elections ? "Leader" : "Holder", "#Fence", "#Expires in", "#Waiting"];
-    const nothing = elections ? "No election has a leader." : ["No lock is held. ", h("code", "kvctl lock"), " takes one."];
+    const nothing = elections
+      ? "No election has a leader."
+      : ["No lock is held. ", h("code", "kvctl lock"), " takes one."];
     const next = found.next && `${field(found.items.at(-1), "key")}\0`;
     patch(listing, table(columns, rows.filter(Boolean), nothing), pager(page, next));
   });
-  const tab = (text, value) => h("a", { href: address("locks", { prefix, elections: value }), "aria-current": !value === !elections && "true" }, text);
-  return [heading(elections ? "Elections" : "Locks", h("div.tabs", tab("Locks", ""), tab("Elections", "1"))), prefixForm(page), listing];
+  const tab = (text, value) =>
+    h(
+      "a",
+      { href: address("locks", { prefix, elections: value }), "aria-current": !value === !elections && "true" },
+      text,
+    );
+  return [
+    heading(elections ? "Elections" : "Locks", h("div.tabs", tab("Locks", ""), tab("Elections", "1"))),
+    prefixForm(page),
+    listing,
+  ];
 }
 
 /** Returns null if the lock has been released since the scan. */
@@ -39,6 +50,8 @@ async function rowOf(kind, item, signal) {
     throw error;
   }
   const value = field(holder, "value");
-  const shown = value ? [name(value.slice(0, VALUE_BYTES_MAX)), value.length > VALUE_BYTES_MAX && "…"] : muted("gave no value");
+  const shown = value
+    ? [name(value.slice(0, VALUE_BYTES_MAX)), value.length > VALUE_BYTES_MAX && "…"]
+    : muted("gave no value");
   return [name(lock), shown, holder.fence, duration(holder.ttl_ms), count(holder.waiting)];
 }

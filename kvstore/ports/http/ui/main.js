@@ -20,7 +20,9 @@ import { policies } from "./policies.js";
 import { signIn, userOf } from "./sign_in.js";
 import { tokens } from "./tokens.js";
 
-const PAGES = new Map(Object.entries({ overview, keys, key, leases, lease, locks, policies, caches, experiments, tokens }));
+const PAGES = new Map(
+  Object.entries({ overview, keys, key, leases, lease, locks, policies, caches, experiments, tokens }),
+);
 const MENU = {
   overview: "Overview",
   keys: "Keys",
@@ -36,7 +38,9 @@ const THEME = "kvstore.theme";
 const THEMES = ["system", "light", "dark"];
 const INFO_MS = 3000;
 
-const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) => document.querySelector(each));
+const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) =>
+  document.querySelector(each),
+);
 let visit = new AbortController();
 let info = null;
 let isSigningIn = false;
@@ -49,7 +53,12 @@ function show() {
   const report = (error) => patch(errors, error?.code !== "unreachable" && problem(error));
   const section = LISTED_IN[name] ?? name;
   const link = ([each, title], at) =>
-    h("a", { href: address(each), "aria-current": each === section && "page" }, title, h("kbd", { "aria-hidden": "true" }, at + 1));
+    h(
+      "a",
+      { href: address(each), "aria-current": each === section && "page" },
+      title,
+      h("kbd", { "aria-hidden": "true" }, at + 1),
+    );
   patch(nav, Object.entries(MENU).map(link));
   main.replaceChildren();
   try {
@@ -122,7 +131,8 @@ addEventListener("hashchange", () => {
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
-  const target = event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children[event.key - 1];
+  const target =
+    event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children[event.key - 1];
   if (!target) return;
   event.preventDefault();
   target.focus();

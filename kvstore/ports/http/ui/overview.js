@@ -23,12 +23,21 @@ export function overview(page) {
   const draw = () => {
     if (!latest) return;
     rest.hidden = false;
-    const [failed, warnings, passed] = ["FAILED", "warning", "ok"].map((state) => latest.findings.filter((each) => each.state === state));
+    const [failed, warnings, passed] = ["FAILED", "warning", "ok"].map((state) =>
+      latest.findings.filter((each) => each.state === state),
+    );
     const failures = h("div", failed.length > 0 && card("Failed checks", problems(failed)));
-    patch(top, health(latest, warnings.length), failures, plots(), card("Nodes", nodeTable(latest)));
+    patch(top, health(latest, grouped(warnings).length), failures, plots(), card("Nodes", nodeTable(latest)));
     patch(map, shardMap(latest, map.clientWidth));
     patch(shards, allShards.open && shardTable(latest));
-    patch(checks, problems(warnings), h("ul.checks", passed.map((each) => h("li", h("b", each.check), muted(each.found)))));
+    patch(
+      checks,
+      problems(warnings),
+      h(
+        "ul.checks",
+        passed.map((each) => h("li", h("b", each.check), muted(each.found))),
+      ),
+    );
   };
   addEventListener("resize", draw, { signal: page.signal });
   poll(page, EVERY_MS, async (signal) => {
@@ -46,18 +55,38 @@ function health({ cluster, shards }, warningCount) {
   const keyCount = shards.slice(0, -1).reduce((sum, shard) => sum + shard.keys, 0);
   const parts = [
     `${cluster.nodes - cluster.nodes_down.length} of ${plural(cluster.nodes, "node")} up`,
-    leaderless ? `${leaderless} of ${plural(cluster.shards, "shard")} without a leader` : plural(cluster.shards, "shard"),
+    leaderless
+      ? `${leaderless} of ${plural(cluster.shards, "shard")} without a leader`
+      : plural(cluster.shards, "shard"),
     `replication ${cluster.replication}`,
     !leaderless && plural(keyCount, "key"),
   ];
-  const warnings = warningCount > 0 && button(plural(warningCount, "warning"), () => document.querySelector(".checks").parentNode.scrollIntoView(), "link");
+  const warnings =
+    warningCount > 0 &&
+    button(
+      plural(warningCount, "warning"),
+      () => document.querySelector(".checks").parentNode.scrollIntoView(),
+      "link",
+    );
   return h(`p.health.${tone}`, h("strong", word), h("span", parts.filter(Boolean).join(" · ")), warnings);
 }
 
+/** A node that is down leaves many checks with the same finding. They share a row. */
+const grouped = (findings) => [...Map.groupBy(findings, (each) => each.found).values()];
+
 function problems(findings) {
-  const item = (each) =>
-    h("li", badge(TONES[each.state], each.state.toLowerCase()), h("b", each.check), h("div", each.found, h("p.muted", each.next)));
-  return h("ul.findings", findings.map(item));
+  const item = (group) => {
+    const [{ state, found, next }] = group;
+    const checks = group.map((each, at) => [at > 0 && ", ", h("b", each.check)]);
+    const [title, more] = group.length > 1 ? [`${group.length} checks`, [": ", checks]] : [checks, null];
+    return h(
+      "li",
+      badge(TONES[state], state.toLowerCase()),
+      h("span", title),
+      h("div", found, more, h("p.muted", next)),
+    );
+  };
+  return h("ul.findings", grouped(findings).map(item));
 }
 
 function plots() {

@@ -32,7 +32,12 @@ export function card(title, ...content) {
 
 /** Shows a key or a name. Each segment is isolated, so that right-to-left letters cannot reorder them. */
 export function name(bytes) {
-  return h("code.name", escaped(bytes).split(/(\/)/).map((part, at) => (at % 2 ? part : part && h("bdi", part))));
+  return h(
+    "code.name",
+    escaped(bytes)
+      .split(/(\/)/)
+      .map((part, at) => (at % 2 ? part : part && h("bdi", { dir: "ltr" }, part))),
+  );
 }
 
 export const keyLink = (key) => h("a", { href: address("key", { key }) }, name(key));
@@ -43,7 +48,7 @@ export function brief(value) {
   if (value === undefined || value === null) return muted("–");
   const text = typeof value === "string" ? value : stringify(value);
   const cut = text.length > CELL_CHARACTERS_MAX ? `${text.slice(0, CELL_CHARACTERS_MAX)}…` : text;
-  return h("bdi.brief", cut.replace(INVISIBLE, escapeCharacter));
+  return h("bdi.brief", { dir: "ltr" }, cut.replace(INVISIBLE, escapeCharacter));
 }
 
 /** Shows a part of a document that is a list, or may be a single value. */
@@ -57,26 +62,43 @@ export function table(columns, rows, nothing) {
   if (!rows.length) return empty(nothing);
   const titles = columns.map((title) => title.replace("#", ""));
   const style = (at) => ({ class: columns[at].startsWith("#") && "number" });
-  const head = h("tr", titles.map((title, at) => h("th", { scope: "col", ...style(at) }, title)));
-  const body = rows.map((cells) => h("tr", cells.map((cell, at) => h("td", { "data-title": titles[at], ...style(at) }, cell))));
+  const head = h(
+    "tr",
+    titles.map((title, at) => h("th", { scope: "col", ...style(at) }, title)),
+  );
+  const body = rows.map((cells) =>
+    h(
+      "tr",
+      cells.map((cell, at) => h("td", { "data-title": titles[at], ...style(at) }, cell)),
+    ),
+  );
   return h("div.scroll", h(columns.length > 3 ? "table.wide" : "table", h("thead", head), h("tbody", body)));
 }
 
 export function facts(pairs) {
-  return h("dl", Object.entries(pairs).map(([term, value]) => h("div", h("dt", term), h("dd", value))));
+  return h(
+    "dl",
+    Object.entries(pairs).map(([term, value]) => h("div", h("dt", term), h("dd", value))),
+  );
 }
 
 /** Links to the first page of a list and to the next, which begins at `next`. */
 export function pager(page, next) {
   const link = (text, start) => h("a.button", { href: address(page.name, { ...page.query, start }) }, text);
-  return (page.query.start || next) && h("div.pager", page.query.start && link("First page"), next && link("Next page", next));
+  return (
+    (page.query.start || next) &&
+    h("div.pager", page.query.start && link("First page"), next && link("Next page", next))
+  );
 }
 
 export function problem(error) {
   if (!error) return null;
   const hint = ["read", "lock"].includes(error.grant) && " If it has that grant for a prefix, enter the prefix.";
   if (error.grant) return h("p.notice.warning", "Your token lacks the grant ", h("code", error.grant), ".", hint);
-  return h("p.notice.bad", error.message.replace(/^./, (first) => first.toUpperCase()));
+  return h(
+    "p.notice.bad",
+    error.message.replace(/^./, (first) => first.toUpperCase()),
+  );
 }
 
 export function input(label, attributes, tag = "input") {
@@ -124,10 +146,13 @@ export const cancel = () => button("Cancel", (event) => event.target.closest("di
 /** Asks before `action` destroys something. The focus starts on Cancel. */
 export function confirm(title, text, verb, action) {
   const content = [h("p", text), h("div.actions", cancel(), h("button.danger", verb))];
-  const element = dialog(title, form("stack", content, async () => {
-    await written(action);
-    element.close();
-  }));
+  const element = dialog(
+    title,
+    form("stack", content, async () => {
+      await written(action);
+      element.close();
+    }),
+  );
 }
 
 /** Runs a write. If its answer is lost, the error says that it may have happened. */
@@ -140,5 +165,9 @@ export async function written(write) {
   }
 }
 
-const WATCH_STATES = { live: ["good", "Live"], busy: ["warning", "Too many changes: sampling"], broken: ["quiet", "Not live"] };
+const WATCH_STATES = {
+  live: ["good", "Live"],
+  busy: ["warning", "Too many changes: sampling"],
+  broken: ["quiet", "Not live"],
+};
 export const watchState = (state) => badge(...WATCH_STATES[state]);

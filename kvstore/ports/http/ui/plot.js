@@ -32,7 +32,10 @@ export function plot(title, points, format, lines) {
     h(
       "div.chart",
       { "aria-hidden": "true" },
-      h("div.y", [top, top / 2, 0].map((value) => h("span", count(value)))),
+      h(
+        "div.y",
+        [top, top / 2, 0].map((value) => h("span", count(value))),
+      ),
       svg(
         "svg",
         { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" },

@@ -12,7 +12,11 @@ export function policies(page) {
     keyPrefix: "_limits/",
     columns: ["Limit", "Counted by", "Endpoints", "Algorithm", "Other rates"],
     cells: (policy) => [
-      [brief(policy.error ?? `${policy.rate ?? "no limit"} / ${policy.period}`), " ", policy.shadow && badge("quiet", "shadow")],
+      [
+        brief(policy.error ?? `${policy.rate ?? "no limit"} / ${policy.period}`),
+        " ",
+        policy.shadow && badge("quiet", "shadow"),
+      ],
       list(policy.by ?? []),
       policy.endpoints?.length ? list(policy.endpoints) : muted("all"),
       brief(policy.algorithm),
@@ -29,7 +33,12 @@ export function policies(page) {
     input("Tier", { name: "tier" }),
     input("Cost", { name: "cost", type: "number", min: "1", placeholder: "1" }),
   );
-  const actions = h("div.actions.start", h("button.primary", "Try"), h("button", { name: "charge" }, "Check and charge"), muted("Trying uses no quota."));
+  const actions = h(
+    "div.actions.start",
+    h("button.primary", "Try"),
+    h("button", { name: "charge" }, "Check and charge"),
+    muted("Trying uses no quota."),
+  );
   return [heading("Rate limits"), listing, card("Try a check", form("stack", [fields, actions], check))];
 }
 
@@ -38,11 +47,23 @@ async function check(fields, submitter) {
   if (body.cost) body.cost = Number(body.cost);
   const post = (route) => request("POST", `v1/limits/${route}`, { body });
   const verdict = await (submitter?.name === "charge" ? written(() => post("check")) : post("peek"));
-  const rows = verdict.limits.map((each) => [brief(each.policy), count(each.remaining), count(each.limit), duration(each.reset_ms)]);
+  const rows = verdict.limits.map((each) => [
+    brief(each.policy),
+    count(each.remaining),
+    count(each.limit),
+    duration(each.reset_ms),
+  ]);
   const wait = verdict.allowed ? verdict.delay_ms : verdict.retry_after_ms;
-  const shadows = (verdict.shadow ?? []).map((each) => ` The shadow policy ${each.policy} would ${each.allowed ? "allow" : "reject"} it.`);
+  const shadows = (verdict.shadow ?? []).map(
+    (each) => ` The shadow policy ${each.policy} would ${each.allowed ? "allow" : "reject"} it.`,
+  );
   return [
-    h("p", verdict.allowed ? badge("good", "Allowed") : badge("bad", "Rejected"), wait > 0 && ` Wait ${duration(wait)}.`, shadows),
+    h(
+      "p",
+      verdict.allowed ? badge("good", "Allowed") : badge("bad", "Rejected"),
+      wait > 0 && ` Wait ${duration(wait)}.`,
+      shadows,
+    ),
     table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, "No policy matches this request."),
   ];
 }

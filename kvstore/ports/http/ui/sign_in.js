@@ -12,21 +12,27 @@ export function signIn(onDone) {
   token.forget();
   const content = [
     h("h1", "Sign in"),
-    h("p", muted("This cluster needs a token. ", h("code", "kvctl user add"), " makes one. It is kept in this tab only.")),
+    h(
+      "p",
+      muted("This cluster needs a token. ", h("code", "kvctl user add"), " makes one. It is kept in this tab only."),
+    ),
     wasRefused && h("p.notice.warning", "The cluster no longer accepts your token."),
     isExposed && h("p.notice.warning", "This connection has no TLS: others on the network can read the token."),
     input("Token", { name: "token", type: "password", required: true, placeholder: "kv_…" }),
     h("button.primary", "Sign in"),
   ];
-  return h("section.card.sign-in", form("stack", content, async (fields) => {
-    if (!userOf(fields.token.trim())) throw new Error("A token looks like kv_USER.TAG_SECRET.");
-    token.set(fields.token.trim());
-    try {
-      await get("v1/info");
-    } catch (error) {
-      token.forget();
-      throw error.status === 401 ? new Error("The cluster does not know this token.") : error;
-    }
-    onDone();
-  }));
+  return h(
+    "section.card.sign-in",
+    form("stack", content, async (fields) => {
+      if (!userOf(fields.token.trim())) throw new Error("A token looks like kv_USER.TAG_SECRET.");
+      token.set(fields.token.trim());
+      try {
+        await get("v1/info");
+      } catch (error) {
+        token.forget();
+        throw error.status === 401 ? new Error("The cluster does not know this token.") : error;
+      }
+      onDone();
+    }),
+  );
 }

@@ -21,7 +21,11 @@ export function tokens(page) {
     const rows = found.items.map((item, at) => rowOf(page, hashes[at], item, names[at].value));
     const nothing = ["No tokens. ", h("code", "kvctl gateway token create"), " makes one."];
     const next = found.next && `${RECORDS}${hashes.at(-1)}\0`;
-    patch(listing, table(["Id", "Name", "Routes", "Rate limit", "Expires", "#Action"], rows, nothing), pager(page, next));
+    patch(
+      listing,
+      table(["Id", "Name", "Routes", "Rate limit", "Expires", "#Action"], rows, nothing),
+      pager(page, next),
+    );
   });
   return [heading("Gateway tokens"), listing];
 }
@@ -29,11 +33,16 @@ export function tokens(page) {
 function rowOf(page, hash, item, holder) {
   const id = () => name(hash.slice(0, ID_CHARACTERS));
   const revoke = () =>
-    confirm("Revoke token", ["Revoke ", id(), holder && [" of ", brief(holder)], "? Gateways reject it within a second."], "Revoke", async () => {
-      await operate("delete", RECORDS + hash);
-      await operate("delete", NAMES + hash);
-      go(page.name, page.query);
-    });
+    confirm(
+      "Revoke token",
+      ["Revoke ", id(), holder && [" of ", brief(holder)], "? Gateways reject it within a second."],
+      "Revoke",
+      async () => {
+        await operate("delete", RECORDS + hash);
+        await operate("delete", NAMES + hash);
+        go(page.name, page.query);
+      },
+    );
   const link = h("a", { href: address("key", { key: RECORDS + hash }) }, id());
   return [link, brief(holder), ...termsOf(item), button("Revoke", revoke, "link")];
 }

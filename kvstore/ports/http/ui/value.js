@@ -25,13 +25,22 @@ export function viewer() {
       show(bytes);
     };
     const tab = (each) =>
-      h("button", { type: "button", "aria-pressed": `${each === format}`, disabled: !usable[each], onclick: choose(each) }, each);
+      h(
+        "button",
+        { type: "button", "aria-pressed": `${each === format}`, disabled: !usable[each], onclick: choose(each) },
+        each,
+      );
     const whole = format === "Hex" ? dump(bytes.slice(0, HEX_BYTES_MAX)) : format === "JSON" ? indented(text) : text;
     const isCut = format === "Hex" ? bytes.length > HEX_BYTES_MAX : whole.length > CHARACTERS_MAX;
     const content = format === "Hex" ? whole : marked(whole.slice(0, CHARACTERS_MAX));
     patch(
       element,
-      h("div.tools", h("div.tabs", Object.keys(usable).map(tab)), muted(size(bytes.length)), button("Download", () => download(bytes))),
+      h(
+        "div.tools",
+        h("div.tabs", Object.keys(usable).map(tab)),
+        muted(size(bytes.length)),
+        button("Download", () => download(bytes)),
+      ),
       bytes ? h(`pre.${format.toLowerCase()}`, { tabindex: "0" }, content) : empty("The value is empty."),
       isCut && h("p.notice.quiet", "This is only the beginning. Download the value to see all of it."),
     );
@@ -66,7 +75,10 @@ function indented(json) {
 /** Replaces invisible characters by marked escapes. */
 function marked(text) {
   const runs = new RegExp(`((?:(?![\\n\\t])${INVISIBLE.source})+)`, "u");
-  return h("span", text.split(runs).map((part, at) => (at % 2 ? h("mark", [...part].map(escapeCharacter).join("")) : part)));
+  return h(
+    "span",
+    text.split(runs).map((part, at) => (at % 2 ? h("mark", [...part].map(escapeCharacter).join("")) : part)),
+  );
 }
 
 function dump(bytes) {

@@ -93,6 +93,7 @@ def test_errors_say_what_is_wrong(path, body, http, code, text):
 def test_a_page_of_another_origin_and_a_get_write_nothing():
     node, put = EtcdNode(), {"key": "YQ=="}
     assert ask(node, "/v3/kv/put", put, origin="http://other", host="node").status == 403
+    assert ask(node, "/v3/kv/put", put, origin="http://other.example", host="other.example").status == 403
     assert ask(node, "/v3/kv/put", put, "GET").status == 405
     assert node.call("Range", key=b"a").count == 0
 
