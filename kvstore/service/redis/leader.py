@@ -326,6 +326,9 @@ class Leader:
         if not self._tasks and not self._is_working:
             self._end()
             return
+        if self._replica.machine.is_closed:
+            # A restore writes keys without waking their waiters.
+            self._start()
         now = self._runtime.now()
         for task in (*self._queue, *(self._group.tasks if self._group else ())):
             task.has_caller(now)

@@ -58,6 +58,7 @@ class Overlay:
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
         self.now_ms = self.wall_ms = 0
+        self.read_clocks()
 
     def select(self, batch: Batch) -> None:
         self._prefix = b"" if batch.database == WINDOW else prefix_of(batch.database)

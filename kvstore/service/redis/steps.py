@@ -136,7 +136,6 @@ class Steps:
     def _open(self, batch: Batch) -> Database:
         overlay = self.overlay
         overlay.select(batch)
-        overlay.read_clocks()
         is_flushing = self._is_flushing.get(batch.database)
         if is_flushing is None:
             is_flushing = (
