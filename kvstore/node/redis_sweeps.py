@@ -1,4 +1,4 @@
-"""Deletes what Redis commands leave behind: the members of dropped collections, and a flushed database's keys.
+"""Deletes what Redis commands leave behind: members of dropped collections, and keys of flushed databases.
 
 Records in the shard say what is left to do (`store/redis/space.py`), so the work goes on after a change of
 leader, a split or a restore. The leader proposes one slice at a time. No command writes these keys meanwhile:

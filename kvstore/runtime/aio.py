@@ -69,7 +69,7 @@ class AioRuntime:
         self._loop = loop or asyncio.get_running_loop()
         self.rng = Random(seed)
         self.now: Callable[[], float] = boottime
-        self.wall_s: Callable[[], float] = time.time
+        self.wall_s: Callable[[], float] = time.time  # noqa: TID251 - for users' dates only
         self._workers: dict[str, Worker] = {}
         self._completions: deque[tuple[Done, Any, BaseException | None]] = deque()
         self._wake_lock = threading.Lock()

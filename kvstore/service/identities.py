@@ -21,8 +21,7 @@ class _Session(msgspec.Struct):
 
 class Identities:
     """A session's sequences in use span at most `window`, which must not exceed the shards' own: they forget
-    what lies further behind. So when one write is slow, or very many are under way, further sessions are used.
-    """
+    what lies further behind. So a slow write, or very many at once, lead to further sessions."""
 
     def __init__(self, backend: Backend, port: str, window: int) -> None:
         self._fresh_bytes = backend.fresh_bytes

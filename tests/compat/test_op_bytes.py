@@ -19,6 +19,7 @@ from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
@@ -50,6 +51,7 @@ THEN = [
 ]
 PARTS = (COMPARES, THEN, [commands.delete(b"t")])
 WHOSE = [b"\x01\x02", 7, 5, 999, b"hash", b"ann"]
+HASH = b"_redis/{db1}/k123456h"
 OPS = {
     "limits": commands.set_limits(StoreLimits(history_revisions=500)),
     "grant": lease_commands.Grant(b"near", 2_000),
@@ -159,6 +161,18 @@ OPS = {
     "redis-restore-begin": backup_commands.BeginRestore(b"redis", 3_000),
     "redis-restore": RedisRestore(b"redis", [RedisRow(b"_redis/{db0}/k123456a", b"\0v", 60_000)]),
     "redis-restore-end": backup_commands.EndRestore(b"redis", True),
+    "redis-typed-key": commands.put(b"typed", b"1", content_type="a/b"),
+    "redis-write": Write(
+        1,
+        0,
+        {b"absent": 0},
+        {HASH: (b"\x01collect1", 1), b"typed": (b"2", None), b"_redis/{db1}/k123456gone": None},
+        [(commands.RequestIdentity(b"s", 7, 0, 7, None, None, b"port"), b"replies")],
+        [b"typed"],
+    ),
+    "redis-write-void": Write(1, 0, {b"typed": 0}, {b"typed": None}, []),
+    "redis-shrink": WriteShrink(1, 0, {}, {b"typed": None}, []),
+    "redis-collection-expires": commands.expire(1, 100),
 }
 
 

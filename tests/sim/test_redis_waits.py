@@ -87,7 +87,8 @@ def test_a_pop_whose_answer_is_lost_keeps_its_element(script, leader_dies) -> No
     element = "x" * 50_000
     script.say(N1, f"LPUSH q {element} second")
     script.run(0.3)
-    assert lost and not waiter.is_done
+    assert lost
+    assert not waiter.is_done
     if leader_dies:
         script.kill(N1)
     script.mend()
@@ -111,6 +112,19 @@ def test_waiters_move_to_the_next_leader_in_their_order_with_the_time_that_is_le
     assert 27 < script.world.now - began < 33
 
 
+@pytest.mark.parametrize("kind", [peer.ForwardRedis, peer.ForwardReply])
+@pytest.mark.parametrize("after_s", [0.0, 1.0])
+def test_a_wait_outlasts_a_lost_message(script, kind, after_s) -> None:
+    waiter = script.begin(N2, "BRPOP q 0")
+    script.run(after_s)
+    lost = script.hold(lambda *link: isinstance(link[2], kind) and N2 in link[:2])
+    script.run_until(lambda: bool(lost), 6.0, "a message is lost")
+    script.mend()
+    script.run(20.0)
+    script.say(N3, "LPUSH q task")
+    assert script.replies(waiter) == [popped("q", "task")]
+
+
 def test_a_push_behind_the_seal_serves_the_waiter_once(script) -> None:
     waiter = script.block(N2, "BRPOP q 0")
     split_stages.copy_ahead(script)
@@ -128,7 +142,7 @@ def test_xread_from_the_end_misses_nothing_that_is_added_while_its_node_seeks_th
     script.say(N3, "XADD s 2-1 f new")
     script.mend()
     [reply] = script.replies(reader)
-    assert b"new" in reply and b"old" not in reply
+    assert (b"new" in reply, b"old" in reply) == (True, False)
 
 
 def test_a_wait_without_a_leader_ends_with_an_error(script) -> None:

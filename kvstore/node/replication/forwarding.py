@@ -110,6 +110,8 @@ class Forwarder:
         message: peer.PeerMessage
         if call.wait_until is not None:
             wait_s = min(call.wait_until - now, WAIT_SLICE_S)
+            if call.is_unlogged:
+                wait_s = max(0.0, wait_s)
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
         if call.shortcut is not None and call.shortcut.message is not None:
             call.stage = Stage.PROPOSED

@@ -9,21 +9,22 @@ import msgspec
 
 from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ReadTimeout, ShardSealed, Unavailable
 from kvstore.node.replication.calls import Call, ReadAnswer
+from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.service.backend import Backend
-from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Replies, unpack_answer, wait_slice_s
+from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Replies, unpack_answer
 from kvstore.service.redis.runner import Runner
 from kvstore.store import commands
 
 RETRY_S: Final = 0.05
 STORED_BYTES_MAX: Final = 16 << 10
-"""A larger answer is acknowledged at once, so that the shard does not keep it until the session's next use."""
+"""A larger answer is acknowledged at once, or the shard would keep it until the session's next use."""
 
 Done = Callable[[list[Replies] | KvError], None]
 
 
 class Delivery:
-    """Asks again, under the same identity, until `deadline`. Then `done` gets a `NotApplied` error if the parcel
-    has surely not run, and otherwise `OutcomeUnknown`. `key` routes it."""
+    """Asks again, under the same identity, until `deadline`. Then `done` gets a `NotApplied` error if the
+    parcel has surely not run, and otherwise `OutcomeUnknown`. `key` routes it."""
 
     def __init__(
         self,
@@ -59,7 +60,7 @@ class Delivery:
         call = self._call = self._runner.call_for(self._parcel, self._key, self._deadline, self._on_answer)
         call.is_doubtful = self._is_doubtful
         if self._is_waiting:
-            call.wait_until = self._deadline
+            call.wait_until = self._parcel.held_until_s
         self._runner.start(call)
 
     def end_wait(self, wants_reply: bool) -> None:
@@ -94,8 +95,11 @@ class Delivery:
         batch = msgspec.structs.replace(parcel.batches[0], steps=[outcome.command])
         parcel.batches = [batch]
         self._is_waiting = True
-        patience_s = wait_slice_s(config) + config.timeouts.request_s
-        self._deadline = min(self._runtime.now() + patience_s, self._sent_at + self._remembered_s)
+        # An answer that gets lost must still be stored when we ask again.
+        parcel.held_until_s = self._runtime.now() + min(WAIT_SLICE_S, self._remembered_s / 4)
+        self._deadline = min(
+            parcel.held_until_s + WAIT_SLACK_S + config.timeouts.request_s, self._sent_at + self._remembered_s
+        )
         self.send()
 
     def _on_error(self, error: KvError) -> None:

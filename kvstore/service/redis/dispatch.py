@@ -76,7 +76,8 @@ class Dispatch:
         # Each parcel under way has a session to itself, so a wait of any length holds back no other result.
         self._identities = Identities(backend, "Redis", 1)
         self._gatherings: dict[Mode, Gathering[Job]] = {
-            mode: Gathering(backend.runtime, partial(self._send_wave, mode)) for mode in (Mode.READS, Mode.WRITES)
+            mode: Gathering(backend.runtime, partial(self._send_wave, mode))
+            for mode in (Mode.READS, Mode.WRITES)
         }
 
     def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
@@ -108,7 +109,9 @@ class Dispatch:
         by_key: dict[bytes, list[Job]] = {}
         for job in wave:
             batch = job.batch
-            by_key.setdefault(batch.home if batch.database == WINDOW else prefix_of(batch.database), []).append(job)
+            by_key.setdefault(
+                batch.home if batch.database == WINDOW else prefix_of(batch.database), []
+            ).append(job)
         for key, jobs in by_key.items():
             for part in _parts(jobs):
                 self._send(key, mode, part, on_answered)
@@ -120,6 +123,7 @@ class Dispatch:
         done = partial(self._on_end, parcel, jobs, on_answered)
         delivery = Delivery(self._backend, self._runner, parcel, key, max(job.deadline for job in jobs), done)
         if mode is Mode.WAITS:
+            parcel.held_until_s = parcel.began_s
             parcel.may_wait, parcel.gives_up, jobs[0].delivery = True, jobs[0].gives_up, delivery
         delivery.send()
 

@@ -1,8 +1,8 @@
 """Under load, holds back a node's batches so that they leave in few parcels.
 
-The rules are those by which the node gathers its other writes (decision 13). Batches gather while each turn of
-the loop brings more. And while many of the last wave are unanswered, new ones wait until they outnumber those
-two to one. A lone caller never waits.
+The rules are those by which the node gathers its other writes (decision 13). Batches gather while each turn
+of the loop brings more. And while many of the last wave are unanswered, new ones wait until they outnumber
+those two to one. A lone caller never waits.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ class Gathering(Generic[T]):
 
     def _look_soon(self) -> None:
         now = self._runtime.now()
-        if self._open_count < WRITES_MIN or 2 * self._open_count <= len(self._waiting) or now >= self._ends_at:
+        if (
+            self._open_count < WRITES_MIN
+            or 2 * self._open_count <= len(self._waiting)
+            or now >= self._ends_at
+        ):
             self._is_looking = True
             self._runtime.call_soon(self._look, 1, now + GATHER_S)
         elif self._timer is None:

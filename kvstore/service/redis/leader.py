@@ -26,12 +26,13 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.replication.calls import Call, ReadAnswer, Stage
+from kvstore.node.replication.forwarding import WAIT_SLICE_S
 from kvstore.node.replication.replica import Replica
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.turns import detach
 from kvstore.service.backend import Backend
 from kvstore.service.redis.group import Group
-from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Waiting, pack, wait_slice_s
+from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Waiting, pack
 from kvstore.service.redis.steps import AskLua, Steps
 from kvstore.service.redis.tasks import Task, Waiters
 from kvstore.store import commands
@@ -61,7 +62,6 @@ class Leader:
         self._term = replica.led_term
         self._ask_lua = ask_lua
         self._on_end = on_end
-        self._wait_slice_s = wait_slice_s(backend.config)
         self._tasks: dict[tuple[bytes, int], Task] = {}
         self._numbers = itertools.count()
         self._queue: deque[Task] = deque()
@@ -143,7 +143,7 @@ class Leader:
         return is_wanted
 
     def _drop(self, task: Task, error: KvError | None = None) -> None:
-        """Forgets the task. A group that has taken it goes on, so then no error may say that it did not run."""
+        """Forgets the task. A group that has taken it goes on, so no error may then deny that it ran."""
         if self._is_held(task):
             del self._tasks[task.name]
         self._waiters.remove(task)
@@ -239,7 +239,7 @@ class Leader:
         return not WriteResult(*require_ok(answer.result.results[0])).is_void
 
     def _ask(self, payload: Any, consistency: str | None) -> Promise[Any]:
-        """The call stays with this replica. It has no deadline, because the next group must see its outcome."""
+        """The call stays with this replica. It has no deadline: the next group must see its outcome."""
         promise: Promise[Any] = Promise()
         call = Call(self._replica.shard, payload, math.inf, promise.settle, consistency=consistency)
         call.is_direct = call.is_forwarded = True
@@ -299,9 +299,10 @@ class Leader:
         assert task.wait is not None
         if task.timer is not None:
             task.timer.cancel()
-        delay_s = self._wait_slice_s if task.calls else RETURN_S
-        if task.calls and task.wait.until is not None:
-            delay_s = max(0.0, min(delay_s, task.wait.until - self._runtime.now()))
+        delay_s = RETURN_S
+        if task.calls:
+            until = min(task.wait.until, *(call.payload.held_until_s for call in task.calls))
+            delay_s = min(max(0.0, until - self._runtime.now()), WAIT_SLICE_S)
         task.timer = self._runtime.call_later(delay_s, self._on_wait_timer, task)
 
     def _on_wait_timer(self, task: Task) -> None:
@@ -310,7 +311,7 @@ class Leader:
             return
         if not task.has_caller(self._runtime.now()):
             self._drop(task)
-        elif wait.until is not None and wait.until <= self._runtime.now() + TIMER_SLACK_S:
+        elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
             self._enqueue(task)
         else:
             # An origin on this node asks again within this call.

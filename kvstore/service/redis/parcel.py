@@ -1,7 +1,7 @@
 """What a node sends to a shard's leader, and what comes back. All of it is wire format.
 
-A *parcel* holds the batches that one node took for one database in one turn of its loop. They share a message,
-an identity and a stored result, which cost more than most commands do.
+A *parcel* holds the batches that one node took for one database at about the same time. They share a
+message, an identity and a stored result, which cost more than most commands do.
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from kvstore.config import Config
-from kvstore.node.replication.forwarding import WAIT_SLICE_S
 from kvstore.service.redis.batch import Batch, Command
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.types import NodeId
@@ -28,15 +26,17 @@ class Parcel(msgspec.Struct, array_like=True, tag=1):
     batches: Annotated[list[Batch], Meta(min_length=1, max_length=BATCHES_MAX)]
     byte_count: Annotated[int, Meta(ge=0)]
     began_s: float
-    """When the origin took the first batch; in a message, relative to its sending. A blocking command's timeout
-    and its place among the waiters count from here."""
+    """When the origin took the first batch; in a message, relative to its sending. A blocking command's
+    timeout and its place among the waiters count from here."""
     may_wait: bool = False
     """The parcel holds one command, which may block."""
+    held_until_s: float = 0.0
+    """Until when the leader may hold the call while that command waits; counted like `began_s`."""
     gives_up: bool = False
     """That command's wait is to end now, as at its timeout."""
     is_resent: bool = False
-    """An earlier copy may still arrive. So the replies are stored even if the commands change nothing, or else
-    that copy could run and change something after the client has been told otherwise."""
+    """An earlier copy may still arrive. So the replies are stored even if the commands change nothing, or
+    else that copy could run and change something after the client has been told otherwise."""
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -75,12 +75,6 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag=2):
     once, with `command` in it."""
 
     command: Command
-
-
-def wait_slice_s(config: Config) -> float:
-    """How long a leader holds the call of a blocked command. An answer that got lost must still be stored when
-    the origin asks again."""
-    return min(WAIT_SLICE_S, config.sessions.lifetime_s / 8)
 
 
 pack: Final = msgspec.msgpack.Encoder().encode

@@ -1,4 +1,4 @@
-"""Finds the replica that runs a parcel: this node's own for a read if it has one, and otherwise the leader."""
+"""Finds the replica that runs a parcel: for a read this node's own, if it has one; otherwise the leader."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class Runner:
         try:
             request = unpack_request(message.parcel)
             if isinstance(request, Parcel):
-                if not math.isfinite(request.began_s):
+                if not math.isfinite(request.began_s + request.held_until_s):
                     raise msgspec.ValidationError("its time is no number")
-                request.began_s += self._now()
+                request = _shifted(request, self._now())
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             done(None, InvalidArgument(f"{self._backend.view.me} cannot read the commands: {error}"))
             return
@@ -72,7 +72,7 @@ class Runner:
         self, number: int, shard: ShardId, request: Parcel | Cancel, timeout_ms: int
     ) -> peer.ForwardRedis:
         if isinstance(request, Parcel):
-            request = msgspec.structs.replace(request, began_s=request.began_s - self._now())
+            request = _shifted(request, -self._now())
         return peer.ForwardRedis(number, shard, pack(request), timeout_ms)
 
     def _at_leader(self, replica: Replica, call: Call, clock_ms: int) -> None:
@@ -87,6 +87,12 @@ class Runner:
                 self._backend, replica, self._ask_lua, partial(self._leaders.pop, shard)
             )
         self._leaders[shard].take(call)
+
+
+def _shifted(parcel: Parcel, by_s: float) -> Parcel:
+    """Nodes share no clock, so the times in a message are relative to its sending."""
+    held_until_s = parcel.held_until_s + by_s if parcel.may_wait else 0.0
+    return msgspec.structs.replace(parcel, began_s=parcel.began_s + by_s, held_until_s=held_until_s)
 
 
 def _resent(request: Parcel | Cancel) -> Parcel | Cancel:

@@ -50,7 +50,7 @@ class Redis:
         done: Callable[[int | None, bytes | None], None],
         home: bytes = b"",
     ) -> None:
-        """Reads the revision for a `Watch`. `done` gets that, or an encoded error. `home` is as in `Batch`."""
+        """Reads the revision for a `Watch`. `done` gets it, or an encoded error. See `Batch.home`."""
 
         def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
             if answer is not None:

@@ -37,7 +37,7 @@ class Snapshot:
         """All keys that were ever in `writes` or `_replaced`. The first scan makes it."""
 
     def catch_up(self) -> None:
-        """Call this after every pause. Raises: Unavailable if the replica can no longer serve the snapshot."""
+        """Call this after every pause. Raises: Unavailable if the replica has changed too much."""
         machine, replica = self.machine, self.replica
         is_there = self._router.hosts(replica) and replica.machine is machine and machine.seal is None
         if not is_there or machine.is_closed or machine.compacted > self._followed_to + 1:

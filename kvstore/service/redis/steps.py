@@ -29,9 +29,9 @@ log = logging.getLogger(__name__)
 
 FULL_BYTES: Final = 1 << 20
 FULL_S: Final = 0.05
-"""No further step begins once the steps have this many bytes of effects and replies, or have run this long."""
+"""No further step begins after this many bytes of effects and replies, or after this time."""
 STEP_BYTES_MAX: Final = 14 << 20
-"""Of one step's effects and reply together. With `FULL_BYTES` before it, they fit into a frame between nodes."""
+"""Of one step's effects and reply together. With `FULL_BYTES` before them, they fit into a peer frame."""
 REPLY_OVERHEAD_BYTES: Final = 8
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
@@ -86,7 +86,8 @@ class Steps:
                 snapshot.catch_up()
                 request = work.send(answer)
                 if request is PAUSE:
-                    answer = await self._backend.turns.next()
+                    await self._backend.turns.next()
+                    answer = None
                 else:
                     assert self._ask_lua is not None, "a script in a batch that only reads"
                     answer = await self._ask_lua(snapshot.replica.shard, request)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
@@ -74,7 +75,7 @@ class Wait:
             dict.fromkeys(prefix_of(batch.database) + layout.key_of(name) for name in blocked.keys)
         )
         self.kind = _AWAITED_KINDS.get(lookup(step).family)
-        self.until = parcel.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else None
+        self.until = parcel.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else math.inf
         if parcel.gives_up:
             self.until = parcel.began_s
         self.reply = blocked.reply
