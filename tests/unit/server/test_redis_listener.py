@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from random import Random
 
 import pytest
@@ -103,6 +103,19 @@ def test_a_subscriber_that_does_not_read_is_disconnected(address):
     with Peer(address) as slow, Peer(address) as publisher:
         slow("SUBSCRIBE", "flood")
         assert any(publisher("PUBLISH", "flood", b"m" * (1 << 20)) == 0 for _ in range(100))
+
+
+@pytest.mark.slow
+def test_unfinished_commands_of_all_connections_share_a_limit(address):
+    start = b"*2\r\n$4\r\nECHO\r\n$8000000\r\n"
+    with ExitStack() as stack:
+        largest, *others = (stack.enter_context(Peer(address)) for _ in range(37))
+        largest.socket.sendall(start + bytes(7_900_000))
+        for peer in others:
+            peer.socket.sendall(start + bytes(7_300_000))
+        assert largest.rest() == b""
+        others[0].socket.sendall(bytes(700_000) + b"\r\n")
+        assert others[0].read() == bytes(8_000_000)
 
 
 def test_damaged_conversations_do_not_harm_the_node(address):
