@@ -11,14 +11,45 @@ from collections import Counter
 import pytest
 from redis._parsers.base import BaseParser
 
-NOT_BUILT = {}
+NOT_BUILT = {
+    "users are the store's": "ACL",
+    "bitmaps, HyperLogLog and geo are not built": (
+        "BITCOUNT BITFIELD BITOP BITPOS GETBIT SETBIT PFADD GEOADD GEOPOS"
+    ),
+    "consumer groups and XINFO are not built": "XACK XGROUP XINFO",
+    "shard channels are not built": "SSUBSCRIBE",
+    "Redis' files, memory and replication do not exist here": (
+        "BGSAVE LASTSAVE DUMP MEMORY OBJECT REPLICAOF ROLE"
+    ),
+    "the server is not controlled or traced through this port": (
+        "CONFIG|SET CONFIG|RESETSTAT LATENCY MONITOR CLIENT|KILL CLIENT|PAUSE CLIENT|UNPAUSE CLIENT|UNBLOCK "
+        "CLIENT|NO-EVICT CLIENT|REPLY"
+    ),
+    "client tracking is not built": "CLIENT|TRACKING CLIENT|TRACKINGINFO CLIENT|GETREDIR",
+    "another command that is not built": (
+        "SORT LCS LOLWUT SINTERCARD ZDIFF ZDIFFSTORE ZINTER ZINTERCARD ZUNION ZRANDMEMBER ZRANGESTORE "
+        "COMMAND|LIST COMMAND|GETKEYS COMMAND|GETKEYSANDFLAGS"
+    ),
+}
 """Maps a reason to the commands that it explains."""
 
-DIFFERENCES = {}
+DIFFERENCES = {
+    "AUTH succeeds while users are off": "test_auth",
+    "CONFIG GET has only the settings that clients ask for": (
+        "test_config_get test_config_get_multi_params test_slowlog_get test_slowlog_get_limit "
+        "test_slowlog_length"
+    ),
+    "databases lie in different shards": "test_copy_to_another_database",
+    "a deadline is kept on the shard's clock, so PEXPIRETIME is off by milliseconds": "test_pexpiretime",
+    "scripts have no cmsgpack": "test_eval_msgpack test_eval_msgpack_pipeline_error_in_lua",
+}
 """Maps a reason to the tests that it explains."""
 
-EVERYWHERE = {}
-"""Likewise for the tests that fail with a real Redis 7.0 too."""
+EVERYWHERE = {
+    "needs a Redis Cluster": "test_subscriber_mode_rejects_regular_command_after_ssubscribe",
+    "Redis 7.0.15 answers otherwise": "test_acl_getuser_setuser test_acl_log test_xgroup_create_entriesread",
+}
+"""Likewise for the tests that fail with a real Redis too."""
 
 _UNKNOWN = re.compile(
     r"unknown command '(?P<name>[^']+)'|unknown subcommand '(?P<sub>[^']+)'. Try (?P<of>\w+)"

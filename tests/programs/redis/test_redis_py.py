@@ -25,4 +25,4 @@ def test_the_tests_of_redis_py_pass(against, protocol, tmp_path):
         done = subprocess.run([*command, "--protocol", protocol], cwd=PROJECT, capture_output=True, text=True)
     print(done.stdout, done.stderr)
     assert done.returncode == 0
-    assert int(re.search(r"(\d+) passed", done.stdout)[1]) > 300
+    assert int(re.search(r"(\d+) passed", done.stdout)[1]) > 600
