@@ -26,7 +26,7 @@ def main(server, directory, *options):
             address = stack.enter_context(real_redis(directory)).address
         url = f"redis://{address}/0"
         command = [sys.executable, "-m", "pytest", "-q", "-p", "left_out", "-p", "no:cacheprovider"]
-        command += ["--redis-url", url, "--redis-mod-url", url, "--timeout", "120", "--tb", "short"]
+        command += ["--redis-url", url, "--redis-mod-url", url, "--timeout", "120", "--tb", "native"]
         command += ["--disable-warnings"]
         command += ["-m", "not (onlycluster or redismod or replica)", *options]
         command += [f"tests/test_{name}.py" for name in FILES]

@@ -44,7 +44,8 @@ for task in (add, total, now, record):
 
 
 def celery_app(address):
-    url = f"redis://{address}/0"
+    """`address` may be a whole URL."""
+    url = address if "://" in address else f"redis://{address}/0"
     patience = {"socket_timeout": PATIENCE_S}
     return Celery(broker=url, backend=url, broker_transport_options=patience, redis_socket_timeout=PATIENCE_S)
 

@@ -1,6 +1,7 @@
 """The page "Coming from Redis": its examples, and its balancer and settings."""
 
 import os
+import shlex
 import sys
 from contextlib import suppress
 from functools import partial
@@ -14,7 +15,7 @@ from chaos.targets.local import free_ports
 from tests.integration.test_pages import Demo, environment, follow  # noqa: F401 - a fixture
 from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes
-from tests.programs.running import WAIT_S, Program, eventually
+from tests.programs.running import WAIT_S, Program, eventually, output_of
 from tests.support.pages import ROOT, blocks_of
 from tests.support.redis_nodes import redis_cluster, url_of
 
@@ -32,6 +33,24 @@ def test_every_block_of_the_page_does_what_the_page_says(environment, tmp_path):
             "PATH": f"{environment['PATH']}{os.pathsep}{Path(sys.executable).parent}",
         }
         follow(PAGE, Demo((), (), environment | variables), tmp_path, "tests/programs/redis/test_page.py")
+
+
+def test_celery_runs_with_tls_and_the_grants_of_the_page(tmp_path):
+    def kvctl(*arguments):
+        return output_of(sys.executable, "-m", "kvstore.cli", *arguments, **variables).strip()
+
+    command = [sys.executable, "-m", "kvstore.cli", "demo", "--secure", "--nodes", "1", "--wait", "120s"]
+    with Program(command, start_new_session=True) as demo:
+        variables = {}
+        while "REDIS_URL" not in variables:
+            if (line := demo.lines(1)[0]).startswith("export "):
+                name, _, variables[name] = shlex.split(line)[1].partition("=")
+        kvctl("role", "set", "shop", "redis 0", "redis-pubsub")
+        token = kvctl("user", "add", "till", "--role", "shop")
+        url = f"rediss://till:{token}@{variables['REDIS_URL'].rpartition('@')[2]}&ssl_cert_reqs=required"
+        with tasks.celery_worker(url, tmp_path) as app:
+            assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
+        demo.interrupt()
 
 
 def block_in(language):
