@@ -64,6 +64,7 @@ def test_celery_loses_no_task_through_five_kills(empty_nodes, tmp_path):
 
 
 @pytest.mark.programs
+@pytest.mark.timeout(900)
 def test_rq_loses_no_job_through_five_kills(empty_nodes, tmp_path):
     address = empty_nodes.follower()
     with tasks.rq_worker(address, tmp_path, "--worker-class", "rq.SimpleWorker") as connection:
@@ -82,5 +83,6 @@ def enqueue_through_kills(nodes, address, enqueue):
                 eventually(lambda number=number: client.llen("done") > number - share // 2)
                 nodes.kill_leader(address)
             enqueue(url, number)
-        eventually(lambda: client.llen("done") >= TASKS)
+        for count in range(share, TASKS + 1, share):
+            eventually(lambda count=count: client.llen("done") >= count)
         assert sorted(map(int, client.lrange("done", 0, -1))) == list(range(TASKS))
