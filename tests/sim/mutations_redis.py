@@ -60,7 +60,11 @@ def redis_kept_replies_not_used() -> Iterator[None]:
         yield
 
 
-@planted(0, "a group without effects is answered without a read round", port="redis")
+@planted(
+    0,
+    "a group without effects is answered without a read round",
+    shown_by=TESTS + "test_a_script_that_only_reads_gets_no_old_value_from_a_deposed_leader",
+)
 def redis_no_read_round() -> Iterator[None]:
     confirm = Leader._confirm
 

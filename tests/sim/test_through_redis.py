@@ -85,6 +85,18 @@ def test_a_script_of_an_earlier_term_runs_again_and_sees_what_came_between() -> 
     assert script.replies(counting) == [b":2\r\n"]
 
 
+def test_a_script_that_only_reads_gets_no_old_value_from_a_deposed_leader() -> None:
+    script = RedisScript()
+    get = eval_of("return redis.call('GET', 'a')")
+    script.replies(script.begin(N1, "SET a old", get))
+    deposed = script.process(N1).runtime
+    script.part(N1)
+    deposed.paused_until = script.world.now + 100
+    assert script.say(N2, "SET a new") == b"+OK\r\n"
+    deposed.wake()
+    assert script.say(N1, get) != bulk("old"), "wrong: the value was replaced before"
+
+
 def test_a_connection_that_is_closed_while_it_waits_takes_no_element() -> None:
     script = RedisScript()
     link = Link(script.process(N2), Random(1), pytest.fail)
