@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import resource
-import select
 import socket
 import sys
 import threading
@@ -16,11 +15,10 @@ from typing import Final, NoReturn
 
 from msgspec import DecodeError, Struct, msgpack
 
-from kvstore.lua.frames import LENGTH_BYTES, Log, Ready, arrives_soon, frame
+from kvstore.lua.frames import LENGTH_BYTES, Log, Ready, frame
 from kvstore.lua.sandbox import Sandbox
 from kvstore.redis.lua_messages import Call, Killed, LuaRequest, Resume
 
-_FILES: Final = 3
 _LOG_LINES_MAX: Final = 100
 """Of one script. Further lines are dropped."""
 
@@ -32,8 +30,6 @@ class _Node:
         self._socket = socket.socket(fileno=sys.stdout.fileno())
         self._read = self._socket.makefile("rb").read
         self._decode = msgpack.Decoder(LuaRequest).decode
-        self._poll = select.poll()
-        self._poll.register(self._socket, select.POLLIN)
         self.log_count = 0
 
     def send(self, message: Struct) -> None:
@@ -43,7 +39,6 @@ class _Node:
             os._exit(0)
 
     def receive(self) -> LuaRequest:
-        arrives_soon(self._poll)
         try:
             request: LuaRequest = self._decode(self._read(int.from_bytes(self._read(LENGTH_BYTES))))
         except (OSError, DecodeError):
@@ -73,8 +68,7 @@ def main(bytes_max: int) -> None:
     node = _Node()
     sandbox = Sandbox(node, bytes_max)
     # A second fence, behind the sandbox: no new files, sockets or processes.
-    resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES, _FILES))
-    for limit in (resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
+    for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
     node.send(Ready())
     while True:

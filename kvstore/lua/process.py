@@ -16,13 +16,15 @@ from typing import Final
 from msgspec import DecodeError, msgpack
 
 import kvstore
-from kvstore.lua.frames import LENGTH_BYTES, Log, Ready, arrives_soon, frame
+from kvstore.lua.frames import LENGTH_BYTES, Log, Ready, frame
 from kvstore.redis.lua_messages import Call, Finished, Invalid, Killed, LuaAnswer, LuaRequest
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Runtime
 
 log = logging.getLogger(__name__)
 
+_QUICK_ANSWER_MS: Final = 1
+"""A script's next call mostly comes within microseconds. To wait costs less than a turn of the loop."""
 _HOLD_S_MAX: Final = 0.004
 """After so long without a turn of the loop, answers come through the loop."""
 _FRAME_BYTES_MAX: Final = 9 << 20
@@ -60,7 +62,7 @@ class LuaProcess:
             self._send()
             if self._unsent and self._socket is not None:
                 self._loop.add_writer(self._socket, self._send_rest)
-            elif self._socket is not None and self._may_hold() and arrives_soon(self._poll):
+            elif self._socket is not None and self._may_hold() and self._poll.poll(_QUICK_ANSWER_MS):
                 self._receive()
         return self._answer
 
