@@ -8,7 +8,7 @@ from tests.sim.__main__ import report, run_seed
 from tests.sim.mutations import MUTATIONS
 from tests.sim.planted import hunt, stage
 from tests.sim.redis_link import Link
-from tests.sim.redis_stages import NIL, RedisScript, bulk
+from tests.sim.redis_stages import NIL, RedisScript, bulk, multi
 from tests.sim.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.script import N1, N2, N3
 from tests.sim.through_redis import ThroughRedis
@@ -136,3 +136,11 @@ def test_scripts_serve_every_node_and_database_until_they_are_flushed() -> None:
         assert script.say(N2, f"EVALSHA {sha} 0", database).startswith(b"-NOSCRIPT")
     script.say(N1, eval_of("return redis.call('INCR', 'n')"), 9)
     assert script.say(N2, f"EVALSHA {sha} 0", 0) == b":2\r\n"
+
+
+def test_a_multi_whose_scripts_are_too_large_together_fails_alone() -> None:
+    script = RedisScript(redis={"write_bytes_max": 200_000})
+    sha = script.say(N1, [b"SCRIPT", b"LOAD", b"return 1" + b" " * 100_000])[5:45].decode()
+    call = f"EVALSHA {sha} 0"
+    before, refused, after = script.replies(script.begin(N2, call, multi(*[call] * 10), "INCR n", database=1))
+    assert (before, b"write_bytes_max" in refused, after) == (b":1\r\n", True, b":1\r\n")

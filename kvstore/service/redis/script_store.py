@@ -56,7 +56,7 @@ class ScriptStore:
             if steps is not None:
                 self._dispatch.run(replace(batch, steps=steps), deadline, on_replies)
             elif error is not None:
-                on_replies([reply_for(error)] * len(batch.steps))
+                on_replies([reply_for(error)] * (1 if isinstance(error, TooLarge) else len(batch.steps)))
 
         then(_Sources(self._backend, self._dispatch, deadline).put_into(batch.steps), on_steps)
         return end_wait
@@ -77,15 +77,20 @@ class _Sources:
         """Returns the first steps, at least one, with their scripts' sources. Raises: NotApplied."""
         prepared: list[Step] = []
         for step in takewhile(lambda step: not _is_script_command(step), steps):
-            if isinstance(step, Multi):
-                prepared.append(
-                    replace(step, commands=[await self._in_multi(each) for each in step.commands])
-                )
-            else:
-                prepared.append(await self._with_source(step) if _is_eval(step) else step)
+            try:
+                prepared.append(await self._prepared(step))
+            except KvError:
+                if not prepared:
+                    raise
+                break
             if self._byte_count >= PARCEL_BYTES_MAX or len(self._found) >= _LOOKUPS_MAX:
                 break
         return prepared
+
+    async def _prepared(self, step: Step) -> Step:
+        if isinstance(step, Multi):
+            return replace(step, commands=[await self._in_multi(words) for words in step.commands])
+        return await self._with_source(step) if _is_eval(step) else step
 
     async def _in_multi(self, words: list[bytes] | bytes) -> list[bytes] | bytes:
         """SCRIPT LOAD and EXISTS run before the MULTI, and their replies take their place. SCRIPT FLUSH must
