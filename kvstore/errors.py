@@ -66,6 +66,8 @@ class NotApplied(KvError):
 
 
 class InvalidArgument(NotApplied):
+    """The request is malformed. `detail` says what is wrong, and where."""
+
     code, http_status, title = "invalid-argument", 400, "Invalid argument"
 
 
@@ -86,6 +88,8 @@ class Unauthenticated(NotApplied):
 
 
 class Denied(NotApplied):
+    """The caller lacks a grant, which the field `grant` names."""
+
     code, http_status, title = "denied", 403, "Denied"
 
 
@@ -98,6 +102,8 @@ class KeyNotFound(NotFound):
 
 
 class LeaseNotFound(NotFound):
+    """The lease has expired or was revoked, or never existed."""
+
     code, title = "lease-not-found", "Lease not found"
 
 
@@ -116,18 +122,26 @@ class RequestTimeout(NotApplied):
 
 
 class TxnConflict(NotApplied):
+    """Other transactions held the keys. Try again."""
+
     code, http_status, title, retryable = "conflict", 409, "A transaction holds the key", True
 
 
 class Locked(NotApplied):
+    """Another caller holds the lock, and the wait is over."""
+
     code, http_status, title = "locked", 409, "Lock is held"
 
 
 class NotANumber(NotApplied):
+    """The value of a counter is not a decimal integer."""
+
     code, http_status, title = "not-a-number", 409, "Value is not a number"
 
 
 class OutOfRange(NotApplied):
+    """The counter would leave its bounds, or 64 bits."""
+
     code, http_status, title = "out-of-range", 409, "Result is out of range"
 
 
@@ -151,6 +165,8 @@ class AccessRefused(NotApplied):
 
 
 class Compacted(NotApplied):
+    """The history at that revision or position is no longer kept."""
+
     code, http_status, title = "compacted", 410, "History is compacted"
 
 
@@ -161,6 +177,8 @@ class Conflict(NotApplied):
 
 
 class TooLarge(NotApplied):
+    """The request exceeds a limit. Fields: `limit`, `max`, `size`."""
+
     code, http_status, title = "too-large", 413, "Too large"
 
 
@@ -177,6 +195,8 @@ class IdempotencyMismatch(NotApplied):
 
 
 class Overloaded(NotApplied):
+    """A queue is full. Try again later."""
+
     code, http_status, title, retryable = "overloaded", 429, "Overloaded", True
 
 
@@ -193,10 +213,14 @@ class Unsupported(NotApplied):
 
 
 class Unavailable(NotApplied):
+    """The request could not be served now. Try again later."""
+
     code, http_status, title, retryable = "unavailable", 503, "Unavailable", True
 
 
 class NoLeader(Unavailable):
+    """The shard has no leader: it is electing one, or has no quorum."""
+
     code, title = "no-leader", "Shard has no leader"
 
 
@@ -214,6 +238,8 @@ class ShardSealed(NotApplied):
 
 
 class ReadTimeout(NotApplied):
+    """A read has passed its deadline."""
+
     code, http_status, title, retryable = "timeout", 504, "Read passed its deadline", True
 
 

@@ -42,6 +42,8 @@ class CachedOptions(TypedDict, total=False):
 
 
 class CacheStats(NamedTuple):
+    """What a `Cache` holds now, and what it has counted so far."""
+
     entries: int
     weight: int
     hits: int
@@ -89,6 +91,7 @@ class Cache(Generic[K, V]):
     def get(self, key: K, default: D) -> V | D: ...
 
     def get(self, key: K, default: Any = None) -> Any:
+        """Return the key's value, or `default` if it is missing or has expired."""
         return self._entries.get(key, default)
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
@@ -111,11 +114,13 @@ class Cache(Generic[K, V]):
             return self._entries.delete(key)
 
     def clear(self) -> None:
+        """Remove all entries."""
         with self._loads.lock:
             self._loads.forget_all()
             self._entries.clear()
 
     def stats(self) -> CacheStats:
+        """Return the number and the weight of the entries, and the counts of hits, misses and evictions."""
         with self._loads.lock:
             entries = self._entries
             return CacheStats(len(entries), entries.weight, entries.hits, entries.misses, entries.evictions)

@@ -257,7 +257,8 @@ class Experiments(_Evaluations):
 
 
 class AsyncExperiments(_Evaluations):
-    """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first:
+    """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first,
+    by `async with` or by `ready`.
 
         async with AsyncExperiments(kv) as experiments:
             experiments.variant("button", user="ann").name

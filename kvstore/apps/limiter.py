@@ -99,7 +99,8 @@ class Limiter:
         return self._counters.charge(name, self._limit, cost).allowed
 
     def judge(self, name: str = "", cost: int = 1) -> Verdict:
-        """Like `allow`, but also returns the remaining quota, when to retry, and a leaky bucket's delay."""
+        """Like `allow`, but returns the algorithm's own verdict, which has `allowed`, `remaining`,
+        `retry_after_ms`, `reset_ms`, and a leaky bucket's `delay_ms`."""
         if cost != 1 or type(name) is not str:
             self._check(name, cost)
         return self._counters.charge(name, self._limit, cost)

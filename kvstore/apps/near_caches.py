@@ -150,6 +150,8 @@ class NearCache(_BaseNearCache[Client]):
     def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the key's value, from the copy in this process if there is one, or `default` if the key does
+        not exist."""
         copies, name = self._copies, self._copies.name(key)
         self._following.start()
         value = copies.values.get_or_load(name, self._read) if copies.are_current else self._read_anew(name)
@@ -238,6 +240,8 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
     async def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     async def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the key's value, from the copy in this process if there is one, or `default` if the key does
+        not exist."""
         copies, name = self._copies, self._copies.name(key)
         self._following.start()
         if copies.are_current:

@@ -161,6 +161,7 @@ class SharedCache(_Shared):
     def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the entry's value, or `default` on a miss."""
         read, found = self._entries.get(key), None
         if self._outage.may_read():
             with self._outage.asking() as timeout:
@@ -306,6 +307,7 @@ class AsyncSharedCache(_Shared):
     async def get(self, key: str | bytes, default: D) -> bytes | D: ...
 
     async def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the entry's value, or `default` on a miss."""
         read, found = self._entries.get(key), None
         if self._outage.may_read():
             with self._outage.asking() as timeout:

@@ -13,7 +13,10 @@ from kvstore.wire.api import problem_document
 
 
 class Verdict(msgspec.Struct, frozen=True):
+    """A limiter's answer to one request."""
+
     allowed: bool
+    """Whether the request may proceed."""
     retry_after: float = 0.0
     """The seconds after which the same request could pass; 0 if it is allowed."""
     delay: float = 0.0

@@ -27,12 +27,15 @@ class Put:
     key: bytes
     value: bytes
     revision: int
+    """The shard revision of this change."""
     pos: str
+    """The position of this change. A watch with `from_=pos` resumes after it."""
     prev: Item | None = None
     """The key's previous item, if it existed and the watch has `prev=True`."""
 
     @property
     def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
         return self.value.decode()
 
 
@@ -42,8 +45,11 @@ class Delete:
 
     key: bytes
     revision: int
+    """The shard revision of this change."""
     pos: str
+    """The position of this change. A watch with `from_=pos` resumes after it."""
     prev: Item | None = None
+    """The key's last item, if the watch has `prev=True`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +58,11 @@ class Expire:
 
     key: bytes
     revision: int
+    """The shard revision of this change."""
     pos: str
+    """The position of this change. A watch with `from_=pos` resumes after it."""
     prev: Item | None = None
+    """The key's last item, if the watch has `prev=True`."""
 
 
 @dataclass(frozen=True, slots=True)

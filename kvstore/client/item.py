@@ -14,13 +14,16 @@ class Item:
     revision: int
     """The shard revision of the key's last write. `if_revision` is compared with this."""
     create_revision: int
+    """The shard revision at which the key was created."""
     version: int
     """The number of writes since the key was created, starting at 1."""
     lease: str | None = None
+    """The id of the lease that the key is attached to."""
     ttl_s: float | None = None
     """The seconds until the key expires. Set by gets, also in a batch, and by scans with `with_ttl`; None in
     the results of transactions and in `prev`."""
     content_type: str | None = None
+    """The media type that was stored with the value."""
     staleness_s: float | None = None
     """For a read with `consistency="stale"`: the maximum age of the value, in seconds."""
 

@@ -38,6 +38,7 @@ class Pending(Generic[T]):
 
     @property
     def is_done(self) -> bool:
+        """Whether the operation has its result or its error."""
         return self._outcome is not None
 
     @property
@@ -157,6 +158,7 @@ def put(
     prev: bool = False,
     content_type: str | None = None,
 ) -> Operation[PutResult]:
+    """Return an operation like `Client.put`, which is not sent yet."""
     fields: dict[str, Any] = {"value": arguments.octets(value, "a value")}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
@@ -176,6 +178,7 @@ def put(
 
 
 def get(key: str | bytes, *, revision: int | None = None) -> Operation[Item | None]:
+    """Return an operation like `Client.get`, which is not sent yet."""
     if revision is None:
         return Operation("get", key, {})
     number = arguments.integer(revision, "revision", INT64_MIN)
@@ -187,6 +190,7 @@ def get(key: str | bytes, *, revision: int | None = None) -> Operation[Item | No
 def delete(
     key: str | bytes, *, if_revision: int | None = None, prev: bool = False
 ) -> Operation[DeleteResult]:
+    """Return an operation like `Client.delete`, which is not sent yet."""
     fields: dict[str, Any] = {}
     if if_revision is not None:
         fields["if_revision"] = arguments.integer(if_revision, "if_revision")
@@ -198,6 +202,7 @@ def delete(
 def incr(
     key: str | bytes, by: int = 1, *, min: int | None = None, max: int | None = None
 ) -> Operation[IncrResult]:
+    """Return an operation like `Client.incr`, which is not sent yet."""
     fields = {
         name: arguments.integer(number, name, INT64_MIN, INT64_MAX)
         for name, number in (("by", by), ("min", min), ("max", max))

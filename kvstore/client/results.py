@@ -12,10 +12,13 @@ class LeaseInfo:
     """The state of a lease in the store."""
 
     id: str
+    """What `put` takes as `lease`."""
     ttl_s: float
     """The seconds for which each renewal extends the lease."""
     remaining_s: float
+    """The seconds until it expires."""
     keys: tuple[bytes, ...] = ()
+    """The keys that are attached to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +32,20 @@ class Leader:
 
     @property
     def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
         return self.value.decode()
 
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
+    """The result of `put`."""
+
     revision: int
+    """The shard revision of this write."""
     version: int
+    """The number of writes since the key was created, starting at 1."""
     created: bool
+    """True if the key did not exist."""
     prev: Item | None = None
     """The key's previous item, if it existed and the call had `prev=True`."""
     replayed: bool = False
@@ -45,15 +54,25 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
+    """The result of `delete`."""
+
     deleted: int
     """The number of keys that were deleted."""
     revision: int | None
+    """The shard revision of this write."""
     prev: Item | None = None
+    """The key's last item, if it existed and the call had `prev=True`."""
     replayed: bool = False
+    """True if an earlier attempt of this call had already been applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class IncrResult:
+    """The result of `incr`."""
+
     value: int
+    """The counter after the addition."""
     revision: int
+    """The shard revision of this write."""
     replayed: bool = False
+    """True if an earlier attempt of this call had already been applied."""

@@ -87,8 +87,9 @@ class _Value:
 
 
 class When:
-    """Builds compares, like `when("a").revision.eq(7)`; also `.version`, `.create_revision` and `.value`. A
-    missing key has revision and version 0. Its value is unequal to everything, so only `.value.ne` holds."""
+    """Builds compares, like `when("a").revision.eq(7)`. `revision`, `version`, `create_revision` and `value`
+    each have `eq`, `ne`, `lt`, `le`, `gt` and `ge`. A missing key has revision and version 0. Its value is
+    unequal to everything, so only `.value.ne` holds."""
 
     def __init__(self, key: str | bytes) -> None:
         self._key = codec.key_bytes(key)
@@ -98,9 +99,11 @@ class When:
         self.version = _Number(self._key, "version")
 
     def absent(self) -> Compare:
+        """Return a compare that holds if the key does not exist."""
         return self.revision.eq(0)
 
     def exists(self) -> Compare:
+        """Return a compare that holds if the key exists."""
         return self.revision.gt(0)
 
 
@@ -120,6 +123,7 @@ class Committed:
     revisions: dict[int, int]
     """New revision of each shard that took part."""
     replayed: bool = False
+    """True if an earlier attempt of this call had already been applied."""
 
 
 def commit(

@@ -17,7 +17,7 @@ from kvstore.config.yaml_text import read_yaml, shown
 
 ENVIRONMENT_PREFIX = "KVSTORE_"
 _PATHS = (*SINGLE_VALUES, *(path for path, _, _ in describe_settings()))
-_SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
+SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
 _OPTIONS = ("config", "join", "node", "data", "client", "peer", "bind", "zone", "weight", "log_level")
@@ -95,7 +95,7 @@ def _apply_environment(
             continue
         source = f"environment variable {variable}"
         section, _, key = name.partition("_")
-        if path := _SETTABLE.get(name):
+        if path := SETTABLE.get(name):
             hints = get_type_hints(SECTIONS.get(section, Config), include_extras=True)
             wanted = str if path == "shards" and text.isalpha() else hints[path.rpartition(".")[2]]
             value = conversion.convert_scalar(text, wanted, source, "", is_text=True)
@@ -113,7 +113,7 @@ def _apply_environment(
         elif name in _OPTIONS:
             unused.append(f"{variable} sets nothing: did you mean the option --{name.replace('_', '-')}?")
         else:
-            unused += conversion.misspelling(variable, ENVIRONMENT_PREFIX, list(_SETTABLE))
+            unused += conversion.misspelling(variable, ENVIRONMENT_PREFIX, list(SETTABLE))
     return variables, tuple(unused)
 
 

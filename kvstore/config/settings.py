@@ -25,25 +25,33 @@ Address = Annotated[str, Meta(max_length=300)]
 
 
 class NodeConfig(SettingsGroup, frozen=True):
-    """One seed, a node that is listed in cluster.yaml. Clients reach it at `client`, other nodes at
-    `peer`."""
+    """One of the nodes that found the cluster. Others join it later."""
 
     id: Name
+    """The node's name: up to 64 letters, digits, `.`, `_` and `-`."""
     client: Address
+    """`HOST:PORT` where HTTP clients reach the node."""
     peer: Address
+    """`HOST:PORT` where other nodes reach it."""
     resp: Address | None = None
     """Where Redis' clients reach the node. Without it, the node has no Redis port."""
     etcd: Address | None = None
     """Where etcd's clients reach the node. Without it, the node has no etcd port."""
     host: Annotated[str, Meta(max_length=255)] = ""
-    """The machine that the node runs on. Replicas of a shard are placed on different machines if possible."""
+    """The machine that the node runs on; by default the host of `peer`. Replicas of a shard are placed on
+    different machines if possible."""
     zone: Annotated[str, Meta(max_length=255)] = ""
+    """A group of machines that can fail together, such as a rack. A shard's replicas are placed in different
+    zones if possible."""
     weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
+    """The node's share of the replicas, relative to the other nodes."""
     bind: str | None = None
     """The IP address that all ports listen on, if it differs from their addresses."""
 
 
 class Limits(SettingsGroup, frozen=True):
+    """Bounds on requests, and on the memory and work that they may take."""
+
     key_bytes_max: Annotated[
         int, Meta(ge=1, le=16 * KIB), "bytes of a key; keys are part of request lines and of every index"
     ] = 4 * KIB
@@ -110,6 +118,8 @@ class Limits(SettingsGroup, frozen=True):
 
 
 class Timeouts(SettingsGroup, frozen=True):
+    """Deadlines of requests and connections, and the timing of Raft."""
+
     request_s: Annotated[Seconds, "seconds; deadline of a request without KV-Timeout"] = 5.0
     tick_ms: Annotated[int, Meta(ge=5, le=1000), "milliseconds; the resolution of all Raft timeouts"] = 50
     heartbeat_ms: Annotated[Millis, "milliseconds between a leader's heartbeats"] = 100
@@ -139,6 +149,8 @@ class Timeouts(SettingsGroup, frozen=True):
 
 
 class History(SettingsGroup, frozen=True):
+    """How long old versions of keys stay readable, for reads at a revision and for watches that resume."""
+
     revisions: Annotated[
         int, Meta(ge=0, le=1 << 40), "revisions per shard whose old versions stay readable"
     ] = 100_000
@@ -148,13 +160,19 @@ class History(SettingsGroup, frozen=True):
 
 
 class Sessions(SettingsGroup, frozen=True):
+    """The results that shards keep, so that a retried write is applied once."""
+
     lifetime_s: Annotated[Seconds, "seconds that a write's result is kept for retries"] = 600.0
     window: Annotated[Count, "sequence numbers that one session may have outstanding"] = 1024
     bytes_max: Annotated[Bytes, "bytes of results per shard; above it, new sessions get 429"] = 64 * MIB
 
 
 class Storage(SettingsGroup, frozen=True):
-    engine: Annotated[Literal["rocksdb", "memory"], "memory is for tests and throwaway clusters"] = "rocksdb"
+    """The write-ahead log, and the tablets that hold the keys."""
+
+    engine: Annotated[Literal["rocksdb", "memory"], "where the keys are kept; memory is only for tests"] = (
+        "rocksdb"
+    )
     wal_segment_bytes: Annotated[
         int, Meta(ge=64 * KIB, le=GIB), "bytes of one preallocated file of the write-ahead log"
     ] = 64 * MIB
@@ -176,6 +194,8 @@ class Storage(SettingsGroup, frozen=True):
 
 
 class Snapshot(SettingsGroup, frozen=True):
+    """The copies of a shard that a node sends to a new or lagging replica."""
+
     bytes_per_s: Annotated[Bytes, "bytes per second of snapshot data that a node sends"] = 64 * MIB
     chunk_bytes: Annotated[
         int, Meta(ge=KIB, le=8 * MIB), "bytes of one snapshot chunk; a lost chunk is sent again"
@@ -237,21 +257,31 @@ class TlsFiles(SettingsGroup, frozen=True):
     """PEM files. Paths are relative to the configuration file, and `{node}` stands for the node's id."""
 
     certificate: FilePath
+    """The certificate, followed by any intermediate ones."""
     key: FilePath
+    """Its private key."""
     ca: FilePath | None = None
+    """With it, clients may authenticate with a certificate of this authority."""
 
 
 class PeerTlsFiles(SettingsGroup, frozen=True):
     """Nodes verify each other's certificates (mutual TLS), so `ca` is required."""
 
     certificate: FilePath
+    """The certificate, followed by any intermediate ones."""
     key: FilePath
+    """Its private key."""
     ca: FilePath
+    """The authority that signs the certificates of all nodes."""
 
 
 class Tls(SettingsGroup, frozen=True):
+    """Encryption, which is off by default."""
+
     client: TlsFiles | None = None
+    """TLS on the client port, and on the etcd and Redis ports."""
     peer: PeerTlsFiles | None = None
+    """TLS between nodes."""
     allow_plain: bool = False
     """Both ports also accept plain connections. This allows switching a running cluster to TLS."""
 
@@ -260,11 +290,13 @@ class Config(SettingsGroup, frozen=True):
     NOT_IN_FILE = ("has_auto_shards", "file", "variables", "unused")
 
     cluster: Name
+    """The cluster's name: up to 64 letters, digits, `.`, `_` and `-`. It cannot change."""
     nodes: tuple[NodeConfig, ...]
+    """The nodes that found the cluster, also called seeds."""
     replication: Annotated[
         int, Meta(ge=1, le=REPLICATION_MAX), "replicas per shard at the first boot, odd"
     ] = 3
-    shards: Annotated[int, Meta(ge=1, le=4096), "shards at the first boot, a power of two"] = 16
+    shards: Annotated[int, Meta(ge=1, le=4096), "shards at the first boot, a power of two or auto"] = 16
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096), "points on the ring per unit of weight"] = 64
     limits: Limits = Limits()
     timeouts: Timeouts = Timeouts()

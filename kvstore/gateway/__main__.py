@@ -30,20 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def run(arguments: Sequence[str]) -> int:
     """Parse the command line, run the gateway, return the exit code."""
-    parser = argparse.ArgumentParser(
-        prog="kvgateway", description="Run an API gateway in front of your services."
-    )
-    parser.add_argument("--config", metavar="FILE", help="gateway.yaml; optional if KVGATEWAY_ROUTES is set")
-    parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
-    parser.add_argument(
-        "--workers",
-        metavar="N",
-        type=_worker_count,
-        default=1,
-        help="processes that serve: one for each core (default: 1)",
-    )
-    parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
-    parser.add_argument("--version", action="version", version=f"kvgateway {__version__}")
+    parser = command_line()
     options = parser.parse_args(arguments)
     logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
     if options.config is None and not os.environ.get("KVGATEWAY_ROUTES"):
@@ -72,6 +59,33 @@ def run(arguments: Sequence[str]) -> int:
         return USAGE
     print(f"{settings.file}: good")  # noqa: T201
     return OK
+
+
+def command_line() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="kvgateway", description="Run an API gateway in front of your services."
+    )
+    parser.add_argument(
+        "--config", metavar="FILE", help="the gateway.yaml; optional if KVGATEWAY_ROUTES is set"
+    )
+    parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
+    parser.add_argument(
+        "--workers",
+        metavar="N",
+        type=_worker_count,
+        default=1,
+        help="processes that serve: one for each core (default: 1)",
+    )
+    parser.add_argument(
+        "--log-level",
+        default="info",
+        choices=["debug", "info", "warning", "error"],
+        help="the lowest level that is logged (default: info)",
+    )
+    parser.add_argument(
+        "--version", action="version", version=f"kvgateway {__version__}", help="print the version"
+    )
+    return parser
 
 
 def _worker_count(text: str) -> int:

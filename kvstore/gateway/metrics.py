@@ -19,7 +19,7 @@ class GatewayMetrics(Metrics):
         super().__init__()
         self.requests = self.counter(
             "kvgateway_requests_total",
-            "Finished requests. problem is the gateway's error code, or empty if a backend answered.",
+            "Finished requests. `problem` is the gateway's error code, or empty if a backend answered.",
             ("route", "method", "code", "problem"),
         )
         self.seconds = self.histogram(
@@ -29,10 +29,10 @@ class GatewayMetrics(Metrics):
             ("route",),
         )
         backend, url = ("backend",), ("backend", "url")
-        self.running = self.gauge("kvgateway_backend_requests", "Requests in flight.", backend)
+        self.running = self.gauge("kvgateway_backend_requests", "Requests in flight at the backend.", backend)
         self.shed = self.counter("kvgateway_backend_shed_total", "Requests shed for lack of a slot.", backend)
         self.open = self.gauge("kvgateway_backend_open", "1 while the breaker is open.", url)
-        self.links = self.gauge("kvgateway_backend_connections", "Open connections.", url)
+        self.links = self.gauge("kvgateway_backend_connections", "Open connections to the URL.", url)
         self.connections = self.gauge("kvgateway_http_connections", "Open connections of callers.")
         self.dropped = self.counter(
             "kvgateway_http_connections_dropped_total", "Callers cut off by a deadline or a cap."
@@ -49,7 +49,9 @@ class GatewayMetrics(Metrics):
         self.log_lost = self.counter(
             "kvgateway_log_lines_lost_total", "Lines that the access log could not write."
         )
-        self.gauge("kvgateway_build_info", "Always 1.", ("version",)).of(__version__).value = 1
+        self.gauge("kvgateway_build_info", "Always 1. The label names the release.", ("version",)).of(
+            __version__
+        ).value = 1
 
     def count(self, records: Sequence[RequestRecord]) -> None:
         for record in records:
@@ -70,3 +72,16 @@ class GatewayMetrics(Metrics):
         for cells in (self.requests.cells, self.seconds.cells):
             for labels in [each for each in cells if each[0] and each[0] not in registry.route_names]:
                 del cells[labels]
+
+
+class WorkerMetrics(Metrics):
+    """What the supervisor adds to the sums over its workers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.running = self.gauge(
+            "kvgateway_workers", "Workers that serve; only with --workers above 1."
+        ).of()
+        self.replaced = self.counter(
+            "kvgateway_worker_restarts_total", "Workers that ended and were replaced."
+        ).of()

@@ -24,7 +24,7 @@ _TEXTS: Final = (
     *("policies_file", "without_policies"),
     *("tls.certificate", "tls.key", "store_tls.ca", "store_tls.certificate", "store_tls.key"),
 )
-_SETTABLE: Final = {path.replace(".", "_"): path for path in (*_TEXTS, *_LISTS, "routes")}
+SETTABLE: Final = {path.replace(".", "_"): path for path in (*_TEXTS, *_LISTS, "routes")}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 
@@ -46,13 +46,13 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
             _set_routes(tree, variable, text, file)
         elif name == "passport_keys":
             passport_keys = text
-        elif path := _SETTABLE.get(name):
+        elif path := SETTABLE.get(name):
             section = path.partition(".")[0]
             tree[section] = tree.get(section) or None  # a variable also overrides `tls: false`
             value = [each.strip() for each in text.split(",")] if path in _LISTS else text
             conversion.override(tree, path, value, file)
         else:
-            warnings += conversion.misspelling(variable, PREFIX, list(_SETTABLE))
+            warnings += conversion.misspelling(variable, PREFIX, list(SETTABLE))
     listed = tree.pop("jwt") if isinstance(tree.get("jwt"), list) else []
     parsed: Settings = msgspec.structs.replace(
         conversion.convert(tree, Settings, file),

@@ -1,4 +1,4 @@
-"""gateway.yaml as frozen structs. `docs/reference/gateway.md` explains each setting."""
+"""gateway.yaml as frozen structs. `docs/reference/settings.md` is made from them and their docstrings."""
 
 from __future__ import annotations
 
@@ -52,28 +52,41 @@ class CacheSeconds(Seconds):
 
 
 class CorsSettings(SettingsGroup, frozen=True):
+    """Which web pages may call the gateway from a browser."""
+
     origins: tuple[str, ...]
+    """Like `https://app.example:8443`. `https://*.example.com` is every subdomain, and `*` is everybody."""
     methods: tuple[str, ...] = ("*",)
+    """The methods that scripts may use. Browsers always allow `GET`, `HEAD` and `POST`."""
     headers: tuple[str, ...] = ("*",)
-    """The request headers that scripts may set."""
+    """The request headers that scripts may set. A list must include `Authorization` if they send it."""
     expose: tuple[str, ...] = ()
-    """The response headers of backends that scripts may read."""
+    """A backend's response headers that scripts may read, besides those in its own
+    `Access-Control-Expose-Headers`, which is passed on."""
     credentials: bool = False
+    """Whether requests may carry cookies. Refused with `*` in `origins` or `expose`."""
     max_age: CacheSeconds = CacheSeconds(600)
     """How long a browser may cache the answer to a preflight."""
 
 
 class BreakerSettings(SettingsGroup, frozen=True):
+    """The circuit breaker, which keeps requests away from a URL that fails."""
+
     failures: Count = 5
     """Consecutive failures after which a URL gets no requests for the time `open`."""
     open: Seconds = Seconds(10)
+    """How long the URL gets no requests, before one probes it."""
     statuses: tuple[Annotated[int, Meta(ge=400, le=599)], ...] = tuple(range(500, 1000))
     """The statuses that count as failures."""
 
 
 class HealthSettings(SettingsGroup, frozen=True):
+    """Regular checks of each URL. Without this section there are none."""
+
     path: str
+    """The path to `GET`. A status below 400 passes."""
     interval: Seconds = Seconds(5)
+    """The pause after each check."""
     timeout: Seconds | UnsetType = UNSET
     """The timeout of one check. The default is the backend's `timeout`."""
     failures: Count = 2
@@ -86,30 +99,41 @@ class BackendTlsSettings(SettingsGroup, frozen=True):
     """PEM files for connections to a backend."""
 
     ca: str | None = None
-    """The default is the system's certificate authorities."""
+    """The authority that verifies the backend. The default is the system's authorities."""
     certificate: str | None = None
+    """A client certificate that authenticates the gateway."""
     key: str | None = None
+    """Its private key."""
 
 
 class BackendSettings(SettingsGroup, frozen=True):
+    """A service behind the gateway."""
+
     urls: tuple[str, ...]
+    """Its instances, like `http://users:9000`. A path is put before that of each request."""
     timeout: Seconds = Seconds(2)
     """Limits the wait for the response head, and then each wait for a piece of the body."""
     concurrent: Count = 50
+    """Requests that each worker may have running at the backend. More get 503 `shed`."""
     breaker: BreakerSettings = BreakerSettings()
     health: HealthSettings | None = None
     tls: BackendTlsSettings | None = None
 
 
 class HeaderSettings(SettingsGroup, frozen=True):
+    """Changes to headers. Names match in any case."""
+
     set: dict[str, str] = {}
+    """Headers to add or replace."""
     remove: tuple[str, ...] = ()
+    """Headers to drop."""
 
 
 class HostSettings(SettingsGroup, frozen=True, kw_only=True):
     """What restricts a route or a page to one host."""
 
     host: str | UnsetType = UNSET
+    """Takes only requests with this `Host`, like `api.example` or `*.example`."""
 
     @property
     def host_name(self) -> str:
@@ -123,9 +147,14 @@ class HostSettings(SettingsGroup, frozen=True, kw_only=True):
 
 
 class RouteSettings(HostSettings, frozen=True):
+    """Sends the requests that match a pattern to a backend. The first route that matches is taken."""
+
     match: str
+    """An optional method and a path, like `GET /users/*`."""
     backend: str
+    """The name of one of `backends`."""
     auth: Auth | UnsetType = UNSET
+    """How callers authenticate. The default is the `auth` at the top of the file."""
     scopes: tuple[str, ...] = ()
     """The caller's JSON Web Token needs all of these."""
     pass_token: bool = False
@@ -138,45 +167,71 @@ class RouteSettings(HostSettings, frozen=True):
     """The route's own limit of concurrent requests. With it, long streams do not use up the backend's
     limit."""
     stream_idle: Seconds | UnsetType = UNSET
-    """How long a stream or a WebSocket may be silent."""
+    """How long a stream or a WebSocket may be silent. The default is `timeout`, and for a WebSocket at least
+    60 s."""
     strip_prefix: str | UnsetType = UNSET
+    """The first segments of `match`, which are removed from the path."""
     preserve_host: bool = False
+    """Whether the backend gets the caller's `Host` in place of its own name."""
     timeout: Seconds | UnsetType = UNSET
     """The timeout for this route. The default is the backend's `timeout`."""
     body_bytes_max: Bytes | UnsetType = UNSET
+    """A larger request body gets 413. Without it there is no limit."""
     request_headers: HeaderSettings | None = None
+    """Changes to the headers that the backend gets."""
     response_headers: HeaderSettings | None = None
+    """Changes to the headers of its responses."""
 
     def pattern(self) -> Pattern:
         return self._named(Pattern(self.match))
 
 
 class SectionSettings(SettingsGroup, frozen=True):
+    """One part of a page, fetched from a backend as JSON."""
+
     backend: str
+    """The name of one of `backends`."""
     path: str
+    """The path to `GET`. `{name}` is a segment or a query parameter of the page."""
     required: bool = False
+    """Whether the whole page fails if this section does."""
     fallback: Any = UNSET
+    """The JSON value to use if the section fails."""
 
 
 class PageSettings(HostSettings, frozen=True):
+    """One response that is put together from several backends. Its name is its path, like `/home`."""
+
     sections: dict[str, SectionSettings]
     budget: Seconds = Seconds(0.5)
+    """How long the page waits for its sections."""
     auth: Auth | UnsetType = UNSET
+    """How callers authenticate. The default is the `auth` at the top of the file."""
     scopes: tuple[str, ...] = ()
+    """The caller's JSON Web Token needs all of these."""
     pass_token: bool = False
+    """Whether the backends get the token that the gateway has verified."""
     cors: CorsSettings | None = None
+    """Replaces the `cors` at the top of the file."""
 
     def pattern(self, path: str) -> Pattern:
         return self._named(Pattern(f"GET {path}"))
 
 
 class JwtSettings(SettingsGroup, frozen=True):
+    """How JSON Web Tokens are verified. For issuers with keys of their own, `jwt` is a list of such
+    entries."""
+
     keys: str
     """The path or the URL of a JWKS document."""
     issuer: str | tuple[str, ...] | None = None
+    """The token's `iss` must be one of these."""
     audience: str | tuple[str, ...] | None = None
+    """The token's `aud` must have one of these."""
     algorithms: tuple[Algorithm, ...] = ("RS256",)
+    """The signatures that are accepted."""
     scope_claim: str = "scope"
+    """The claim that has the scopes, as a list or separated by spaces."""
     claims: tuple[str, ...] = ()
     """The claims to copy into the passport, the signed header that tells backends who the caller is."""
 
@@ -190,17 +245,20 @@ class TlsSettings(SettingsGroup, frozen=True):
     """PEM files for the port that callers connect to."""
 
     certificate: str
+    """The certificate, followed by any intermediate ones."""
     key: str
+    """Its private key."""
 
 
 class StoreTlsSettings(SettingsGroup, frozen=True):
     """PEM files for connections to the store."""
 
     ca: str | None = None
-    """The default is the system's certificate authorities."""
+    """The authority that verifies the nodes. The default is the system's authorities."""
     certificate: str | None = None
     """A client certificate that authenticates the gateway, in place of `store_token`."""
     key: str | None = None
+    """Its private key."""
 
 
 class Settings(SettingsGroup, frozen=True):
@@ -208,8 +266,10 @@ class Settings(SettingsGroup, frozen=True):
 
     file: str = "gateway.yaml"
     listen: str = "0.0.0.0:8080"
+    """The address for callers."""
     tls: TlsSettings | None = None
     admin: str = "0.0.0.0:8081"
+    """The address for `/livez`, `/readyz`, `/metrics` and `/openapi.json`. Keep callers away from it."""
     store: tuple[str, ...] = ()
     """Addresses of some nodes of the store."""
     store_tls: StoreTlsSettings | None = None
@@ -220,17 +280,21 @@ class Settings(SettingsGroup, frozen=True):
     without_policies: Literal["open", "closed"] = "open"
     """Whether requests pass in an outage if no policies were ever seen."""
     trusted_proxies: tuple[str, ...] = ()
+    """Addresses or networks, like `10.0.0.0/8`, whose `X-Forwarded-For` is believed."""
     address_limit: str | None = None
     """Rate limit per IP address within this process, like "100/second"."""
     auth: Auth = "token"
-    """The default for routes and pages."""
+    """How callers authenticate, unless a route or page says otherwise."""
     jwt: JwtSettings | None = None
     jwt_list: tuple[JwtSettings, ...] = ()
     """The entries of `jwt` if the file has a list there. The field `jwt` is then None."""
     cors: CorsSettings | None = None
     backends: dict[str, BackendSettings] = {}
+    """The services behind the gateway."""
     routes: tuple[RouteSettings, ...] = ()
+    """Which requests go to which backend."""
     pages: dict[str, PageSettings] = {}
+    """Responses that are put together from several backends, by their paths."""
     passport_keys: str = ""
     """Set only by an environment variable, to keep these secrets out of the file."""
     unused: tuple[str, ...] = ()

@@ -30,38 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def run(arguments: Sequence[str]) -> int:
     """Parse the command line, run the node, return the exit code."""
-    parser = argparse.ArgumentParser(prog="kvstored", description="Run one node of a kvstore cluster.")
-    parser.register("action", None, _Last)
-    parser.set_defaults(written={})
-    where = parser.add_mutually_exclusive_group(required=True)
-    where.add_argument("--config", metavar="FILE", help="cluster.yaml")
-    where.add_argument(
-        "--join",
-        metavar="HOST:PORT",
-        help="add this node to the running cluster with a node at this client address; started again, go on",
-    )
-    parser.add_argument("--node", metavar="ID", help="which node this is; optional only with --check")
-    parser.add_argument("--data", metavar="DIR", help="data directory (default: data/ID)")
-    joining = parser.add_argument_group("with --join")
-    joining.add_argument("--client", metavar="HOST:PORT", help="for clients (default: a free port from 7401)")
-    joining.add_argument("--peer", metavar="HOST:PORT", help="for nodes (default: a free port from 7501)")
-    joining.add_argument("--resp", metavar="HOST:PORT", help="for Redis' clients (default: no such port)")
-    joining.add_argument("--etcd", metavar="HOST:PORT", help="for etcd's clients (default: no such port)")
-    joining.add_argument("--bind", metavar="IP", help="listen there (default: where the addresses lead)")
-    joining.add_argument("--host", metavar="LABEL", help="machine that it runs on (default: its name)")
-    joining.add_argument("--zone", metavar="LABEL", help="what else fails together")
-    joining.add_argument("--weight", type=float, metavar="N", help="share of the data (default: 1)")
-    joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
-    joining.add_argument("--token", help="as `kvctl node add` prints it (default: KVCTL_TOKEN)")
-    parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
-    instead = parser.add_mutually_exclusive_group()
-    instead.add_argument(
-        "--probe", action="store_true", help="ask the running node: exit code 0 if it is ready"
-    )
-    instead.add_argument(
-        "--check", action="store_true", help="check --config and start nothing: exit code 0 if it is valid"
-    )
-    parser.add_argument("--version", action="version", version=f"kvstored {__version__}")
+    parser = command_line()
     options = parser.parse_args(arguments)
     if options.node is None and not options.check:
         parser.error("the following arguments are required: --node")
@@ -138,6 +107,63 @@ def run(arguments: Sequence[str]) -> int:
     from kvstore.server import process
 
     return process.run(config, me, data)
+
+
+def command_line() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="kvstored", description="Run one node of a kvstore cluster.")
+    parser.register("action", None, _Last)
+    parser.set_defaults(written={})
+    where = parser.add_mutually_exclusive_group(required=True)
+    where.add_argument(
+        "--config", metavar="FILE", help="the cluster.yaml that lists this node; give this or --join"
+    )
+    where.add_argument(
+        "--join",
+        metavar="HOST:PORT",
+        help="join the running cluster that has a node at this client address; restart with the same command",
+    )
+    parser.add_argument("--node", metavar="ID", help="which node this is; optional only with --check")
+    parser.add_argument("--data", metavar="DIR", help="data directory (default: data/ID)")
+    joining = parser.add_argument_group("with --join")
+    joining.add_argument(
+        "--client", metavar="HOST:PORT", help="address for clients (default: a free port from 7401)"
+    )
+    joining.add_argument(
+        "--peer", metavar="HOST:PORT", help="address for other nodes (default: a free port from 7501)"
+    )
+    joining.add_argument("--resp", metavar="HOST:PORT", help="for Redis' clients (default: no such port)")
+    joining.add_argument("--etcd", metavar="HOST:PORT", help="for etcd's clients (default: no such port)")
+    joining.add_argument(
+        "--bind", metavar="IP", help="IP address to listen on (default: those of --client and --peer)"
+    )
+    joining.add_argument("--host", metavar="LABEL", help="the node's machine (default: the machine's name)")
+    joining.add_argument(
+        "--zone", metavar="LABEL", help="a group of machines that can fail together, such as a rack"
+    )
+    joining.add_argument(
+        "--weight", type=float, metavar="N", help="the node's share of the data (default: 1)"
+    )
+    joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
+    joining.add_argument(
+        "--token", metavar="TOKEN", help="the token that `kvctl node add` prints (default: KVCTL_TOKEN)"
+    )
+    parser.add_argument(
+        "--log-level",
+        default="info",
+        choices=["debug", "info", "warning", "error"],
+        help="the lowest level that is logged (default: info)",
+    )
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument(
+        "--probe", action="store_true", help="ask the running node: exit code 0 if it is ready"
+    )
+    instead.add_argument(
+        "--check", action="store_true", help="check --config and start nothing: exit code 0 if it is valid"
+    )
+    parser.add_argument(
+        "--version", action="version", version=f"kvstored {__version__}", help="print the version"
+    )
+    return parser
 
 
 class _Last(argparse.Action):

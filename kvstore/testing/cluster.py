@@ -37,6 +37,7 @@ class Cluster:
 
     def __init__(self, server: ForkServer, node_count: int) -> None:
         self.nodes = [f"n{number + 1}" for number in range(node_count)]
+        """The ids of the nodes."""
         self._server = server
         self._addresses: dict[str, str] = {}
         self._pids: dict[str, int] = {}

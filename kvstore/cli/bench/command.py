@@ -63,12 +63,25 @@ class CheckType(click.ParamType):  # type: ignore[type-arg]  # generic from clic
 
 @click.command(cls=Command)
 @click.argument("operation", type=click.Choice(["put", "get", "mixed", "batch"]), default="mixed")
-@click.option("-c", "--connections", type=click.IntRange(1, 10_000), default=32, show_default=True)
+@click.option(
+    "-c",
+    "--connections",
+    type=click.IntRange(1, 10_000),
+    default=32,
+    show_default=True,
+    help="Concurrent connections.",
+)
 @click.option("-d", "--duration", type=DURATION, help="How long.  [default: 10s]")
 @click.option(
     "-n", "--count", type=click.IntRange(1), metavar="N", help="How many requests, instead of --duration."
 )
-@click.option("--value-bytes", type=click.IntRange(0, 1 << 20), default=64, show_default=True)
+@click.option(
+    "--value-bytes",
+    type=click.IntRange(0, 1 << 20),
+    default=64,
+    show_default=True,
+    help="Size of each value.",
+)
 @click.option(
     "--keys", "key_count", type=click.IntRange(1), default=10_000, show_default=True, help="Number of keys."
 )

@@ -31,11 +31,17 @@ _TLS = """
 @click.command(cls=Command)
 @click.argument("file", default="cluster.yaml")
 @click.option("--name", default="demo", show_default=True, help="The cluster's name.")
-@click.option("--nodes", "node_count", type=click.IntRange(1, 99), default=3, show_default=True)
+@click.option(
+    "--nodes", "node_count", type=click.IntRange(1, 99), default=3, show_default=True, help="Number of nodes."
+)
 @click.option(
     "--shards", type=SHARD_COUNT, default="auto", show_default=True, help="A power of two, or auto."
 )
-@click.option("--replication", type=click.IntRange(1, 9), help="Odd.  [default: 3, or 1 for fewer nodes]")
+@click.option(
+    "--replication",
+    type=click.IntRange(1, 9),
+    help="Replicas per shard, an odd number.  [default: 3, or 1 for fewer nodes]",
+)
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address of all nodes, to be edited.")
 @click.option("-f", "--force", is_flag=True, help="Replace FILE if it exists.")
 @pass_settings

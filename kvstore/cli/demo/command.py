@@ -46,7 +46,9 @@ NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
 
 
 @click.command(cls=Command)
-@click.option("--nodes", "node_count", type=click.IntRange(1, 15), default=3, show_default=True)
+@click.option(
+    "--nodes", "node_count", type=click.IntRange(1, 15), default=3, show_default=True, help="Number of nodes."
+)
 @click.option(
     "--shards", type=SHARD_COUNT, default="auto", show_default=True, help="A power of two, or auto."
 )

@@ -16,7 +16,13 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
 
-_CONSISTENCY = click.Choice(["linearizable", "lease", "stale"])
+_consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "lease", "stale"]),
+    default="linearizable",
+    show_default=True,
+    help="With lease the leader answers alone; with stale any replica does, and may lag.",
+)
 
 
 def value_of(argument: str) -> bytes:
@@ -102,7 +108,7 @@ def put(
 @click.command(cls=Command)
 @click.argument("key")
 @click.option("--revision", type=click.IntRange(0), metavar="N", help="Read at shard revision N.")
-@click.option("--consistency", type=_CONSISTENCY, default="linearizable", show_default=True)
+@_consistency_option
 @click.option("--max-staleness", type=DURATION, help="Bound for --consistency stale.")
 @pass_settings
 def get(
@@ -200,7 +206,7 @@ def _report(settings: Settings, fields: dict[str, Any], prev: Item | None, *, ha
 @click.option("-k", "--keys-only", is_flag=True, help="Omit the values.")
 @click.option("-r", "--reverse", is_flag=True, help="From the last key to the first.")
 @click.option("-c", "--count", "is_count", is_flag=True, help="Print only the number of keys.")
-@click.option("--consistency", type=_CONSISTENCY, default="linearizable", show_default=True)
+@_consistency_option
 @pass_settings
 def ls(
     settings: Settings,

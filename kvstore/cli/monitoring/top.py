@@ -25,7 +25,9 @@ _LINES_AROUND = 5
 
 
 @click.command(cls=Command)
-@click.option("--every", "every_s", type=DURATION, default="2s", show_default=True)
+@click.option(
+    "--every", "every_s", type=DURATION, default="2s", show_default=True, help="Time between updates."
+)
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Stop after N updates.")
 @pass_settings
 def top(settings: Settings, every_s: float, count: int | None) -> None:

@@ -34,7 +34,13 @@ _FORCE = click.option("-f", "--force", is_flag=True, help="Replace the files if 
 
 
 def _days(default: int) -> Callable[[Decorated], Decorated]:
-    return click.option("--days", type=click.IntRange(1, 36_500), default=default, show_default=True)
+    return click.option(
+        "--days",
+        type=click.IntRange(1, 36_500),
+        default=default,
+        show_default=True,
+        help="Days until it expires.",
+    )
 
 
 @click.group(cls=LazyGroup)

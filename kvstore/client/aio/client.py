@@ -90,6 +90,7 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
 
     @property
     def is_closed(self) -> bool:
+        """Whether `close` was called."""
         return self._driver.connections.is_closed
 
     @asynccontextmanager

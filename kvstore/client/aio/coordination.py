@@ -73,11 +73,11 @@ class Renewer(BaseRenewer[asyncio.Event]):
 class Lease(BaseLease[asyncio.Event]):
     """A lease, created by `kv.grant(ttl)`. Keys that are put with `lease=lease.id` are deleted when it ends.
 
-        async with await kv.grant(10) as lease:      # renewed while the block runs, revoked at its end
+        async with await kv.grant(10) as lease:
             await kv.put("workers/7", "here", lease=lease.id)
 
-    Outside of a block, only `keep_alive` renews it. If it was lost, the end of the block raises
-    LeaseNotFound."""
+    A block of `async with` renews it, and revokes it at the end. If it was lost, the end of the block raises
+    LeaseNotFound. Outside of a block, only `keep_alive` renews it."""
 
     _renewer: Renewer
     _renewer_type = Renewer

@@ -69,6 +69,7 @@ class BaseLease(Generic[Flag]):
 
     def __init__(self, driver: BaseDriver, granted: Granted, claim: Claim) -> None:
         self.id = granted.id
+        """What `put` takes as `lease`."""
         self.ttl = granted.ttl_s
         """The seconds for which each renewal extends the lease."""
         self._driver = driver

@@ -13,6 +13,7 @@ from typing import Final
 from kvstore.errors import Fatal
 from kvstore.gateway.admin import Admin, Readiness
 from kvstore.gateway.loading import Loaded, Source
+from kvstore.gateway.metrics import WorkerMetrics
 from kvstore.gateway.openapi import document
 from kvstore.gateway.reading import parse
 from kvstore.gateway.server import DRAIN_S, listen_on
@@ -21,7 +22,6 @@ from kvstore.gateway.workers.process import WorkerProcess
 from kvstore.gateway.workers.totals import Totals, samples_of
 from kvstore.http.messages import Request
 from kvstore.http.server import HttpServer
-from kvstore.runtime.metrics import Metrics
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 10.0
@@ -48,9 +48,7 @@ class Supervisor:
         signal."""
         self._dismissed = asyncio.Event()
         self._totals = Totals()
-        self._metrics = Metrics()
-        self._running = self._metrics.gauge("kvgateway_workers", "Workers that serve.").of()
-        self._replaced = self._metrics.counter("kvgateway_worker_restarts_total", "Workers replaced.").of()
+        self._metrics = WorkerMetrics()
         self._admin = Admin(self._readiness, self._scrape, self._document)
         self._http = HttpServer(self._on_request)
         self._tasks = asyncio.TaskGroup()
@@ -120,7 +118,7 @@ class Supervisor:
                 async with asyncio.timeout(pause_s):
                     await self._dismissed.wait()
             self._workers[index] = WorkerProcess(self._on_report)
-            self._replaced.value += 1
+            self._metrics.replaced.value += 1
 
     async def _run_once(self, worker: WorkerProcess) -> str:
         """Returns how the worker ended."""
@@ -170,7 +168,7 @@ class Supervisor:
 
     def _scrape(self) -> bytes:
         reports = [worker.report for worker in self._workers if worker.report is not None]
-        self._running.value = len(reports)
+        self._metrics.running.value = len(reports)
         samples = [sample for report in reports for sample in report.samples]
         return self._totals.exposition([*samples, *samples_of(self._metrics.collect())])
 

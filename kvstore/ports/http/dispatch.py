@@ -94,7 +94,7 @@ class Api:
             "/v1/openapi.json",
             self._openapi,
             "openapi",
-            "This description.",
+            "Describe this API as an OpenAPI document.",
             ANY_USER,
             answers={200: ("", dict[str, Any])},
             errors=(),

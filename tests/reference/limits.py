@@ -1,0 +1,211 @@
+"""limits.md: the words are here, and every value comes from a setting's default or from a constant."""
+
+import pkgutil
+from operator import attrgetter
+
+from kvstore.config.settings import Config
+from tests.reference.markdown import duration, link, number, page, paragraph, size, table
+
+INTRODUCTION = """The limits that a program or an operator can meet. Where a row names a
+[setting](settings.md), the value is its default, and you can [change it](../operations/configure.md).
+Numbers like 413 are [statuses of HTTP](errors.md). A request that is refused for a limit changes nothing."""
+
+TOO_LARGE, INVALID, OVERLOADED = "413 `too-large`", "400 `invalid-argument`", "429 `overloaded`"
+CROWDED = "a slow or idle one is dropped, or else the new one gets 503"
+REFUSED = "an error that names the limit"
+
+# What is limited; a setting, or `module:CONSTANT` below `kvstore`; and what happens beyond it. Two sources
+# are the ends of a range.
+GROUPS = {
+    "Keys and requests": (
+        ("a key, also on the etcd and Redis ports", "limits.key_bytes_max", TOO_LARGE),
+        ("a value", "limits.value_bytes_max", TOO_LARGE),
+        ("a value's content type", "limits.content_type_bytes_max", TOO_LARGE),
+        ("the time to live of a key or lease", "limits.ttl_ms_min limits.ttl_ms_max", INVALID),
+        ("the head of a request", "limits.header_bytes_max", "431 `headers-too-large`"),
+        ("the time to send a head", "timeouts.header_s", "408 `request-timeout`"),
+        ("the time to send a body", "timeouts.body_s", "408 `request-timeout`"),
+        (
+            "the time for a request without `KV-Timeout`",
+            "timeouts.request_s",
+            "504; a write may have happened",
+        ),
+        ("`KV-Timeout`", "wire.api:TIMEOUT_MS_MAX", INVALID),
+        ("operations of a batch", "limits.batch_ops_max", TOO_LARGE),
+        ("the body of a batch", "limits.batch_bytes_max", TOO_LARGE),
+        ("values in the answer to a batch", "limits.answer_bytes_max", "further operations get 413"),
+        ("items in a page of a scan", "limits.scan_page_items", "the rest is on the next page"),
+        ("keys and values in a page of a scan", "limits.scan_page_bytes", "the rest is on the next page"),
+    ),
+    "Transactions, history and retries": (
+        ("compares and operations of a transaction", "limits.txn_ops_max", TOO_LARGE),
+        ("the body of a transaction", "limits.txn_bytes_max", TOO_LARGE),
+        ("shards of a transaction", "limits.txn_shards_max", TOO_LARGE),
+        ("values that a transaction reads in one shard", "store.txn.apply:READ_BYTES_MAX", TOO_LARGE),
+        ("history of a shard, in revisions", "history.revisions", "410 `compacted`"),
+        ("history of a shard, in time", "history.minutes", "410 `compacted`"),
+        ("the time in which a write can be retried", "sessions.lifetime_s", "its result is forgotten"),
+        ("results kept for retries, per shard", "sessions.bytes_max", "new sessions get 429"),
+    ),
+    "Watches, leases and locks": (
+        ("keys that one watch lists", "service.watch:KEYS_MAX", TOO_LARGE),
+        ("the wait of a long poll", "service.kv:WAIT_MS_MAX", INVALID),
+        ("leases in a page of their list", "service.leases:PAGE_ITEMS_MAX", INVALID),
+        ("the time to live of a lock", "store.locks.ops:TTL_MS_MIN store.locks.ops:TTL_MS_MAX", INVALID),
+        ("one request's wait for a lock", "store.locks.ops:WAIT_MS_MAX", INVALID),
+        ("the holder and the waiters of a lock or election", "store.locks.queue:ENTRIES_MAX", OVERLOADED),
+        ("the value of an election", "store.locks.ops:VALUE_BYTES_MAX", TOO_LARGE),
+    ),
+    "Nodes and clusters": (
+        ("connections of a node, on all client ports", "limits.connections_max", CROWDED),
+        ("connections from one address", "limits.connections_per_address_max", CROWDED),
+        ("the time that an HTTP connection is idle", "timeouts.idle_s", "it is closed"),
+        ("watches of a node, with those of the etcd port", "limits.watchers_max", OVERLOADED),
+        ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
+        ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
+        ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
+        ("unsent responses of a node", "limits.answers_bytes_max", "large responses get 429"),
+        ("free disk space, at least", "storage.free_bytes_min", "writes that add data get 507 `disk-full`"),
+        ("replicas of a shard", "config.settings:REPLICATION_MAX", "the setting is refused"),
+        ("users, roles and tokens together", "access.directory:BYTES_MAX", TOO_LARGE),
+        ("grants of a role", "access.directory:GRANTS_MAX", TOO_LARGE),
+    ),
+    "Rate limits": (
+        ("policies", "limits.policies_max", TOO_LARGE),
+        ("a rate", "limiter.limit:RATE_MAX", INVALID),
+        ("the rate of a sliding log", "limiter.policy:LOG_RATE_MAX", INVALID),
+        ("a period", "limiter.limit:PERIOD_MS_MAX", INVALID),
+        ("endpoints of a policy", "limiter.policy:ENDPOINTS_MAX", INVALID),
+        ("characters of an endpoint's pattern", "patterns:PATTERN_CHARS_MAX", INVALID),
+        ("rates by caller in a policy", "limiter.policy:RATES_MAX", INVALID),
+        ("the counters of a policy", "limits.policy_bytes_max", "the least charged are evicted"),
+        ("limits that a check brings itself", "extensions.limits.policies:OWN_LIMITS_MAX", INVALID),
+        ("checks of one request", "limits.checks_max", TOO_LARGE),
+        ("the body of `check`, `peek`, `reset` and `allowances`", "limits.check_bytes_max", TOO_LARGE),
+        ("counters that one request charges", "limits.check_counters_max", TOO_LARGE),
+        (
+            "a request's checks times all policies' patterns; an endpoint counts once per 128 characters",
+            "limits.check_patterns_max",
+            TOO_LARGE,
+        ),
+    ),
+    "Caches, experiments and documents": (
+        ("shared caches", "limits.caches_max", TOO_LARGE),
+        ("entries of all shared caches, per node", "limits.cache_bytes_max", "entries are evicted"),
+        ("experiments", "limits.experiments_max", TOO_LARGE),
+        ("variants of an experiment", "experiments.document:VARIANTS_MAX", INVALID),
+        ("conditions in all rules of an experiment", "experiments.document:CONDITIONS_MAX", INVALID),
+        ("values of a condition; forced users", "experiments.document:VALUES_MAX", INVALID),
+        (
+            "`targetingKey` times the number of experiments, if all are evaluated",
+            "limits.evaluation_bytes_max",
+            "400 `INVALID_CONTEXT`",
+        ),
+        ("one document: a policy, a cache or an experiment", "limits.value_bytes_max", TOO_LARGE),
+        ("all documents of one kind", "limits.documents_bytes_max", TOO_LARGE),
+        ("the nesting of a document", "limits.document_depth_max", INVALID),
+        (
+            "lists and objects in a document, or in a request with checks",
+            "limits.body_objects_max",
+            TOO_LARGE,
+        ),
+    ),
+    "The etcd port": (
+        ("a request; `limits.value_bytes_max` does not apply", "etcd.request_bytes_max", "an error"),
+        ("compares, or operations of one branch", "etcd.txn_ops_max", "an error"),
+        ("all compares and operations of nested transactions", "store.etcd.tree:PARTS_MAX", "an error"),
+        ("the answer to a Range", "etcd.answer_bytes_max", "an error"),
+        ("keys that one request deletes", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
+        (
+            "keys that a request that writes, or the compares of any, may read, replace or delete",
+            "store.etcd.evaluation:READ_KEYS_MAX",
+            "an error",
+        ),
+        ("their size", "store.etcd.evaluation:READ_BYTES_MAX", "an error"),
+        ("history if no client compacts, in revisions", "etcd.history_revisions", "it is compacted"),
+        ("history if no client compacts, in time", "etcd.history_minutes", "it is compacted"),
+        ("the TTL of a lease, at least", "service.etcd.leases:TTL_S_MIN", "a shorter one is raised"),
+        ("the TTL of a lease, at most", "limits.ttl_ms_max", "an error"),
+        ("keys that a lease's end deletes at once", "store.etcd.leases:KEYS_MAX", "the rest go later"),
+        ("open calls and streams of a connection", "ports.etcd.http2:STREAMS_MAX", "the client waits"),
+        ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
+    ),
+    "The Redis port": (
+        (
+            "a command, MULTI or script, and what it writes; so also a string",
+            "redis.write_bytes_max",
+            REFUSED,
+        ),
+        ("records that it writes, such as keys and fields", "redis.database:WRITTEN_RECORDS_MAX", REFUSED),
+        ("its reply", "redis.reply_bytes_max", REFUSED),
+        ("a field of a hash, a member of a set or sorted set", "redis.database:MEMBER_BYTES_MAX", REFUSED),
+        ("a pattern", "redis.globs:PATTERN_BYTES_MAX", REFUSED),
+        ("an inline command", "redis.requests:LINE_BYTES_MAX", "the connection is closed"),
+        (
+            "input behind a blocking command",
+            "ports.redis.connection:BACKLOG_BYTES_MAX",
+            "the connection is closed",
+        ),
+        ("a script's time; the other writes of its shard wait for it", "redis.script_ms_max", REFUSED),
+        ("a script's memory", "redis.script_bytes_max", REFUSED),
+        ("stored scripts", "redis.stored_scripts:SCRIPTS_MAX", "the oldest is forgotten: `NOSCRIPT`"),
+        ("subscribed patterns of a node", "service.redis.subscriptions:PATTERNS_MAX", REFUSED),
+        ("all subscriptions of a node", "service.redis.subscriptions:HELD_BYTES_MAX", REFUSED),
+        (
+            "messages that a subscriber has not read",
+            "ports.redis.pubsub:UNSENT_BYTES_MAX",
+            "it is disconnected",
+        ),
+    ),
+    "The gateway": (
+        ("connections of callers, per worker", "gateway.server:CONNECTIONS_MAX", CROWDED),
+        ("a request body that is buffered", "gateway.steps.body:HELD_BYTES_MAX", "it is streamed"),
+        ("characters of a JSON Web Token", "gateway.steps.jwt:TOKEN_CHARS_MAX", "401"),
+        ("routes of a token", "gateway.tokens:ROUTES_MAX", "the token is not created"),
+        ("characters of a token's name", "gateway.token_names:NAME_CHARS_MAX", "the token is not created"),
+        ("characters of an imported key, at least", "gateway.tokens:SECRET_CHARS_MIN", "it is not imported"),
+        ("the head of a backend's response", "gateway.backends.connection:HEAD_BYTES_MAX", "502"),
+        ("a section of a page", "gateway.own_requests:ANSWER_BYTES_MAX", "the section fails"),
+        (
+            "a response that is stored for an `Idempotency-Key`",
+            "gateway.steps.idempotency:ANSWER_BYTES_MAX",
+            "a retry gets 409 `not-replayable`",
+        ),
+        (
+            "stored responses per caller and day",
+            "gateway.idempotent_answers:DAY_BYTES_MAX",
+            "new keys get 429",
+        ),
+        ("gateway.yaml, or a file that it names", "gateway.loading:FILE_BYTES_MAX", "the file is invalid"),
+        ("workers", "gateway.__main__:WORKERS_MAX", "the option is refused"),
+    ),
+}
+LAST_WORDS = """The limits on a backend's concurrent requests, its time and a route's bodies are
+[settings of the gateway](settings.md#gatewayyaml)."""
+
+
+def write():
+    blocks = []
+    for title, rows in GROUPS.items():
+        blocks += [f"## {title}", table(("what", "limit", "setting", "beyond it"), map(row_of, rows))]
+    index = paragraph(" · ".join(map(link, GROUPS)))
+    return page("Limits", paragraph(INTRODUCTION), index, *blocks, paragraph(LAST_WORDS))
+
+
+def row_of(limit):
+    what, sources, beyond = limit
+    settings = ", ".join(f"`{source}`" for source in sources.split() if ":" not in source)
+    return what, " to ".join(map(value_of, sources.split())), settings or "fixed", beyond
+
+
+def value_of(source):
+    """The value with the unit that its name states."""
+    if ":" in source:
+        value = pkgutil.resolve_name(f"kvstore.{source}")
+    else:
+        value = attrgetter(source)(Config(cluster="any", nodes=()))
+    words = source.lower().replace(":", ".").rpartition(".")[2].split("_")
+    for unit, unit_ms in (("ms", 1), ("s", 1000), ("minutes", 60_000)):
+        if unit in words:
+            return duration(round(value * unit_ms))
+    return size(value) if "bytes" in words else number(value)

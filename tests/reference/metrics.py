@@ -1,0 +1,47 @@
+"""metrics.md: from the families that a node with all its ports, and a gateway, register."""
+
+from kvstore.gateway.metrics import GatewayMetrics, WorkerMetrics
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.redis.port import RedisPort
+from kvstore.server.side_port import export_connections
+from tests.reference.markdown import codes, page, paragraph, prose, table
+from tests.support.api_node import ApiNode
+
+INTRODUCTION = """A node exports these metrics for Prometheus at `/metrics` of its client port, and
+the gateway at `/metrics` of its admin address. Both add the standard `process_…` metrics. Each node counts
+only its own work. A histogram has the series `_bucket`, `_sum` and `_count`.
+[Monitor a cluster](../operations/monitor.md) says what to alert on."""
+GROUPS = {
+    "Requests": "kv_http_ kv_requests_ kv_lock_ kv_waiting_",
+    "Watches": "kv_watch_",
+    "Transactions": "kv_txn_",
+    "Shards and replicas": "kv_shards kv_replication kv_keys kv_quarantined_ kv_state_hash_",
+    "Raft and peers": "kv_raft_ kv_commit_ kv_apply_ kv_peer_",
+    "Disk": "kv_wal_ kv_storage_ kv_disk_",
+    "The node's process": "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_",
+    "Rate limits and shared caches": "kv_limit_ kv_cache_",
+    "The etcd port": "kv_etcd_",
+    "The Redis port": "kv_redis_",
+    "The gateway": "kvgateway_",
+}
+"""The beginnings of the names under each heading."""
+
+
+def write():
+    rest, blocks = families(), []
+    for title, beginnings in GROUPS.items():
+        members = [each for each in rest if each.name.startswith(tuple(beginnings.split()))]
+        rest = [each for each in rest if each not in members]
+        rows = ((f"`{each.name}`", each.kind, codes(each.label_names), prose(each.help)) for each in members)
+        blocks += [f"## {title}", table(("metric", "type", "labels", "meaning"), rows)]
+    assert not rest, f"GROUPS has no heading for {rest[0].name}"
+    return page("Metrics", paragraph(INTRODUCTION), *blocks)
+
+
+def families():
+    service = ApiNode().api.service
+    metrics = service.backend.metrics
+    for name, port in (("etcd", EtcdPort), ("Redis", RedisPort)):
+        port(service)
+        export_connections(None, metrics, name)
+    return [*metrics.families, *GatewayMetrics().families, *WorkerMetrics().families]

@@ -1,0 +1,25 @@
+"""The list of commands in the guide "Coming from Redis". The rest of that page is written by hand."""
+
+import re
+from itertools import groupby
+
+import kvstore.redis.commands  # noqa: F401 - fills the table
+from kvstore.redis.table import COMMANDS
+from tests.reference.markdown import COMMAND, bullets, codes
+from tests.support.pages import ROOT
+
+PAGE = "docs/guides/redis.md"
+LIST = re.compile(rf"(?<=<!-- {COMMAND} -->\n).*?\n\n", re.DOTALL)
+
+
+def write():
+    items = []
+    commands = sorted(COMMANDS.values(), key=lambda command: (command.family, command.name))
+    for family, members in groupby(commands, lambda command: command.family):
+        title = "connections, transactions and messages" if family == "connection" else family
+        names = codes(command.name.upper() for command in members)
+        items.append(f"**{title.replace('_', ' ').capitalize()}**: {names}")
+    text = (ROOT / PAGE).read_text(encoding="utf-8")
+    changed, count = LIST.subn(bullets(items).replace("|", " ") + "\n\n", text)
+    assert count == 1
+    return changed

@@ -1,0 +1,45 @@
+"""routes.md: from the routes that a node serves."""
+
+from kvstore.ports.http.routes import ANY_USER, JOIN, PER_OPERATION, PUBLIC
+from tests.reference.markdown import explained_in, page, paragraph, prose, table
+from tests.support.api_node import ApiNode
+
+INTRODUCTION = """Every operation of the HTTP API. Any node serves all of them on its client port. The
+[grant](grants.md) is what a caller needs when authentication is on. The name is the label `op` or `route` of
+[metrics](metrics.md#requests), and the `operationId` in `/v1/openapi.json`, which has all parameters, headers
+and bodies."""
+GROUPS = (
+    ("Keys and transactions", "http.md", "/v1/kv /v1/batch /v1/requests /v1/txn"),
+    ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
+    ("Rate limits, caches and experiments", "http_applications.md", "/v1/limits /v1/caches /v1/exp /ofrep"),
+    ("Nodes and shards", "http_cluster.md", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
+    ("Backups and imports", "http_cluster.md#backups", "/v1/backup /v1/restore /v1/etcd"),
+    ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),
+    ("Health, metrics and the console", "../operations/monitor.md", "/"),
+)
+"""A heading, the page that explains its routes, and the beginnings of their paths. The first match counts."""
+GRANTS = {
+    PUBLIC: "none",
+    ANY_USER: "any user",
+    PER_OPERATION: "those of its operations",
+    JOIN: "`admin`, or a join token",
+}
+
+
+def write():
+    rest, blocks = ApiNode().api.routes, []
+    for title, explanation, beginnings in GROUPS:
+        members = [each for each in rest if each.path.startswith(tuple(beginnings.split()))]
+        rest = [each for each in rest if each not in members]
+        blocks += [
+            f"## {title}",
+            explained_in(explanation),
+            table(("request", "does", "grant", "name"), map(row_of, members)),
+        ]
+    return page("HTTP routes", paragraph(INTRODUCTION), *blocks)
+
+
+def row_of(route):
+    assert route.summary, f"the route {route.name} has no summary"
+    grant = GRANTS.get(route.grant, f"`{route.grant}`")
+    return f"`{route.method} {route.path}`", prose(route.summary), grant, f"`{route.name}`"

@@ -1,0 +1,28 @@
+"""The pages that are made from the code are up to date, and leave nothing out."""
+
+import re
+
+import pytest
+
+from tests.reference import markdown, metrics
+from tests.reference.pages import WRITERS
+from tests.support.pages import ROOT
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_a_page_says_what_the_code_says(name: str) -> None:
+    written = (ROOT / name).read_text(encoding="utf-8")
+    assert written.splitlines() == WRITERS[name]().splitlines(), f"out of date: run `{markdown.COMMAND}`"
+
+
+def test_every_metric_that_the_code_declares_is_on_the_page() -> None:
+    code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("kvstore/**/*.py"))
+    declared = set(re.findall(r'(?:counter|gauge|histogram|[Mm]etric)\(\s*"(kv\w+)"', code))
+    assert len(declared) > 70
+    assert declared - {family.name for family in metrics.families()} == set()
+
+
+def test_text_from_the_code_is_not_taken_for_markup() -> None:
+    assert markdown.prose("/a/* or <id>, _etcd/ and `/b/*`") == r"/a/\* or \<id>, \_etcd/ and `/b/*`"
+    assert markdown.table(("a",), [("x|y\n z",)]).endswith(r"| x\|y z |")
+    assert "\n- " not in markdown.paragraph("x" * markdown.WIDTH + " - is stdin")
