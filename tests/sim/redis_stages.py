@@ -76,13 +76,13 @@ def context_of(process: Any) -> Any:
 class RedisScript(Script):
     """N1 leads shard 0. `sections` replace settings, like `redis={"reply_bytes_max": 2048}`."""
 
-    def __init__(self, *, nodes: int = 3, seed: int = 2, **sections: dict[str, Any]) -> None:
+    def __init__(self, *, nodes: int = 3, shards: int = 1, seed: int = 2, **sections: dict[str, Any]) -> None:
         def edit(config: Any) -> Any:
             replace = msgspec.structs.replace
             changed = {name: replace(getattr(config, name), **values) for name, values in sections.items()}
             return replace(config, **changed)
 
-        super().__init__(nodes=nodes, seed=seed, edit=edit)
+        super().__init__(nodes=nodes, shards=shards, seed=seed, edit=edit)
         self.start()
         self.run(1.5)
         if 0 in self.process(N1).node.host.replicas:

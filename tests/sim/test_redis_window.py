@@ -1,13 +1,20 @@
 """The window while leaders change, shards split, and others write the same keys."""
 
 import itertools
+from unittest.mock import patch
 
+import msgspec
 import pytest
 
+from kvstore.runtime.promises import Promise
 from kvstore.service.redis import window_scans
 from kvstore.service.redis.batch import WINDOW
+from kvstore.store import commands
+from kvstore.store.txn.ops import PREPARE
+from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
 from tests.sim import split_stages
+from tests.sim.bank import JSON, incr
 from tests.sim.redis_stages import NIL, OK, RedisScript, bulk, multi
 from tests.sim.script import N1, N2, N3
 
@@ -80,3 +87,54 @@ def test_the_oldest_cursor_is_forgotten(script, monkeypatch) -> None:
     cursors = [script.say(N2, "SCAN 0 COUNT 1", WINDOW).split()[2].decode() for _ in range(3)]
     assert script.say(N2, f"SCAN {cursors[0]}", WINDOW).startswith(b"-ERR invalid cursor")
     assert script.say(N2, f"SCAN {cursors[1]}", WINDOW) == b"*2\r\n" + bulk("0") + b"*1\r\n" + bulk("b")
+
+
+def commit_only_in_shard_1(script: RedisScript, coordinator: NodeId) -> str:
+    """A transaction sets a key in each shard to 1, and a client reads one. Returns the key of shard 0, which
+    has only prepared it so far."""
+    keys = [script.cluster.key_in(shard) for shard in (0, 1)]
+    sift = script.network.sift or (lambda _source, _target, message: message)
+
+    def lose_decisions(source, target, message):
+        is_write = isinstance(message, peer.ForwardWrite) and message.shard == 0
+        if is_write and commands.decode(message.command)[1][0][0] != PREPARE:
+            return None
+        return sift(source, target, message)
+
+    script.network.sift = lose_decisions
+    script.send(
+        coordinator, "POST", "/v1/txn", msgspec.json.encode({"then": [incr(k, 1) for k in keys]}), JSON
+    )
+    script.run(0.05)
+    assert script.value(coordinator, keys[1]) == "1"
+    assert script.replica(script.leader(0)).machine.intents.exclusive_count
+    return keys[0]
+
+
+def test_a_read_that_pauses_misses_no_transaction_that_was_seen_before_it() -> None:
+    script = RedisScript(shards=2)
+    key, process = commit_only_in_shard_1(script, N3), script.process(N2)
+    pause = Promise()
+    with patch.object(process.api.service.backend.turns, "next", return_value=pause) as pauses:
+        read = script.begin(N2, multi(*[f"GET {{{key}}}other"] * 600, f"GET {key}"), database=WINDOW)
+        script.run_until(lambda: pauses.called, 1.0, "the read pauses")
+    script.mend()
+    script.run_until(lambda: not script.replica(N2).machine.intents.locks, 4.0, "the decision arrives")
+    pause.resolve(None)
+    assert script.replies(read)[0].endswith(bulk("1"))
+
+
+def test_nor_does_a_read_at_a_replica_that_has_lost_touch() -> None:
+    script = RedisScript(shards=2)
+    script.hold(
+        lambda _, target, message: (
+            target == N2 and isinstance(message, peer.RaftMessages) and message.shard == 0
+        )
+    )
+    script.process(N1).node.ask_transfer(ShardId(0), N3)
+    script.run(0.05)
+    assert script.say(N2, f"DEL {script.cluster.key_in(0)}", WINDOW) == b":0\r\n"
+    read = script.begin(N2, f"GET {commit_only_in_shard_1(script, N1)}", database=WINDOW)
+    script.run(0.05)
+    script.mend()
+    assert script.replies(read) == [bulk("1")]

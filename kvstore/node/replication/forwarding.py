@@ -174,7 +174,9 @@ class Forwarder:
         if has_time and call.done is not None and not queries.waiting(list(call.payload)).is_met(reply.value):
             self._dispatch(call)
         else:
-            call.finish(ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s))
+            call.finish(
+                ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s, is_remote=True)
+            )
 
     def _on_sealed(self, call: Call) -> None:
         # Shards are sealed in the order of their ids.

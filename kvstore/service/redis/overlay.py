@@ -54,6 +54,9 @@ class Overlay:
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
         """Those that the window's commands have read or written."""
+        self._prepared: set[bytes] | None = None
+        """The keys that transactions were about to write at the snapshot's revision. Such a write may be
+        visible in other shards already, and the snapshot lacks it even after the lock is gone."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
@@ -63,6 +66,10 @@ class Overlay:
     def select(self, batch: Batch) -> None:
         self._prefix = b"" if batch.database == WINDOW else prefix_of(batch.database)
         self._receivers, self._may_publish = batch.receivers, batch.may_publish
+        if not self._prefix and not self._is_writable and self._prepared is None:
+            # A read selects its first batch before any pause. A group has its guards instead.
+            locks = self.snapshot.machine.intents.locks
+            self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
     def read_clocks(self) -> None:
         """Call this between steps only."""
@@ -127,7 +134,7 @@ class Overlay:
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
             raise CommandError(CROSS_SLOT)
         lock = self.snapshot.machine.intents.locks.get(key)
-        if lock is not None and (is_write or lock.is_exclusive):
+        if key in (self._prepared or ()) or (lock is not None and (is_write or lock.is_exclusive)):
             raise Stopped(NotRun.LOCKED)
         self.ordinary_keys[key] = None
 

@@ -10,7 +10,6 @@ from kvstore.runtime.promises import then
 from kvstore.service.backend import Backend
 from kvstore.service.redis.parcel import Parcel, Ran, Replies, pack
 from kvstore.service.redis.steps import Steps
-from kvstore.store.kv.queries import Revisions
 
 
 def read(backend: Backend, replica: Replica, call: Call) -> None:
@@ -21,8 +20,8 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
             call.fail(error)
         elif answer is None or answer.shard != replica.shard:
             call.fail(Unavailable(f"shard {replica.shard} has split"))
-        elif replica.machine.revision < Revisions(*answer.value).newest:
-            # This replica has lost touch with its group, and another node has answered.
+        elif answer.is_remote:
+            # This replica has lost touch with its group. Even at the same revision it may lack locks.
             backend.router.dispatch(call)
         else:
             steps = Steps(backend, replica)
