@@ -86,7 +86,8 @@ class RedisSweeps:
 
     def _on_answer(self, sweep: _Sweep, answer: Answer | None, error: BaseException | None) -> None:
         result = None if answer is None else answer.result.results[0]
-        if result is not None and result[0] == OK and not WriteResult(*result).is_void:
+        is_applied = result is not None and result[0] == OK and not WriteResult(*result).is_void
+        if is_applied and not sweep.has_ended:
             sweep.is_first_slice = False
             self._host.runtime.call_soon(self._propose, sweep)
         elif self._sweeps.get(sweep.prefix) is sweep:
@@ -95,13 +96,15 @@ class RedisSweeps:
 
 class _Sweep:
     """One pass over a database. It remembers where it stands, because deleted records slow every scan that
-    starts before them."""
+    starts before them. It ends when it has caught up: if it went on with each newly dropped collection, it
+    would never come back to older ones."""
 
     def __init__(self, replica: Replica, term: Term, prefix: bytes) -> None:
         self.replica = replica
         self.term = term
         self.prefix = prefix
         self.is_first_slice = True
+        self.has_ended = False
         self._reached: dict[bytes, bytes] = {}
         """By the prefix of a range that is deleted in part: its last deleted key."""
 
@@ -114,7 +117,8 @@ class _Sweep:
             writes[key] = record
             byte_count += size
             if record is None and (len(writes) >= SLICE_KEYS_MAX or byte_count >= SLICE_BYTES_MAX):
-                break
+                return writes
+        self.has_ended = True
         return writes
 
     def _flushed(self, machine: Machine) -> Iterator[_Change]:

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.node import redis_sweeps
 from kvstore.node.redis_sweeps import RedisSweeps
+from kvstore.store.redis.space import prefix_of
 from tests.sim.redis_stages import NIL, OK, RedisScript, bulk
 from tests.sim.script import N1, N2, N3
 
@@ -75,3 +76,13 @@ def test_a_flush_is_completed_by_the_next_leader(script) -> None:
     script.run_until(lambda: 0 < script.replica(N1).machine.key_count < left, 2.0, "a slice is deleted")
     script.kill(N1)
     assert script.replies(script.begin(N3, "DBSIZE", "GET k7")) == [b":0\r\n", NIL]
+
+
+def test_a_stream_of_newer_collections_does_not_keep_an_older_one_from_being_swept(script) -> None:
+    script.say(N1, "SADD old a")
+    old = next(script.machine().engine.scan(b"h" + prefix_of(0) + b"m", b"h" + prefix_of(0) + b"n"))[0]
+    script.network.delays = {(N1, N2): 0.02, (N1, N3): 0.02}
+    for turn in range(250):
+        script.begin(N1, "SADD new a", "DEL new", *(["DEL old"] if turn == 100 else []))
+        script.run(0.01)
+    assert script.machine().head(old) is None
