@@ -268,13 +268,14 @@ class Leader:
                 task.answer(packed, clock_ms)
 
     def _run_again(self, task: Task, failure: KvError | None) -> None:
+        wait, is_unapplied = task.wait, failure is None or isinstance(failure, NotApplied)
         if not self._is_held(task):
             self._waiters.remove(task)
+        elif wait is not None and wait.is_confirmed and is_unapplied:
+            self._waiters.note_written(wait.keys)
+            self._plan_wait(task)
         elif failure is not None:
             self._drop(task, failure)
-        elif task.wait is not None and task.wait.is_confirmed:
-            self._waiters.note_written(task.wait.keys)
-            self._plan_wait(task)
         else:
             self._waiters.remove(task)
             task.set_stage(Stage.WAITING)
