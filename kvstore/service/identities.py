@@ -23,10 +23,10 @@ class Identities:
     """A session's sequences in use span at most `window`, which must not exceed the shards' own: they forget
     what lies further behind. So a slow write, or very many at once, lead to further sessions."""
 
-    def __init__(self, backend: Backend, port: str, window: int) -> None:
+    def __init__(self, backend: Backend, principal: bytes, window: int) -> None:
         self._fresh_bytes = backend.fresh_bytes
         self._window = window
-        self._principal = f"{port} port of {backend.view.me}".encode()[:PRINCIPAL_BYTES_MAX]
+        self._principal = principal[:PRINCIPAL_BYTES_MAX]
         self._sessions: dict[bytes, _Session] = {}
         self._with_room: dict[bytes, _Session] = {}
 

@@ -14,6 +14,8 @@ from kvstore.store.ops import Count
 
 SESSION_BYTES_MAX: Final = 80
 PRINCIPAL_BYTES_MAX: Final = 64
+REDIS_PRINCIPAL: Final = b"the Redis port"
+"""Its results are stored whatever the caps say, so they do not count against the cap of the others."""
 
 
 class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -25,7 +25,7 @@ import msgspec
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
-from kvstore.store.request_identity import RequestIdentity, TxnIdentity
+from kvstore.store.request_identity import REDIS_PRINCIPAL, RequestIdentity, TxnIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -164,10 +164,10 @@ class Sessions:
 
     def has_room(self, batch: WriteBatch, session: Session) -> bool:
         """Whether a new session fits under the caps of the tablet and of its principal."""
-        limits = batch.limits
-        if batch.session_bytes + SESSION_BYTES > limits.sessions_bytes_max:
+        limits, usage = batch.limits, self._usage()
+        if batch.session_bytes - usage.get(REDIS_PRINCIPAL, 0) + SESSION_BYTES > limits.sessions_bytes_max:
             return False
-        return self._usage().get(session.principal, 0) + SESSION_BYTES <= limits.session_share_bytes_max
+        return usage.get(session.principal, 0) + SESSION_BYTES <= limits.session_share_bytes_max
 
     def open(self, batch: WriteBatch, session: Session) -> None:
         session.exists = True

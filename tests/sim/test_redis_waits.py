@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.wire import peer
@@ -164,3 +166,20 @@ def test_more_waiters_than_fit_into_a_group_are_all_served_in_order(script) -> N
     script.say(N2, [b"RPUSH", b"q", *(b"%d" % n for n in range(1100))])
     script.replies(waiters[-1])
     assert [each.replies for each in waiters] == [[popped("q", str(n))] for n in range(1100)]
+
+
+def test_the_replies_that_are_kept_for_waiters_take_no_room_from_other_sessions() -> None:
+    script = RedisScript(sessions={"bytes_max": 100_000})
+    waiters = [script.begin(N2, "BLPOP q 0") for _ in range(10)]
+    script.run(0.1)
+    script.say(N3, [b"RPUSH", b"q", *[bytes(15_000)] * 10])
+    script.replies(waiters[-1])
+    assert script.put(N3, "k", "v", Idempotency_Key="first").status == 201
+
+
+def test_a_waiter_outlasts_a_group_that_the_log_refuses(script) -> None:
+    waiter, replica = script.block(N2, "BRPOP q 0"), script.replica(N1)
+    with patch.object(replica, "limits", replica.limits._replace(queue_ops_max=0)):
+        assert script.say(N3, "LPUSH q refused").startswith(b"-TRYAGAIN")
+    script.say(N3, "LPUSH q task")
+    assert script.replies(waiter) == [popped("q", "task")]

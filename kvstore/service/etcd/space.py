@@ -29,7 +29,8 @@ class Space:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._router = backend.router
-        self._identities = Identities(backend, "etcd", backend.config.sessions.window)
+        principal = f"etcd port of {backend.view.me}".encode()
+        self._identities = Identities(backend, principal, backend.config.sessions.window)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
         self._gathered: list[_Write] = []
         self._gathered_deadline = 0.0

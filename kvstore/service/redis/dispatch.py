@@ -20,6 +20,7 @@ from kvstore.service.redis.parcel import BATCHES_MAX, NotRun, Parcel, Replies, p
 from kvstore.service.redis.runner import Runner
 from kvstore.service.redis.steps import OOM, STEP_BYTES_MAX, error_reply
 from kvstore.store.redis.space import prefix_of
+from kvstore.store.request_identity import REDIS_PRINCIPAL
 
 PARCEL_BYTES_MAX: Final = 512 << 10
 """Only a parcel with a single step is larger."""
@@ -74,7 +75,7 @@ class Dispatch:
         self._runtime = backend.runtime
         self._runner = runner
         # Each parcel under way has a session to itself, so a wait of any length holds back no other result.
-        self._identities = Identities(backend, "Redis", 1)
+        self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
         self._gatherings: dict[Mode, Gathering[Job]] = {
             mode: Gathering(backend.runtime, partial(self._send_wave, mode))
             for mode in (Mode.READS, Mode.WRITES)
