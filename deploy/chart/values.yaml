@@ -32,6 +32,8 @@ store:
 backup:                      # a CronJob that runs `kvctl backup create --keep` onto a volume of its own
   enabled: false
   schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  hoursMax: 12               # a job that takes longer fails
   keep: 7
   environment: []            # such as KVCTL_TOKEN from a Secret, if authentication is on
   storage:

@@ -69,6 +69,8 @@ def read_part(stream: IO[bytes], name: str) -> Iterator[Block]:
             raise Corrupt(f"{name}: it ends at byte {at + len(head)}, in the middle")
         length, checksum = _HEAD.unpack(head)
         content = stream.read(length) if length <= BLOCK_BYTES_MAX else b""
+        if len(content) < length <= BLOCK_BYTES_MAX:
+            raise Corrupt(f"{name}: it ends at byte {at + _HEAD.size + len(content)}, in the middle")
         if len(content) != length or _checksum(content) != checksum:
             raise Corrupt(f"{name}: damaged between byte {at} and {at + _HEAD.size + length}")
         try:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import IO, Any
 
 import click
@@ -54,6 +55,16 @@ class Quiet(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         pass
+
+
+@contextmanager
+def writing_to(path: object) -> Iterator[None]:
+    """Names `path` in an OSError that has no file name, which would otherwise be blamed on stdout."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = error.filename or str(path)
+        raise
 
 
 def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:

@@ -6,7 +6,7 @@
 {{- $name := printf "%s-backup" (include "kvstore.name" .) }}
 {{- /* While allowPlain is set, some nodes may not have TLS yet. */}}
 {{- $tls := and .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}
-{{- $defaults := dict "schedule" "0 3 * * *" "keep" 7 "storage" (dict "size" "20Gi") "resources" dict "pod" dict }}
+{{- $defaults := dict "schedule" "0 3 * * *" "timeZone" "Etc/UTC" "hoursMax" 12 "keep" 7 "storage" (dict "size" "20Gi") "resources" dict "pod" dict }}
 {{- with merge (deepCopy .Values.backup) $defaults }}
 {{- if not .storage.existingClaim }}
 apiVersion: v1
@@ -31,10 +31,13 @@ metadata:
   labels: {{- include "kvstore.labels" $ | nindent 4 }}
 spec:
   schedule: {{ .schedule | quote }}
+  timeZone: {{ .timeZone | quote }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A job that hangs would block all later ones.
+      activeDeadlineSeconds: {{ mul .hoursMax 3600 }}
       template:
         metadata:
           labels: {{- include "kvstore.selector" $ | nindent 12 }}

@@ -25,12 +25,13 @@ from kvstore.cli.backup.requests import restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
-from kvstore.cli.failures import Failure
+from kvstore.cli.failures import Failure, writing_to
 from kvstore.cli.global_settings import Settings
+from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.errors import Compacted, Corrupt, OutcomeUnknown
+from kvstore.errors import Compacted, Corrupt, NoLeader, OutcomeUnknown, ReadTimeout
 from kvstore.reserved import ETCD
 
 REQUEST_S = 30.0
@@ -94,7 +95,8 @@ def create(
             raise click.UsageError("- writes the backup to stdout, which is a terminal: redirect it")
         warn_unused("with -, because stdout carries the backup", "output")
     more: dict[str, Any] = {}
-    with _driver(settings) as driver, Progress("backed up", is_quiet=settings.is_quiet) as progress:
+    advice = "" if is_partial else ". If a shard stays down, --partial backs up the others"
+    with _driver(settings, advice) as driver, Progress("backed up", is_quiet=settings.is_quiet) as progress:
         pace = Pace(None if rate is None else rate * 1e6)
 
         def copier() -> Copier:
@@ -103,10 +105,12 @@ def create(
         if isinstance(directory, str):
             manifest = _write_stream(copier())
         elif keep is None:
-            manifest = _write_directory(directory, copier, progress, is_partial)
+            with writing_to(directory):
+                manifest = _write_directory(directory, copier, progress, is_partial)
         else:
-            with folder.new_directory(directory) as made:
+            with writing_to(directory), graceful_termination(), folder.new_directory(directory) as made:
                 manifest = _write_directory(made, copier, progress, is_partial)
+                _require_intact(backup_files.damage(made, manifest, sources.no_progress))
                 more = {"directory": str(made), "removed": [str(each) for each in folder.prune(made, keep)]}
     _warn_if_partial(manifest)
     if directory != STDIO:
@@ -181,16 +185,16 @@ def _lacks(manifest: Manifest) -> str:
 
 
 @contextmanager
-def _driver(settings: Settings) -> Iterator[Driver]:
+def _driver(settings: Settings, advice: str = "") -> Iterator[Driver]:
     with closing(settings.driver(REQUEST_S, is_long=True)) as driver:
         try:
             yield driver
-        except OutcomeUnknown as error:
+        except (OutcomeUnknown, NoLeader, ReadTimeout) as error:
             # The usual advice, to read the key back, does not apply: every step is safe to repeat.
             raise Failure(
                 "the store did not answer in time: it is overloaded, or a shard lacks a majority",
                 exit_codes.of_error(error),
-                "see why with `kvctl doctor`; then run the same command again to resume",
+                f"see why with `kvctl doctor`; then run the same command again to resume{advice}",
             ) from error
 
 
@@ -238,7 +242,7 @@ def restore(
                 Restorer(driver, found, progress).run(_stored(settings), rate)
             except Corrupt as error:
                 step = "restore an intact copy of this backup, or run `kvctl backup restore --abort`"
-                problem = f"damaged: {error}; a restore that has begun keeps the store closed"
+                problem = f"{error}; a restore that has begun keeps the store closed"
                 raise Failure(problem, exit_codes.CHECK_FAILED, step) from error
     _warn_if_partial(found.manifest)
     settings.show_on_request(_facts(found.manifest))
@@ -274,7 +278,8 @@ def verify(settings: Settings, source: Path | str) -> None:
         Progress("verified", is_quiet=settings.is_quiet) as progress,
     ):
         damaged = found.damage(progress.add)
-    settings.show_on_request({"whole": not damaged, "damaged": damaged} | _missing(found.manifest))
+    is_whole = not damaged and not found.manifest.missing
+    settings.show_on_request({"whole": is_whole, "damaged": damaged} | _missing(found.manifest))
     _require_intact(damaged)
     _warn_if_partial(found.manifest)
     settings.hint(f"intact: {progress.text()}")
@@ -282,7 +287,11 @@ def verify(settings: Settings, source: Path | str) -> None:
 
 def _require_intact(damaged: list[str]) -> None:
     if damaged:
-        raise Failure("\n  ".join(["damaged:", *damaged]), exit_codes.CHECK_FAILED, "use another backup")
+        raise Failure(
+            "\n  ".join(["damaged:", *damaged]),
+            exit_codes.CHECK_FAILED,
+            "fetch it again, or use another backup",
+        )
 
 
 @backup.command("inspect")

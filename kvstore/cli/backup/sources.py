@@ -12,7 +12,7 @@ import click
 
 from kvstore.backup import stream
 from kvstore.backup.blocks import Row
-from kvstore.backup.manifest import UNFINISHED, BackupFile, Manifest
+from kvstore.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.failures import Failure
@@ -43,12 +43,7 @@ class DirectorySource:
         try:
             self.manifest = files.read_manifest(directory)
         except FileNotFoundError:
-            step = f"finish it: kvctl backup create {directory}"
-            is_begun = (directory / UNFINISHED).exists()
-            found = "holds a backup that was not finished" if is_begun else "holds no backup"
-            raise Failure(
-                f"{directory} {found}", exit_codes.CHECK_FAILED, step if is_begun else None
-            ) from None
+            raise _no_backup(directory) from None
 
     def rows_of(self, part: BackupFile, on_block: OnBlock) -> Iterator[list[Row]]:
         return files.rows_of(self._directory, part, on_block)
@@ -58,6 +53,19 @@ class DirectorySource:
 
     def damage(self, on_block: OnBlock) -> list[str]:
         return files.damage(self._directory, self.manifest, on_block)
+
+
+def _no_backup(directory: Path) -> Failure:
+    found, step = "holds no backup" if directory.exists() else "does not exist", None
+    if (directory / UNFINISHED).exists():
+        found, step = "holds a backup that was not finished", f"finish it: kvctl backup create {directory}"
+    elif inside := list(directory.glob(f"*/{MANIFEST}")):
+        newest = max(inside, key=lambda each: each.stat().st_mtime).parent
+        found, step = (
+            f"is a folder of {len(inside)} backup(s)",
+            f"name one, such as the last written: {newest}",
+        )
+    return Failure(f"{directory} {found}", exit_codes.CHECK_FAILED, step)
 
 
 class StreamSource:

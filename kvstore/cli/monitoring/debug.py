@@ -21,7 +21,7 @@ import click
 from kvstore import __version__
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, pass_settings
-from kvstore.cli.failures import Failure
+from kvstore.cli.failures import Failure, writing_to
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
@@ -77,7 +77,7 @@ def debug(settings: Settings, file: str | None) -> None:
     }
     collector.files["about.json"] = output.json_bytes(about, indent=2)
     collector.files["problems.txt"] = "".join(f"{each}\n" for each in sorted(collector.problems)).encode()
-    with ExitStack() as stack:
+    with writing_to("stdout" if path == "-" else path), ExitStack() as stack:
         private = partial(os.open, mode=0o600)
         target = sys.stdout.buffer if path == "-" else stack.enter_context(open(path, "wb", opener=private))
         _pack(target, name, collector.files, now)
@@ -116,10 +116,11 @@ class _Collector:
             addresses = {node["id"]: node["client"] for node in found["nodes.json"]["nodes"]}
         with ThreadPoolExecutor(THREADS_MAX) as threads:
             list(threads.map(self._take_node, addresses, addresses.values()))
-        if not self.files:
-            step = "check --endpoints (or KVCTL_ENDPOINTS) and that the nodes run"
+        # A node with TLS tells anyone whether it is ready, but that alone is not worth an archive.
+        if all(name.endswith("/ready.json") for name in self.files):
+            step = "check that the nodes run, and --endpoints; with TLS they need https:// and --ca"
             raise Failure(
-                "\n  ".join(["no node answers:", *self.problems[-3:]]), exit_codes.UNAVAILABLE, step
+                "\n  ".join(["no node gave its status:", *self.problems[:3]]), exit_codes.UNAVAILABLE, step
             )
 
     def _take(self, name: str, fetch: Callable[[], Any]) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import shlex
 import sys
 from collections.abc import Iterable
@@ -16,6 +17,8 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings, text_of
 
 ENDS = ("exit", "quit")
+_OPERATOR = re.compile(r"\A(2?>|[|<&;])|(?<!\\);\Z")
+_BARE_JSON = re.compile(r'[{\[]+[^\\\']*"')
 _NOT_IN_SHELL = ("shell", "demo", "completion")
 _HELP = "Type kvctl's commands without `kvctl`. `help COMMAND` explains one; `exit` ends the shell."
 
@@ -24,7 +27,7 @@ _HELP = "Type kvctl's commands without `kvctl`. `help COMMAND` explains one; `ex
 @pass_settings
 def shell(settings: Settings) -> None:
     """Type kvctl's commands at a prompt, over one connection. Tab completes commands, options and keys.
-    Ctrl-C ends the running command, and Ctrl-D the shell. Words are quoted as in sh; there are no pipes,
+    Ctrl-C ends the running command, and Ctrl-D the shell. Quotes keep words together; there are no pipes,
     redirections or variables. An option on a line holds for that line only.
 
     Lines are kept in ~/.local/state/kvctl/history, except those that begin with a space. If stdin is not a
@@ -123,19 +126,20 @@ def _run(root: Root, settings: Settings, line: str) -> int | None:
 
 
 def words_of(line: str) -> list[str]:
-    """Splits a line as sh does. Raises UsageError for an open quote, and for what sh would not pass on."""
+    """Splits a line at spaces outside of quotes. Raises UsageError for an open quote, and for text that the
+    user hardly meant as it would be stored."""
     words, rest = [], io.StringIO(line)
     lexer = shlex.shlex(rest, posix=True)
     lexer.whitespace_split, lexer.commenters = True, ""
-    try:
-        while (raw := line[rest.tell() :].lstrip()) and not raw.startswith("#"):
-            if raw.startswith(("|", "<", ">", "&", ";", "2>")):
-                raise click.UsageError(
-                    f"this shell has no pipes, redirections or lists: quote {raw[0]} if it begins a value"
-                )
+    while (ahead := line[rest.tell() :].lstrip()) and not ahead.startswith("#"):
+        start = rest.tell()
+        try:
             words.append(next(lexer))
-    except ValueError as error:
-        raise click.UsageError(f"the line is incomplete: {str(error).lower()}") from None
-    except StopIteration:
-        pass
+        except ValueError as error:
+            raise click.UsageError(f"the line is incomplete: {str(error).lower()}") from None
+        typed = line[start : rest.tell()].strip()
+        if _OPERATOR.search(typed):
+            raise click.UsageError("this shell has no pipes, redirections or lists: quote | < > & and ;")
+        if _BARE_JSON.match(typed):
+            raise click.UsageError("put JSON between single quotes, or it would lose its double quotes")
     return words

@@ -89,22 +89,13 @@ class Tablets:
         for replica in present:
             path = self.path(directory_of(replica) or "")
             self._files.check_access(path)
-            self._check_kind(path)
-
-    def _check_kind(self, path: str) -> None:
-        """Refuse a tablet or snapshot that another storage engine wrote. To our engine it would look
-        empty."""
-        kinds, mine = kinds_of(self._files, path), self._engines.kind
-        if kinds and mine not in kinds:
-            raise DirectoryRefused(
-                f"storage.engine: expected {kinds.pop()}, which has written {path}, found {mine}"
-            )
+            check_kind(self._files, path, self._engines.kind)
 
     def open_engine(self, path: str) -> Engine:
         """Open the tablet at `path`, or create an empty one.
 
         Raises: as `Engines.open`; DirectoryRefused, if a different storage engine wrote the tablet."""
-        self._check_kind(path)
+        check_kind(self._files, path, self._engines.kind)
         return self._engines.open(path)
 
     def _is_present(self, replica: RecoveredReplica) -> bool:
@@ -276,3 +267,12 @@ def _is_debris(key: Key | None, recovered: Recovered, missing: set[Key]) -> bool
     # The log lacks the replica. Keep the directory if log damage or loss could explain that.
     is_trackless = recovered.has_lost_track or recovered.is_new or key in missing
     return _is_known(key, recovered) or not is_trackless
+
+
+def check_kind(files: Files, path: str, mine: str) -> None:
+    """Refuse a tablet or snapshot that another storage engine wrote. To our engine it would look empty."""
+    kinds = kinds_of(files, path)
+    if kinds and mine not in kinds:
+        raise DirectoryRefused(
+            f"storage.engine: expected {kinds.pop()}, which has written {path}, found {mine}"
+        )

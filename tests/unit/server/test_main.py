@@ -14,6 +14,7 @@ from kvstore.files import OsFiles
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.server import main as command
 from kvstore.server import process as server
+from kvstore.store.engine.interface import MARKER_FILES
 from kvstore.wire.boot_messages import MEMBER
 
 CONFIG = """
@@ -205,9 +206,12 @@ def test_check_names_what_would_stop_the_start(config: Path, capsys: pytest.Capt
         code = command.run(["--config", str(config), "--check", "--node", node, "--data", data])
         return code, capsys.readouterr().err
 
+    (tablet := Path(data, "tablets", "0")).mkdir(parents=True)
+    (tablet / MARKER_FILES["rocksdb"]).touch()
     assert check(CONFIG)[0] == 0, "the node's lock is not in the way"
     for (code, text), expected in (
         (check(CONFIG + "limitz: {}"), (2, "limitz")),
+        (check(CONFIG + "storage: {engine: memory}"), (1, "expected rocksdb")),
         (check(CONFIG, "n2"), (2, "n2")),
         (check(CONFIG.replace("demo", "other")), (1, "belongs to cluster 'demo'")),
         (check(CONFIG + "tls: {client: {certificate: a.crt, key: a.key}}"), (1, "a.crt")),

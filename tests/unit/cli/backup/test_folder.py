@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from kvstore.backup.manifest import MANIFEST, encode
@@ -74,3 +76,17 @@ def test_wrong_places_are_refused(run: Run, tmp_path: Path) -> None:
     assert run("backup", "create", "-", "--keep", "1").exit_code == 2
     with folder.new_directory(tmp_path):
         assert "another kvctl" in run("backup", "create", str(tmp_path), "--keep", "1").stderr
+
+
+def test_the_folder_is_not_taken_for_a_backup(run: Run, tmp_path: Path) -> None:
+    made = create(run, tmp_path, 2)
+    assert str(made) in run("backup", "restore", str(tmp_path)).stderr
+    assert "does not exist" in run("backup", "verify", str(tmp_path / "typo")).stderr
+
+
+def test_a_full_disk_is_named(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def add(*arguments: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(files.PartFile, "add", add)
+    assert f"{tmp_path}: No space" in run("backup", "create", str(tmp_path), "--keep", "1").stderr

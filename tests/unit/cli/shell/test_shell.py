@@ -56,10 +56,17 @@ def test_all_lines_share_one_connection(run: Run, monkeypatch: pytest.MonkeyPatc
     assert len(connects) == 1
 
 
-def test_words_are_split_as_by_sh() -> None:
+def test_quotes_keep_words_together() -> None:
     assert words_of(r"""put a\ b '' "c\"d" '>' #x""") == ["put", "a b", "", 'c"d', ">"]
     with pytest.raises(click.UsageError, match="no pipes"):
         words_of("ls | head")
+    assert words_of("""put {t}/k '{"a": 1};' [1,2]""") == ["put", "{t}/k", '{"a": 1};', "[1,2]"]
+
+
+@pytest.mark.parametrize("value", ['{"a":"b"}', '["a", "b"]', '[1,"b"]', "1;"])
+def test_a_value_is_not_stored_otherwise_than_it_was_meant(value: str) -> None:
+    with pytest.raises(click.UsageError, match="quote"):
+        words_of(f"put k {value}")
 
 
 @pytest.mark.parametrize(
