@@ -111,7 +111,12 @@ class Sessions:
         if not self.may_know(identity):
             return None
         record = self._engine.get(keys.result(identity.session, identity.sequence))
-        return [SESSION_UNKNOWN] if record is None else records.unpack_result(record)[2][0][1][0]
+        if record is None:
+            return [SESSION_UNKNOWN]
+        _, _, runs = records.unpack_result(record)
+        _, results = runs[0]
+        first: Result = results[0]
+        return first
 
     def _load(self, session_id: bytes) -> Session:
         """Loads an uncached session from the engine. The engine's record is up to date, because every session

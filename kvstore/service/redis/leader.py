@@ -70,6 +70,7 @@ class Leader:
         self._group: Group | None = None
         self._is_proposed = False
         self._lost_races = 0
+        """How many groups in a row were void and had read ordinary keys, modulo 3."""
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
@@ -192,6 +193,7 @@ class Leader:
             await steps.drive(group.run(self._queue, self._on_taken))
             is_valid = self.check_term() and await self._confirm(group)
         except DiskFull:
+            # The disk has filled up since the group began. The next one refuses the steps that add data.
             pass
         except KvError as error:
             failure = error
@@ -256,11 +258,10 @@ class Leader:
             return
         clock_ms = self._replica.known_clock_ms
         for task in group.tasks:
-            packed = group.answers.get(task, b"")
-            if packed is None:
-                self._drop(task, OutcomeUnknown("the shard has forgotten what became of the command"))
-            elif not packed:
+            if task not in group.answers:
                 self._begin_wait(task)
+            elif (packed := group.answers[task]) is None:
+                self._drop(task, OutcomeUnknown("the shard has forgotten what became of the command"))
             elif task.must_be_stored and task not in group.stored:
                 self._run_again(task, None)
             else:
