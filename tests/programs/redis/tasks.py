@@ -62,7 +62,8 @@ def celery_worker(address, directory):
 @contextmanager
 def rq_worker(address, directory, *options):
     """Yields a connection."""
-    command = [sys.executable, "-m", "rq.cli", "worker", "--url", url_of(address), *options]
+    command = ["setpriv", "--pdeathsig", "KILL", sys.executable, "-m", "rq.cli", "worker"]
+    command += ["--url", url_of(address), *options]
     with (
         Program(command, directory / "rq.log", cwd=PROJECT, start_new_session=True),
         redis.from_url(url_of(address)) as connection,
