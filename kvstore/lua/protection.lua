@@ -5,6 +5,7 @@
 
 local host = ...
 local READ_ONLY = "Attempt to modify a readonly table"
+local INDEX_MAX, RESULTS_MAX = 2 ^ 30, 8000
 local stand_ins = {}
 
 local function refuse_write() error(READ_ONLY, 2) end
@@ -38,7 +39,7 @@ end
 
 local globals = {_VERSION = _VERSION}
 for name in string.gmatch(
-  "assert error gcinfo getmetatable ipairs next pairs rawequal rawget select tonumber tostring type unpack", "%a+"
+  "assert error gcinfo getmetatable ipairs next pairs rawequal rawget select tonumber tostring type", "%a+"
 ) do
   globals[name] = _G[name]
 end
@@ -56,6 +57,17 @@ function globals.collectgarbage(option, ...)
     error("collectgarbage takes only 'collect', 'count' and 'step'", 2)
   end
   return collectgarbage(option, ...)
+end
+
+-- Lua's own `unpack` writes beyond its stack if the length of the range overflows (CVE-2025-46817).
+function globals.unpack(list, first, last)
+  if type(list) ~= "table" then error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2) end
+  first, last = tonumber(first or 1), tonumber(last or #list)
+  if not (first and last) then error("bad argument to 'unpack' (number expected)", 2) end
+  if not (math.abs(first) < INDEX_MAX and math.abs(last) < INDEX_MAX and last - first < RESULTS_MAX) then
+    error("too many results to unpack", 2)
+  end
+  return unpack(list, first, last)
 end
 
 -- Lua does not verify bytecode, which could therefore read and write any memory.

@@ -20,10 +20,12 @@ _GARBAGE_BYTES_MAX: Final = 1 << 20
 _PROBLEM_BYTES_MAX: Final = 1024
 
 _STRING_COMMENT_OR_TAIL_CALL: Final = re.compile(
-    rb"""(?:--)?\[(=*)\[.*?\]\1\] | --[^\r\n]* | "(?:[^"\\]|\\.)*+" | '(?:[^'\\]|\\.)*+'
+    rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z) | --[^\r\n]* | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
     | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\())""",
     re.DOTALL | re.VERBOSE,
 )
+"""A string that is never closed matches too. Else the search would take quadratic time, during which it holds
+the GIL, so that the child could not end with its node."""
 
 
 class Host(Protocol):

@@ -243,3 +243,17 @@ async def test_a_child_that_loops_ends_with_its_node():
         node.kill()
         await node.wait()
     await until(lambda: not is_running(pid))
+
+
+@pytest.mark.parametrize(
+    "bounds", ["0, 2147483647", "'-2', '2147483647'", "2^32, 2^32 + 2^31 - 1", "1, 9000"]
+)
+async def test_unpack_refuses_a_range_whose_length_overflows(leader_with, bounds):
+    reply = await leader_with().eval(f"local all = {{unpack({{1}}, {bounds})}}")
+    assert reply.startswith(b"-ERR user_script:1: too many results to unpack")
+
+
+@pytest.mark.parametrize("opening", [b"[[", b'\\"', b"\\'"])
+async def test_a_source_with_many_open_strings_is_refused_at_once(leader_with, opening):
+    reply = await leader_with(script_ms_max=20_000).eval(opening * 500_000)
+    assert reply.startswith(b"-ERR Error compiling script")
