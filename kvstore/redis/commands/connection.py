@@ -1,7 +1,7 @@
 """Commands that need no key. Those without a handler are answered by the connection."""
 
 from kvstore.redis.database import Database
-from kvstore.redis.replies import Reply, Status
+from kvstore.redis.replies import CommandError, Reply, Status
 from kvstore.redis.table import NO_KEYS, Arguments, command, declare, wrong_arity
 
 
@@ -26,6 +26,8 @@ def time(database: Database, arguments: Arguments) -> Reply:
 @command("publish", 3, "write pubsub", NO_KEYS)
 def publish(database: Database, arguments: Arguments) -> Reply:
     channel, message = arguments
+    if len(channel) > (limit := database.limits.key_bytes_max):
+        raise CommandError(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
     database.count_write(len(channel) + len(message))
     return database.records.publish(channel, message)
 

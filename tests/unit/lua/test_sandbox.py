@@ -174,3 +174,15 @@ def test_other_databases_keep_no_scripts(redis):
     reply = run(run_multi(redis.database, commands), redis.interpreter)
     assert reply.startswith(b"*2\r\n:1\r\n-ERR SCRIPT FLUSH inside MULTI works only in database 0")
     assert redis.records.rows == {}
+
+
+def test_unpack_takes_what_lua_takes(redis):
+    for arguments in ("{7, 8}", "{6, 7, 8}, 2", "{7, 8, 9}, nil, '2'", "{[-1] = 7, [0] = 8}, -1, 0"):
+        assert redis.eval(f"return {{unpack({arguments})}}") == b"*2\r\n:7\r\n:8\r\n"
+    assert redis.eval("return #{unpack({}, 3, 1)}") == b":0\r\n"
+    assert b"user_script:1: bad argument #1 to 'unpack' (table expected" in redis.eval("unpack(nil)")
+
+
+def test_a_script_has_the_limit_on_channels(redis):
+    reply = redis.eval("return redis.call('PUBLISH', string.rep('c', 1025), 'm')")
+    assert reply.startswith(b"-ERR the channel has 1025 bytes, key_bytes_max is 1024")
