@@ -24,6 +24,8 @@ _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENT
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 """The usual lines, which need no further check."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_EMPTY_REQUESTS: Final = re.compile(rb"(?:[^\S\n]{0,1024}+\n|\*(?:0|-[1-9][0-9]{0,17})\r\n)*+")
+"""Skipped in one step, because `take` gives its caller no chance to pause between them."""
 _WORD: Final = re.compile(
     rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""",
     re.DOTALL,
@@ -122,6 +124,8 @@ class Parser:
                 at = line_end + 1
                 arguments += _words_of(line)
                 size = sum(map(len, arguments)) + ARGUMENT_BYTES * len(arguments)
+            if not missing and not arguments and (empty := _EMPTY_REQUESTS.match(buffer, at)):
+                at = empty.end()
         while missing and not self._missing_bytes:
             line_end = buffer.find(b"\r\n", at, at + LINE_BYTES_MAX)
             if line_end < 0:

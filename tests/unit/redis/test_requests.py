@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from kvstore.redis import requests
 from kvstore.redis.requests import ARGUMENT_BYTES, LINE_BYTES_MAX, Oversized, Parser, ProtocolError
 from tests.support.redis_calls import packed
 
@@ -119,3 +120,13 @@ def test_every_cutting_of_the_bytes_gives_the_same_result(seed):
         whole = parsed(content, **options)
         assert parsed(*cut(rng, content), **options) == whole
         assert parsed(*(bytes((byte,)) for byte in content), **options) == whole
+
+
+def test_a_run_of_empty_requests_is_skipped_in_one_step(monkeypatch):
+    lines, words_of, count_of = [], requests._words_of, requests._count_of
+    monkeypatch.setattr(requests, "_words_of", lambda line: lines.append(line) or words_of(line))
+    monkeypatch.setattr(
+        requests, "_count_of", lambda line, *rest: lines.append(line) or count_of(line, *rest)
+    )
+    assert parsed(b"\n \r\n*0\r\n*-7\r\n" * 1000 + b"PING\n", is_trusted=False) == [[b"PING"], False]
+    assert lines == [b"", b"PING"]
