@@ -20,7 +20,7 @@ from kvstore.ports.redis.handlers import HANDLERS, Answered
 from kvstore.ports.redis.pipeline import Pipeline
 from kvstore.ports.redis.pubsub import Subscriber
 from kvstore.ports.redis.transactions import Transaction
-from kvstore.redis.replies import CommandError, Error, Reply, encode
+from kvstore.redis.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.redis.requests import Oversized, Parser, ProtocolError
 from kvstore.redis.table import Command, lookup
 from kvstore.runtime.promises import Promise, then
@@ -196,6 +196,15 @@ class Connection:
     def reply(self, reply: Reply) -> None:
         self.pipeline.add_reply(encode(reply, self.protocol))
 
+    async def encoded(self, reply: Reply) -> bytes:
+        """For a reply that may be long."""
+        pieces: list[bytes] = []
+        for piece in encode_in_pieces(reply, self.protocol):
+            if pieces:
+                await self._slices.pause()
+            pieces.append(piece)
+        return b"".join(pieces)
+
     def write(self, encoded: bytes) -> None:
         if encoded[0] == _MINUS:
             self.port.count_error(encoded)
@@ -287,7 +296,8 @@ class Connection:
 
     def _regulate_input(self) -> None:
         is_blocked = self.pipeline.is_blocked
-        bytes_max = BACKLOG_BYTES_MAX if is_blocked or self._drained else READ_AHEAD_BYTES_MAX
+        has_backlog = is_blocked or (self._drained is not None and self.is_trusted)
+        bytes_max = BACKLOG_BYTES_MAX if has_backlog else READ_AHEAD_BYTES_MAX
         is_held = self.input_bytes > bytes_max
         if is_held and is_blocked:
             self.close(Error(b"ERR more than %d bytes were sent behind a blocking command" % bytes_max))
@@ -325,7 +335,7 @@ class Connection:
                 if self.is_open:
                     reply = await HANDLERS[name_of_command](self, words[command.name_words :])
                     if not isinstance(reply, Answered):
-                        self.reply(reply)
+                        self.pipeline.add_reply(await self.encoded(reply))
             elif not command.flags.isdisjoint(_ALONE) or (
                 self.database == WINDOW and name_of_command == "publish"
             ):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.ports.redis.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.pipeline import commands_of
-from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply, encode
+from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply
 from kvstore.redis.requests import ARGUMENT_BYTES
 from kvstore.redis.table import Arguments, Command
 from kvstore.runtime.promises import Promise
@@ -78,7 +78,7 @@ class Transaction:
         except CommandError as error:
             reply = error.reply
         assert not isinstance(reply, Answered)
-        return encode(reply, connection.protocol)
+        return await connection.encoded(reply)
 
 
 @handles("multi")
@@ -122,11 +122,13 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
     transaction, database = connection.transaction, connection.database
     if transaction.is_open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
-    new = [key for key in dict.fromkeys(keys) if (database, key) not in transaction.watches]
     try:
-        transaction.grow(sum(len(key) + ARGUMENT_BYTES for key in new))
         revision = None
-        for key in new:
+        for key in keys:
+            await connection.pause()
+            if (database, key) in transaction.watches or not connection.is_open:
+                continue
+            transaction.grow(len(key) + ARGUMENT_BYTES)
             # The keys of the window lie in different shards.
             if revision is None or database == WINDOW:
                 revision = await _revision(connection, key)

@@ -194,3 +194,15 @@ def test_odd_arguments_get_replies(node):
             command = [*name.split("|"), *rng.choices(words, k=rng.randrange(4))]
             assert client.send(command, "RESET")[-1] == "+RESET", command
     assert client.ending is None
+
+
+def test_a_long_reply_is_encoded_in_slices(node, client, monkeypatch):
+    async def many(connection, arguments):
+        return [0] * 20_000
+
+    turns, take_turn = [], node.port.backend.turns.next
+    monkeypatch.setitem(connection.HANDLERS, "pubsub|numpat", many)
+    monkeypatch.setattr("kvstore.runtime.turns.SLICE_S", 0)
+    monkeypatch.setattr(node.port.backend.turns, "next", lambda: turns.append(1) or take_turn())
+    assert client("PUBSUB", "NUMPAT") == [0] * 20_000
+    assert len(turns) >= 10

@@ -44,3 +44,13 @@ def test_commands_that_change_the_connection_are_refused_inside(client):
 def test_questions_to_the_connection_are_answered_in_their_place(client):
     replies = client.send("MULTI", "INCR a", "CLIENT ID", "UNWATCH", "PING", "EXEC")
     assert replies[-1] == [1, client.connection.id, "+OK", "+PONG"]
+
+
+def test_a_watch_of_many_keys_ends_with_its_connection(node, client):
+    asked = []
+    node.redis.revision = lambda context, database, done, home: asked.append(done)
+    client.send("SELECT 16", "WATCH a b c")
+    client.connection.on_lost()
+    asked.pop()(1, None)
+    client.read()
+    assert asked == []

@@ -132,3 +132,10 @@ def test_the_grants_need_feature_level_2():
 @pytest.mark.parametrize("grant", ["redis", "redis 16", "redis 01", "redis-pubsub a"])
 def test_malformed_grants_are_refused(grant):
     assert PortNode().ask_json("PUT", "/v1/roles/r", {"grants": [grant]}).status == 400
+
+
+def test_a_client_that_has_not_authenticated_gets_no_backlog(client):
+    client.is_paused = True
+    assert client("PING") == NOAUTH
+    client.connection.receive(b"PING\r\n" * 20_000)
+    assert client.is_input_held
