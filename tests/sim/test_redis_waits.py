@@ -147,10 +147,44 @@ def test_xread_from_the_end_misses_nothing_that_is_added_while_its_node_seeks_th
     assert (b"new" in reply, b"old" in reply) == (True, False)
 
 
-def test_a_wait_without_a_leader_ends_with_an_error(script) -> None:
-    waiter = script.block(N2, "BRPOP q 0")
-    script.kill(N1, N3)
-    assert script.replies(waiter)[0].startswith(b"-ERR outcome unknown")
+@pytest.mark.parametrize("name", [N1, N2])
+def test_waits_outlast_the_loss_of_the_majority_unless_they_are_ended(script, name) -> None:
+    others = [each for each in (N1, N2, N3) if each != name]
+    closed, early = script.block(name, "BLPOP q 0"), script.block(name, "BLPOP q 0")
+    script.kill(*others)
+    late, timed, hurried = (script.block(name, f"BLPOP {rest}") for rest in ("q 0", "idle 1", "q 0"))
+    assert script.say(name, "INCR n").startswith((b"-TRYAGAIN", b"-ERR outcome unknown"))
+    script.run(15.0)
+    closed.end_wait(False)
+    hurried.end_wait(True)
+    assert script.replies(hurried, 6.0)[0].startswith((b"-TRYAGAIN", b"-ERR outcome unknown"))
+    script.run(6.0)
+    script.start(*others)
+    script.run(2.0)
+    script.say(N3, "RPUSH q a b c")
+    assert (script.replies(early), script.replies(late)) == ([popped("q", "a")], [popped("q", "b")])
+    assert (timed.replies, closed.replies, script.say(N3, "LLEN q")) == ([NO_ARRAY], [], b":1\r\n")
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.parametrize("away_s", [20.0, 70.0])
+def test_a_pop_before_an_outage_is_asked_for_only_while_the_shard_remembers_it(has_waited, away_s) -> None:
+    script = RedisScript(sessions={"lifetime_s": 60})
+    waiter = script.block(N2, "BLPOP q 0") if has_waited else None
+    script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.ForwardReply))
+    script.say(N1, "RPUSH q a b")
+    waiter = waiter or script.block(N2, "BLPOP q 0")
+    assert script.say(N1, "LLEN q") == b":1\r\n"
+    script.part(N2)
+    for _ in range(int(away_s)):
+        # The shard forgets sessions only when it applies entries.
+        script.put(N1, "k", "v")
+        script.run(1.0)
+    script.mend()
+    [reply] = script.replies(waiter)
+    assert reply == popped("q", "a") if away_s < 30 else reply.startswith(b"-ERR outcome unknown")
+    script.run(6.0)
+    assert script.say(N1, "LLEN q") == b":1\r\n"
 
 
 def test_the_number_of_waiters_is_bounded() -> None:

@@ -16,6 +16,8 @@ from kvstore.service.redis.runner import Runner
 from kvstore.store import commands
 
 RETRY_S: Final = 0.05
+LATE_RETRY_S: Final = 0.5
+"""For a blocking command past its deadline: thousands may be asking, for minutes."""
 STORED_BYTES_MAX: Final = 16 << 10
 """A larger answer is acknowledged at once, or the shard would keep it until the session's next use."""
 
@@ -24,7 +26,11 @@ Done = Callable[[list[Replies] | KvError], None]
 
 class Delivery:
     """Asks again, under the same identity, until `deadline`. Then `done` gets a `NotApplied` error if the
-    parcel has surely not run, and otherwise `OutcomeUnknown`. `key` routes it."""
+    parcel has surely not run, and otherwise `OutcomeUnknown`. `key` routes it.
+
+    A blocking command goes on asking after `deadline`, for as long as that is safe, because idle workers exit
+    at an error. Each call still has a short deadline, so that no leader holds it long for a client that left.
+    """
 
     def __init__(
         self,
@@ -44,20 +50,27 @@ class Delivery:
         self._remembered_s = backend.config.sessions.lifetime_s / 2
         """No copy may be sent once the shard could have forgotten the answer of an earlier one."""
         self._sent_at = self._runtime.now()
-        self._deadline = min(deadline, self._sent_at + self._remembered_s)
+        self._safe_until = self._sent_at + self._remembered_s
+        self._deadline = min(deadline, self._safe_until)
         self._is_doubtful = False
         self._is_waiting = False
         self._call: Call | None = None
+
+    @property
+    def _gives_up_at(self) -> float:
+        return self._safe_until if self._parcel.may_wait and not self._parcel.gives_up else self._deadline
 
     def send(self) -> None:
         if self._done is None:
             return
         now = self._runtime.now()
-        if now >= self._deadline:
+        if now >= self._gives_up_at:
             self._fail(Unavailable("the shard's leader was not reached in time"))
             return
-        self._sent_at = now
-        call = self._call = self._runner.call_for(self._parcel, self._key, self._deadline, self._on_answer)
+        self._sent_at, deadline = now, self._deadline
+        if now >= deadline:
+            deadline = min(now + self._backend.config.timeouts.request_s, self._safe_until)
+        call = self._call = self._runner.call_for(self._parcel, self._key, deadline, self._on_answer)
         call.is_doubtful = self._is_doubtful
         if self._is_waiting:
             call.wait_until = self._parcel.held_until_s
@@ -97,16 +110,17 @@ class Delivery:
         self._is_waiting = True
         # An answer that gets lost must still be stored when we ask again.
         parcel.held_until_s = self._runtime.now() + min(WAIT_SLICE_S, self._remembered_s / 4)
-        self._deadline = min(
-            parcel.held_until_s + WAIT_SLACK_S + config.timeouts.request_s, self._sent_at + self._remembered_s
-        )
+        self._safe_until = self._sent_at + self._remembered_s
+        self._deadline = min(parcel.held_until_s + WAIT_SLACK_S + config.timeouts.request_s, self._safe_until)
         self.send()
 
     def _on_error(self, error: KvError) -> None:
         self._is_doubtful |= self._parcel.identity is not None and not isinstance(error, NotApplied)
         is_passing = isinstance(error, OutcomeUnknown | Unavailable | ReadTimeout | ShardSealed)
-        if is_passing and self._runtime.now() + RETRY_S < self._deadline:
-            self._runtime.call_later(RETRY_S, self.send)
+        now = self._runtime.now()
+        pause_s = RETRY_S if now < self._deadline else LATE_RETRY_S
+        if is_passing and now + pause_s < self._gives_up_at:
+            self._runtime.call_later(pause_s, self.send)
         else:
             self._fail(error)
 
