@@ -37,9 +37,15 @@ def record(url, number):
     client_of(url).rpush("done", number)
 
 
+def work_slowly(address):
+    client_of(url_of(address)).rpush("begun", 1)
+    time.sleep(5)
+    return "done"
+
+
 client_of = cache(redis.from_url)
 
-for task in (add, total, now, record):
+for task in (add, total, now, record, work_slowly):
     shared_task(name=task.__name__, ignore_result=task is record)(task)
 
 
