@@ -16,6 +16,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.backup import files
 from kvstore.cli.failures import Failure
 from kvstore.errors import Corrupt, Unsupported
+from kvstore.files import OsFiles
 
 _TIME_FORMAT = "%Y-%m-%dT%H%M%SZ"
 _NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
@@ -39,6 +40,7 @@ def new_directory(folder: Path) -> Iterator[Path]:
         directory = next(each for each in names if not each.exists())
         directory.mkdir(mode=0o750)
         try:
+            OsFiles().sync_dir(str(folder))
             yield directory
         finally:
             if not (directory / MANIFEST).exists():

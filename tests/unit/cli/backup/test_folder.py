@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvstore.backup.manifest import MANIFEST, encode
 from kvstore.cli.backup import files, folder
+from kvstore.files import OsFiles
 from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run
 
@@ -90,3 +91,12 @@ def test_a_full_disk_is_named(run: Run, tmp_path: Path, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(files.PartFile, "add", add)
     assert f"{tmp_path}: No space" in run("backup", "create", str(tmp_path), "--keep", "1").stderr
+
+
+def test_the_new_directory_is_synced_into_the_folder_before_an_old_one_goes(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, synced = dated(run, tmp_path, 2001), []
+    monkeypatch.setattr(OsFiles, "sync_dir", lambda _, path: synced.append((path, (old / MANIFEST).exists())))
+    create(run, tmp_path, 1)
+    assert (str(tmp_path), True) in synced
