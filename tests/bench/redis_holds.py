@@ -1,6 +1,9 @@
-"""How long large Redis commands hold a node's loop: the longest wait for a PING on another connection.
+"""How long large Redis commands hold a node's loop.
 
-python -m tests.bench.redis_holds --members 1000000
+    python -m tests.bench.redis_holds --members 1000000
+
+Each line has the longest wait for a PING on another connection, and the longest turn of any node's loop in
+processor time, with the functions in which it spent most.
 """
 
 import argparse
@@ -9,12 +12,14 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from kvstore.config import split_address
+from tests.bench.timed_node import TimedCluster
 from tests.support.real_redis import RespPeer
-from tests.support.redis_nodes import redis_cluster
+from tests.support.redis_nodes import wait_until_answering
 
 MEMBERS_IN_A_COMMAND = 500
 IDLE_S = 1.0
@@ -24,11 +29,18 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--members", type=int, default=1_000_000)
     parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--nodes", type=int, default=1)
     options = parser.parse_args()
     # This process must not delay its own pings.
     gc.disable()
     sys.setswitchinterval(0.0005)
-    with tempfile.TemporaryDirectory() as directory, redis_cluster(Path(directory), nodes=1) as cluster:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        TimedCluster(Path(directory), options.nodes, shards=1, redis=True) as cluster,
+    ):
+        cluster.start()
+        cluster.wait_until_served(60)
+        wait_until_answering(cluster.redis["n1"])
         address = split_address(cluster.redis["n1"])
         with closing(RespPeer(address)) as peer, closing(RespPeer(address)) as pinger:
             for name in options.cases.split(","):
@@ -51,6 +63,18 @@ class Bench:
                 )
                 kind, text = self.call(*head, *words)
                 assert kind != "-", text
+
+    def pipelines(self, name, *arguments):
+        """Ten connections each send 1,000 commands at once, all with new keys."""
+
+        def send(number):
+            with closing(RespPeer(split_address(self._cluster.redis["n1"]))) as peer:
+                for turn in range(3):
+                    keys = (f"{name}:{number}:{turn}:{index}" for index in range(1000))
+                    peer.exchange([[word.encode() for word in (name, key, *arguments)] for key in keys])
+
+        with self.timed(f"{name} in 10 pipelines of 1,000"), ThreadPoolExecutor(10) as pool:
+            list(pool.map(send, range(10)))
 
     def once(self, *words):
         with self.timed(" ".join(map(str, words))):
@@ -86,6 +110,7 @@ class Bench:
                 waits_s.append(time.monotonic() - sent)
 
         thread = threading.Thread(target=ping)
+        self._cluster.longest_turn()
         began = time.monotonic()
         thread.start()
         try:
@@ -93,8 +118,10 @@ class Bench:
         finally:
             is_over.set()
             thread.join()
+        turn_ms, places = self._cluster.longest_turn()
         print(
-            f"{label:48} {time.monotonic() - began:6.2f} s, longest hold {max(waits_s) * 1000:5.0f} ms",
+            f"{label:40} {time.monotonic() - began:6.2f} s, PING {max(waits_s) * 1000:4.0f} ms, "
+            f"turn {turn_ms:4.0f} ms  {places}",
             flush=True,
         )
 
@@ -134,7 +161,19 @@ def large_writes(bench):
         bench.fill("SADD", f"large:{size}", step=size, size=size)
 
 
-CASES = {"hash": hash_, "set": set_, "emptied-hash": emptied_hash, "keys": keys, "large-writes": large_writes}
+def small_writes(bench):
+    bench.pipelines("SET", "value", "EX", "1000")
+    bench.pipelines("SADD", *"abcde")
+
+
+CASES = {
+    "hash": hash_,
+    "set": set_,
+    "emptied-hash": emptied_hash,
+    "keys": keys,
+    "large-writes": large_writes,
+    "small-writes": small_writes,
+}
 
 if __name__ == "__main__":
     main()
