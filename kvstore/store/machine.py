@@ -197,7 +197,7 @@ class Machine:
             if heads.is_cold:
                 heads.fetch(mvcc.heads_of(payloads))
             caches = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
-            batch = WriteBatch(self._engine, self._meta, self.limits, heads.young, *caches, heads.find)
+            batch = WriteBatch(self._engine, self._meta, self.limits, *caches, heads)
             batch.configuration, batch.seal = self.configuration, self.seal
             results, hashes = [], []
             for entry, payload in zip(entries, payloads, strict=True):

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
 from kvstore.raft.messages import Configuration
 from kvstore.store.deadlines import Deadlines, deadline_key
-from kvstore.store.engine.head_cache import RECORD_BYTES_MAX
+from kvstore.store.engine.head_cache import RECORD_BYTES_MAX, HeadCache
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
@@ -52,16 +52,17 @@ class WriteBatch:
         engine: Engine,
         meta: Meta,
         limits: StoreLimits,
-        heads: dict[bytes, bytes | None],
         deadlines: Deadlines,
         intents: Intents,
         sessions: Sessions,
         restoring: Restoring,
         ends: EndedCount,
-        find_head: Callable[[bytes], bytes | None],
+        head_cache: HeadCache,
     ) -> None:
         self.engine = engine
-        self._find_head = find_head
+        self._find_head = head_cache.find
+        self.fetch_heads = head_cache.fetch
+        """Loads many records into `heads` with one look-up."""
         self.limits = limits
         self.deadlines = deadlines
         self.intents = intents
@@ -85,7 +86,7 @@ class WriteBatch:
         """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}
         """The writes of the current entry."""
-        self.heads = heads
+        self.heads = head_cache.young
         """The current head records that were read or written, by record key."""
         self.large_heads: list[bytes] = []
         """The record keys of new heads that are too large to stay in the head cache."""

@@ -118,9 +118,12 @@ class Bench:
         finally:
             is_over.set()
             thread.join()
+        took_s = time.monotonic() - began
+        # A turn is noted only in the next one.
+        time.sleep(0.2)
         turn_ms, places = self._cluster.longest_turn()
         print(
-            f"{label:40} {time.monotonic() - began:6.2f} s, PING {max(waits_s) * 1000:4.0f} ms, "
+            f"{label:40} {took_s:6.2f} s, PING {max(waits_s) * 1000:4.0f} ms, "
             f"turn {turn_ms:4.0f} ms  {places}",
             flush=True,
         )

@@ -22,8 +22,10 @@ def _apply_write(batch: WriteBatch, op: Write) -> Result:
         return [OK, batch.revision, True]
     batch.share_revision(True)
     keeps = set(op.keeps)
-    for key, record in op.writes.items():
-        old = batch.head(keys.HEAD + key)
+    record_keys = [keys.HEAD + key for key in op.writes]
+    batch.fetch_heads(record_keys)
+    for (key, record), record_key in zip(op.writes.items(), record_keys, strict=True):
+        old = batch.heads[record_key]
         if record is not None:
             value, deadline_ms = record
             attributes = NO_ATTRIBUTES if deadline_ms is None else Attributes(None, None, deadline_ms)

@@ -4,6 +4,7 @@ import pytest
 
 from kvstore.store import Engines, StoreLimits
 from kvstore.store.deadlines import Deadlines
+from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
 from kvstore.store.leases.apply import EndedCount
@@ -15,7 +16,7 @@ from kvstore.store.write_batch import WriteBatch
 
 def _draft_on(engine: Engine) -> WriteBatch:
     caches = (Deadlines(engine), Intents(engine), Sessions(engine), Restoring(engine), EndedCount(engine))
-    return WriteBatch(engine, Meta(), StoreLimits(), {}, *caches, lambda key: engine.get(key))
+    return WriteBatch(engine, Meta(), StoreLimits(), *caches, HeadCache(engine, HeadCacheBudget(100)))
 
 
 @pytest.fixture
