@@ -8,7 +8,7 @@ a collection's id is never used again, and the commands of a database wait while
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -19,7 +19,9 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.reserved import prefix_end
+from kvstore.runtime.turns import SLICE_S
 from kvstore.store import commands
+from kvstore.store.engine.interface import TooManyDeleted
 from kvstore.store.format import keys, records
 from kvstore.store.machine import Machine
 from kvstore.store.redis.ops import Record, WriteResult, WriteShrink
@@ -31,6 +33,9 @@ LOOK_EVERY_S: Final = 0.5
 SLICE_KEYS_MAX: Final = 1000
 SLICE_BYTES_MAX: Final = 1 << 20
 """Of the deleted values, which move into the history."""
+SKIPPED_MAX: Final = 10_000
+"""Of the deleted records that one step of a scan passes, at 0.2 microseconds each."""
+HALVINGS_MAX: Final = 256
 
 _Change = tuple[bytes, Record | None, int]
 """A key, what to write, and the bytes that this deletes."""
@@ -68,8 +73,10 @@ class RedisSweeps:
         is_led = self._host.replicas.get(replica.shard) is replica and replica.led_term == sweep.term
         # A slice of an earlier leader may end a flush. Then the keys that we see may be written again.
         if is_led and machine.applied_term == sweep.term and machine.seal is None and not machine.is_closed:
+            now = self._host.runtime.now
+            until = now() + SLICE_S
             try:
-                writes = sweep.next_slice()
+                writes = sweep.next_slice(lambda: now() >= until)
             except Fatal as error:
                 replica.read_failed(error)
             else:
@@ -79,6 +86,10 @@ class RedisSweeps:
                     # No deadline: a slice that was given up could be applied after the end of its flush.
                     call = Call(replica.shard, command, math.inf, done, is_direct=True, is_forwarded=True)
                     self._host.propose(replica, call)
+                    return
+                if not sweep.has_ended:
+                    sweep.is_first_slice = False
+                    self._host.runtime.call_soon(self._propose, sweep)
                     return
                 if sweep.is_first_slice:
                     self._clean_at[sweep.prefix] = replica.shard, machine.revision
@@ -105,45 +116,76 @@ class _Sweep:
         self.prefix = prefix
         self.is_first_slice = True
         self.has_ended = False
-        self._reached: dict[bytes, bytes] = {}
-        """By the prefix of a range that is deleted in part: its last deleted key."""
+        self._dropped_from = prefix + DROPPED
+        self._bounds: dict[bytes, list[bytes]] = {}
+        """By the prefix of a range that is deleted in part: where its pieces end, in descending order, and
+        then its last deleted key."""
 
-    def next_slice(self) -> dict[bytes, Record | None]:
+    def next_slice(self, is_late: Callable[[], bool]) -> dict[bytes, Record | None]:
+        """May be empty before the sweep has ended."""
         machine = self.replica.machine
         is_flushing = machine.head(keys.HEAD + self.prefix + FLUSHING) is not None
         writes: dict[bytes, Record | None] = {}
         byte_count = 0
-        for key, record, size in self._flushed(machine) if is_flushing else self._dropped(machine):
-            writes[key] = record
-            byte_count += size
-            if record is None and (len(writes) >= SLICE_KEYS_MAX or byte_count >= SLICE_BYTES_MAX):
+        for change in self._flushed(machine) if is_flushing else self._dropped(machine):
+            if change is not None:
+                key, record, size = change
+                writes[key] = record
+                byte_count += size
+                if record is not None:
+                    continue
+            if len(writes) >= SLICE_KEYS_MAX or byte_count >= SLICE_BYTES_MAX or is_late():
                 return writes
         self.has_ended = True
         return writes
 
-    def _flushed(self, machine: Machine) -> Iterator[_Change]:
-        for key, head in self._rest_of(machine, self.prefix + KEYS):
-            dropped = dropped_key(key, records.value_and_attributes(head)[0])
-            if dropped is not None:
+    def _flushed(self, machine: Machine) -> Iterator[_Change | None]:
+        for found in self._rest_of(machine, self.prefix + KEYS):
+            if found and (dropped := dropped_key(found[0], records.value_and_attributes(found[1])[0])):
                 yield dropped, (b"", None), 0
-            yield key, None, len(key) + len(head)
-        self._reached.clear()
+            yield found and _deletion(*found)
+        self._bounds.clear()
+        self._dropped_from = self.prefix + DROPPED
         yield self.prefix + FLUSHING, None, 0
 
-    def _dropped(self, machine: Machine) -> Iterator[_Change]:
+    def _dropped(self, machine: Machine) -> Iterator[_Change | None]:
         start = self.prefix + DROPPED
-        for dropped, _ in self._rest_of(machine, start):
+        end = prefix_end(start) or b""
+        for record_key, _ in machine.engine.scan(keys.HEAD + self._dropped_from, keys.HEAD + end):
+            dropped = self._dropped_from = record_key[1:]
             ranges = [self.prefix + kind + dropped[len(start) :] for kind in MEMBERS]
             for members in ranges:
-                for key, head in self._rest_of(machine, members):
-                    yield key, None, len(key) + len(head)
+                for found in self._rest_of(machine, members):
+                    yield found and _deletion(*found)
             for members in ranges:
-                self._reached.pop(members, None)
+                del self._bounds[members]
             yield dropped, None, 0
 
-    def _rest_of(self, machine: Machine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The keys with this prefix and their heads, from the last one that was yielded before."""
-        start, end = self._reached.get(prefix, prefix), prefix_end(prefix) or b""
-        for record_key, head in machine.engine.scan(keys.HEAD + start, keys.HEAD + end):
-            key = self._reached[prefix] = record_key[1:]
-            yield key, head
+    def _rest_of(self, machine: Machine, prefix: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+        """The keys with this prefix and their heads, from the last one that was yielded before.
+
+        A scan cannot pause among deleted records, so a range with many is halved. None means that a slice may
+        end here."""
+        bounds = self._bounds.setdefault(prefix, [prefix_end(prefix) or b"", prefix])
+        while len(bounds) > 1:
+            start, end = keys.HEAD + bounds[-1], keys.HEAD + bounds[-2]
+            skipped_max = SKIPPED_MAX if len(bounds) < HALVINGS_MAX else None
+            try:
+                for record_key, head in machine.engine.scan(start, end, skipped_max=skipped_max):
+                    key = bounds[-1] = record_key[1:]
+                    yield key, head
+                bounds.pop()
+            except TooManyDeleted:
+                bounds.insert(-1, _middle(bounds[-1], bounds[-2]))
+            if len(bounds) > 1:
+                yield None
+
+
+def _deletion(key: bytes, head: bytes) -> _Change:
+    return key, None, len(key) + len(head)
+
+
+def _middle(start: bytes, end: bytes) -> bytes:
+    length = max(len(start), len(end)) + 1
+    low, high = (int.from_bytes(key.ljust(length, b"\0")) for key in (start, end))
+    return ((low + high) // 2).to_bytes(length)

@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 FULL_BYTES: Final = 1 << 20
 FULL_S: Final = 0.05
 """No further step begins after this many bytes of effects and replies, or after this time."""
+FULL_RECORDS: Final = 2000
+"""Nor after this many written records, because replicas apply a group without a pause."""
 STEP_BYTES_MAX: Final = 14 << 20
 """Of one step's effects and reply together. With `FULL_BYTES` before them, they fit into a peer frame."""
 REPLY_OVERHEAD_BYTES: Final = 8
@@ -72,7 +74,11 @@ class Steps:
 
     @property
     def is_full(self) -> bool:
-        return self.has_no_bytes_left or (self._has_run and self._now() >= self._full_at)
+        return self._has_run and (
+            self.has_no_bytes_left
+            or len(self.overlay.snapshot.writes) >= FULL_RECORDS
+            or self._now() >= self._full_at
+        )
 
     async def drive(self, work: Work[T]) -> T:
         """Runs `work` to its end, and lets the loop turn where it pauses.

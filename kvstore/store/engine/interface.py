@@ -24,6 +24,10 @@ MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
 """For each value of `storage.engine`, a file that every flushed tablet of that kind contains."""
 
 
+class TooManyDeleted(Exception):
+    """See `Engine.scan`."""
+
+
 class Engine(Protocol):
     directory: str
 
@@ -38,9 +42,14 @@ class Engine(Protocol):
         """Returns the values in the order of `keys`. Cheaper than calling `get` for each."""
         ...
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, skipped_max: int | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Yields the pairs with start <= key < end in key order. The next `write` invalidates the
-        iterator."""
+        iterator.
+
+        An engine may keep deleted records for a while. It raises `TooManyDeleted` where more than
+        `skipped_max` of them lie in a row."""
         ...
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:

@@ -40,7 +40,9 @@ class MemoryEngine:
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
         return [self._pairs.get(key) for key in keys]
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, skipped_max: int | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
             return
         pairs = self._pairs

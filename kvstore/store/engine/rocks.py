@@ -28,6 +28,7 @@ from rocksdict import AccessType, BlockBasedOptions, Cache, Options, Rdict, Writ
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import REMEDIES, Files, explained, obstacle_in
+from kvstore.store.engine.interface import TooManyDeleted
 
 log = logging.getLogger(__name__)
 
@@ -78,11 +79,15 @@ class RocksEngine:
             raise _translated(error, f"cannot read tablet {self.directory}") from error
         return values
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, skipped_max: int | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
             return
         bounds = rocksdict.ReadOptions()
         bounds.set_iterate_upper_bound(end)
+        if skipped_max is not None:
+            bounds.set_max_skippable_internal_keys(skipped_max)
         try:
             # The binding's `items()` would stop silently at a damaged block, so use a cursor.
             cursor = self._database.iter(bounds)
@@ -100,6 +105,8 @@ class RocksEngine:
                     cursor.prev()
             cursor.status()
         except Exception as error:
+            if skipped_max is not None and "Too many internal keys skipped" in str(error):
+                raise TooManyDeleted from error
             raise _translated(error, f"cannot read tablet {self.directory}") from error
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:

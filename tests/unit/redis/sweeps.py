@@ -14,7 +14,7 @@ def sweep(records):
     prefix = prefix_of(0)
     stored = HEAD + prefix
 
-    def scan(start, end):
+    def scan(start, end, skipped_max=None):
         start, end = start.removeprefix(stored), end.removeprefix(stored)
         while rows := records.scan(start, end, SCAN_AHEAD):
             yield from ((stored + key, value) for key, value, _ in rows)
@@ -22,7 +22,7 @@ def sweep(records):
 
     machine = SimpleNamespace(head=lambda key: None, engine=SimpleNamespace(scan=scan))
     running = _Sweep(SimpleNamespace(machine=machine), 1, prefix)
-    while writes := running.next_slice():
+    while writes := running.next_slice(lambda: False):
         for key in writes:
             records.delete(key.removeprefix(prefix))
         records.commit()
