@@ -1,12 +1,14 @@
 """Calls the handler of one command: for a client, inside a MULTI, or from a script."""
 
-from types import GeneratorType
-from typing import cast
+from types import GeneratorType, NoneType
+from typing import Final, cast
 
 from kvstore.redis.database import Database
 from kvstore.redis.outcomes import PAUSE, Blocked, Outcome, Work
 from kvstore.redis.replies import CommandError, Encoded, Reply, Status, TooLarge, encode, encode_in_pieces
 from kvstore.redis.table import Arguments, lookup
+
+_IN_ONE_PIECE: Final = frozenset({bytes, int, Status, Encoded, NoneType})
 
 
 def call(database: Database, words: Arguments) -> Work[Outcome]:
@@ -36,7 +38,7 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
 
 def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
     """`size_bytes` of the limit are taken already."""
-    if type(reply) in (bytes, int, Status, Encoded):
+    if type(reply) in _IN_ONE_PIECE:
         encoded = encode(reply, database.protocol)
         database.check_reply(size_bytes + len(encoded))
         return encoded

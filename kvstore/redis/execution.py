@@ -1,7 +1,7 @@
 """Runs one command, or one MULTI."""
 
 from collections.abc import Sequence
-from typing import cast
+from typing import Final, cast
 
 import kvstore.redis.commands  # noqa: F401 - fills the table
 from kvstore.redis.calls import call, encode_paced
@@ -9,6 +9,8 @@ from kvstore.redis.database import Database
 from kvstore.redis.outcomes import Blocked, Unfinished, Work
 from kvstore.redis.replies import Reply, TooLarge, encode
 from kvstore.redis.table import Arguments
+
+_NO_REPLY: Final = (Blocked, Unfinished)
 
 
 def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | Unfinished]:
@@ -18,7 +20,7 @@ def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | 
     mark = database.records.mark()
     try:
         outcome = yield from call(database, words)
-        if isinstance(outcome, Blocked | Unfinished):
+        if isinstance(outcome, _NO_REPLY):
             return outcome
         return (yield from encode_paced(database, outcome, 0))
     except TooLarge as error:

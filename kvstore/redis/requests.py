@@ -46,7 +46,7 @@ class Oversized(NamedTuple):
 
 
 class Parser:
-    """Call `take` until it returns None, and only then `feed` the next piece."""
+    """After each `feed`, call `take` until it returns None or `is_inside_command` is false."""
 
     __slots__ = (
         "_arguments",
@@ -76,7 +76,7 @@ class Parser:
 
     @property
     def is_inside_command(self) -> bool:
-        """Meaningful after `take` has returned None."""
+        """Whether input is left after a `take`."""
         return self._missing_count > 0 or self._at < len(self._buffer)
 
     @property
@@ -149,7 +149,8 @@ class Parser:
                 arguments.clear()
             self._await_line(at, "bulk count string")
             return None
-        self._at, self._arguments = at, []
+        self._buffer, self._at = (b"", 0) if at == end else (buffer, at)
+        self._arguments = []
         return arguments if size <= bytes_max else Oversized(size)
 
     def _await_line(self, at: int, what: str) -> None:

@@ -23,7 +23,7 @@ from kvstore.ports.redis.transactions import Transaction
 from kvstore.redis.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.redis.requests import Oversized, Parser, ProtocolError
 from kvstore.redis.table import Command, lookup
-from kvstore.runtime.promises import Promise, then
+from kvstore.runtime.promises import Promise, spawn
 from kvstore.runtime.turns import Slices
 from kvstore.service.redis.batch import WINDOW
 from kvstore.service.redis.checks import is_admitted
@@ -132,15 +132,16 @@ class Connection:
     def receive(self, piece: bytes) -> None:
         if not self.is_open:
             return
-        self._input.append(piece)
-        self.input_bytes += len(piece)
         if self.is_serving:
+            self._input.append(piece)
+            self.input_bytes += len(piece)
             self._regulate_input()
         else:
+            self._parser.feed(piece)
             self.is_serving, self.active_s = True, self.port.now()
             self.is_ending |= self.port.is_stopping
             self._slices = Slices(self.port.backend.turns)
-            then(self._serve(), self._on_served)
+            spawn(self._serve()).on_done(self._on_served)
 
     def end(self) -> None:
         """Answer the commands that have arrived, and close. Blocking commands do not wait any more. Call it
@@ -212,9 +213,10 @@ class Connection:
         self._output_bytes += len(encoded)
 
     def flush(self) -> None:
-        output, self._output, self._output_bytes = self._output, [], 0
-        if output and self.is_open:
-            self.socket.write(b"".join(output))
+        if output := self._output:
+            self._output, self._output_bytes = [], 0
+            if self.is_open:
+                self.socket.write(b"".join(output))
 
     @property
     def unsent_bytes(self) -> int:
@@ -267,7 +269,10 @@ class Connection:
                     await pipeline.finish()
                 if pipeline.is_empty:
                     await self.pause()
-            elif self._input:
+                    continue
+                if parser.is_inside_command:
+                    continue
+            if self._input:
                 self.input_bytes -= len(self._input[0])
                 parser.feed(self._input.popleft())
                 if self._is_input_held:
@@ -277,12 +282,13 @@ class Connection:
                 return
             else:
                 await pipeline.finish()
-                if self._input:
-                    await self.pause()
+                if not self._input:
+                    return
+                await self.pause()
 
-    def _on_served(self, _: None, error: BaseException | None) -> None:
+    def _on_served(self, served: Promise[None]) -> None:
         self.is_serving = False
-        if error is not None:
+        if (error := served.error) is not None:
             log.error("a Redis connection of %s failed", self.peer[0], exc_info=error)
             self.close(Error(b"ERR outcome unknown: the node failed to handle this; its log says more"))
         elif self.is_ending:
