@@ -157,8 +157,8 @@ class TestCluster:
         assert sorted(roles.values()) == ["follower", "leader", "quarantined"]
 
 
-def _without_meta(mine, number=0):
-    status = mine(number)
+def _without_meta(mine, number=0, **options):
+    status = mine(number, **options)
     return msgspec.structs.replace(status, led=tuple(each for each in status.led if each.shard != META_SHARD))
 
 
