@@ -47,6 +47,10 @@ PAGE_ITEMS: Final = 500
 PAGE_BYTES: Final = 1 << 20
 SLICE_ITEMS: Final = 125
 """Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
+SLICE_COST: Final = 10_000
+"""The work of a read in the history, where deleted keys count too: about 10 ms (`ScanOptions.cost`)."""
+PAGE_SLICES: Final = 16
+"""A page ends after this many reads, even if it is empty."""
 PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
 SERVES_S: Final = 5.0
@@ -100,9 +104,15 @@ class Backups:
             if (shard := self._shard_with(prefix, shards)) is None:
                 return False
             # One of the two may be a record that is left out.
-            options = {"revision": shard.revision, "limit": 2, "keys_only": True}
-            page = await self._read(shard.id, ("scan", prefix, prefix_end(prefix), options), deadline)
-            return any(Row(*row).key not in _PUBLISHED for row in ScanPage(*page).rows)
+            options = {"revision": shard.revision, "limit": 2, "keys_only": True, "cost": SLICE_COST}
+            start, end = prefix, prefix_end(prefix)
+            while True:
+                page = ScanPage(*await self._read(shard.id, ("scan", start, end, options), deadline))
+                if any(Row(*row).key not in _PUBLISHED for row in page.rows):
+                    return True
+                if not page.has_more or page.last_key is None:
+                    return False
+                start = page.last_key + b"\0"
 
         for port, prefixes in (("etcd", (PREFIX,)), ("Redis", DATABASES)):
             if any(await gather(spawn(has_keys(prefix)) for prefix in prefixes)):
@@ -177,15 +187,19 @@ class Backups:
         check_revision(revision, "the revision")
         rows: list[Row] = []
         bytes_left, has_more = PAGE_BYTES, True
-        while has_more and len(rows) < PAGE_ITEMS and bytes_left > 0:
-            limit = min(SLICE_ITEMS, PAGE_ITEMS - len(rows))
+        has_redis = self._backend.view.feature_level() >= RESERVED[REDIS].level
+        options: dict[str, object] = {"cost": SLICE_COST} if has_redis else {}
+        for _ in range(PAGE_SLICES):
+            options |= {"limit": min(SLICE_ITEMS, PAGE_ITEMS - len(rows)), "bytes": bytes_left}
             start = {} if after is None else {"after": after}
-            page = await self._scan(context, shard, revision=revision, limit=limit, bytes=bytes_left, **start)
+            page = await self._scan(context, shard, revision=revision, **options, **start)
             read = [Row(*row) for row in page.rows]
             rows += read
             bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
             has_more, after = page.has_more, page.last_key
-        if self._backend.view.feature_level() >= RESERVED[REDIS].level:
+            if not has_more or len(rows) >= PAGE_ITEMS or bytes_left <= 0:
+                break
+        if has_redis:
             rows = [row for row in rows if row.key not in _PUBLISHED]
         items = [_item(row, backup_format) for row in rows if not row.key.startswith((LOCKS, ELECTIONS))]
         return BackupPage(items, after if has_more else None)

@@ -50,9 +50,7 @@ def visible(
     engine: Engine, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yields the keys that existed at `revision`, each with its record as of that revision."""
-    if revision == meta.revision:
-        return ((key[1:], record) for key, record in _heads(engine, start, end, reverse))
-    found = Reader(engine).versions(start, end, revision, reverse)
+    found = Reader(engine).versions_in(meta, start, end, revision, reverse)
     return ((key, record) for key, record in found if record is not None)
 
 
@@ -66,6 +64,14 @@ class Reader:
         change record once for every key."""
         self.cost = 0
         """The unit is about the time that a scan takes for one small key."""
+
+    def versions_in(
+        self, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        """Like `versions`, but at the newest revision it needs no history, and adds no cost."""
+        if revision == meta.revision:
+            return ((key[1:], record) for key, record in _heads(self._engine, start, end, reverse))
+        return self.versions(start, end, revision, reverse)
 
     def versions(
         self, start: bytes, end: bytes | None, revision: int, reverse: bool = False

@@ -6,6 +6,7 @@ above its newest revision.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import Final, TypedDict
@@ -118,6 +119,9 @@ class ScanOptions(TypedDict, total=False):
     keys_only: bool
     bytes: Unsigned | None
     """Bounds the keys and values of the page. The first row is returned whatever its size."""
+    cost: Unsigned | None
+    """Bounds the work of a scan at an earlier revision (`history.Reader.cost`), which must also look at the
+    keys that were absent then. The page may be empty and have more. Send it from feature level 2 on."""
 
 
 class RangeQuery(Query, frozen=True):
@@ -133,14 +137,16 @@ class RangeQuery(Query, frozen=True):
             return ()
         return [key for key in locked if self.start <= key and (self.end is None or key < self.end)]
 
-    def visible(self, engine: Engine, meta: Meta, revision: int) -> Iterator[tuple[bytes, bytes]]:
+    def versions(
+        self, reader: history.Reader, meta: Meta, revision: int
+    ) -> Iterator[tuple[bytes, bytes | None]]:
         start, end = self.start, self.end
         after, reverse = self.options.get("after"), bool(self.options.get("reverse"))
         if after is not None and reverse:
             end = after if end is None else min(after, end)
         elif after is not None:
             start = max(start, after + b"\x00")
-        return history.visible(engine, meta, start, end, revision, reverse)
+        return reader.versions_in(meta, start, end, revision, reverse)
 
 
 class Row(Fields):
@@ -175,8 +181,13 @@ class Scan(RangeQuery, frozen=True, tag="scan"):
         keys_only = self.options.get("keys_only", False)
         rows: list[Packed] = []
         last: bytes | None = None
-        for key, record in self.visible(engine, meta, revision):
-            if len(rows) >= limit or (bytes_left <= 0 and rows):
+        reader, cost_max = history.Reader(engine), self.options.get("cost") or math.inf
+        for key, record in self.versions(reader, meta, revision):
+            if record is None:
+                if reader.cost >= cost_max:
+                    return ScanPage(rows, True, revision, key).as_list()
+                continue
+            if len(rows) >= limit or ((bytes_left <= 0 or reader.cost >= cost_max) and rows):
                 return ScanPage(rows, True, revision, last).as_list()
             last = key
             item = records.item(record)
@@ -201,7 +212,9 @@ class CountKeys(RangeQuery, frozen=True, tag="count"):
         limit = min(self.options.get("limit") or COUNT_KEYS_MAX, COUNT_KEYS_MAX)
         count = 0
         last: bytes | None = None
-        for key, _ in self.visible(engine, meta, revision):
+        for key, record in self.versions(history.Reader(engine), meta, revision):
+            if record is None:
+                continue
             if count >= limit:
                 return CountPage(count, True, revision, last).as_list()
             count, last = count + 1, key

@@ -57,6 +57,30 @@ def test_a_page_is_read_in_slices_and_keeps_both_of_its_bounds(monkeypatch: Any)
     assert first_page() == (keys[:3], keys[2])
 
 
+def test_keys_that_were_absent_at_the_cut_count_towards_the_work_of_a_page(monkeypatch: Any) -> None:
+    monkeypatch.setattr(backup, "SLICE_COST", 20)
+    monkeypatch.setattr(backup, "PAGE_SLICES", 2)
+    node = ApiNode()
+    keys = [f"{{a}}{number:02}" for number in range(60)]
+    for key in keys[:40]:
+        node.put(key)
+    for key in keys[1:30]:
+        node.ask("DELETE", f"/v1/kv/{key}")
+    shard = max(node.ask("POST", "/v1/backup").content["shards"], key=lambda each: each["revision"])
+    for key in keys[35:]:
+        node.put(key)
+    node.ask("DELETE", f"/v1/kv/{keys[30]}")
+    found, after = [], ""
+    while after is not None:
+        target = f"/v1/backup/{shard['id']}?revision={shard['revision']}{after}"
+        content = node.ask("GET", target, accept=MSGPACK).content
+        found.append([row[0].decode() for row in content["items"]])
+        after = None if content["next"] is None else f"&after={content['next'].decode()}"
+    assert [key for page in found for key in page] == [keys[0], *keys[30:40]]
+    assert found[:3] == [[keys[0]], [], []]
+    assert found[-2:] == [[], []]
+
+
 def test_the_holder_of_a_lock_is_left_out() -> None:
     node = ApiNode()
     assert node.ask_json("POST", "/v1/locks/jobs", {"ttl": "10s"}).status == 200
