@@ -254,7 +254,7 @@ class Database:
             if len(self._counted_bytes) > WRITTEN_RECORDS_MAX:
                 raise TooLarge(
                     f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
-                    "for a member of a set): nothing was written; send it in parts"
+                    "for a member of a set), which no setting raises: nothing was written; write less at once"
                 )
         self.written_bytes += size_bytes
         self.check_write(self.written_bytes)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from unittest.mock import patch
 
 import pytest
 
+from kvstore.store import commands
+from kvstore.store.restore.ops import BeginRestore, EndRestore
+from kvstore.types import ShardId
 from kvstore.wire import peer
 from tests.sim import split_stages
 from tests.sim.redis_stages import NO_ARRAY, RedisScript, bulk, popped
@@ -185,6 +189,22 @@ def test_a_pop_before_an_outage_is_asked_for_only_while_the_shard_remembers_it(h
     assert reply == popped("q", "a") if away_s < 30 else reply.startswith(b"-ERR outcome unknown")
     script.run(6.0)
     assert script.say(N1, "LLEN q") == b":1\r\n"
+
+
+@pytest.mark.parametrize("name", [N1, N2])
+def test_a_restore_is_named_to_other_commands_and_a_wait_outlasts_it(script, name) -> None:
+    def commit(op) -> None:
+        router = script.process(N1).node.router
+        router.write(ShardId(0), commands.encode(None, [op]), True, math.inf)
+        script.run(0.1)
+
+    commit(BeginRestore(b"backup", 1000))
+    waiter = script.block(name, "BRPOP q 0")
+    assert script.say(name, "GET a").startswith(b"-TRYAGAIN the store is being restored")
+    assert b"the store is being restored" in script.say(name, "SET a 1")
+    commit(EndRestore(b"backup", True))
+    script.say(N3, "LPUSH q task")
+    assert script.replies(waiter) == [popped("q", "task")]
 
 
 def test_the_number_of_waiters_is_bounded() -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore import __version__
 from kvstore.ports.redis.handlers import ANSWERED, Answered, handles
 from kvstore.redis import globs
+from kvstore.redis.commands.connection import WITH_HELP
 from kvstore.redis.replies import OK, CommandError, Map, Reply, Set, Status, Verbatim, encode
 from kvstore.redis.table import COMMANDS, NO_KEYS, Arguments, Command
 from kvstore.service.redis.batch import WINDOW
@@ -175,11 +176,20 @@ async def document_commands(connection: Connection, names: Arguments) -> Reply:
     return _documents([name for name in _names(names) or _top_names() if _is_known(name)])
 
 
+async def list_subcommands(container: str, connection: Connection, arguments: Arguments) -> Reply:
+    names = sorted(name.partition(b"|")[2].upper() for name in _subcommands(container.encode()))
+    return [Status(b"%b has these subcommands here:" % container.upper().encode()), *map(Status, names)]
+
+
+for _name in WITH_HELP:
+    handles(f"{_name}|help")(partial(list_subcommands, _name))
+
+
 def _documents(names: list[bytes]) -> Map:
     items: list[Reply] = []
     for name in names:
         inner = _subcommands(name)
-        family = COMMANDS[inner[0] if inner else name].family
+        family = COMMANDS[next((each for each in inner if not each.endswith(b"|help")), name)].family
         fields: list[Reply] = [b"summary", b"", b"since", b"", b"group", _GROUPS.get(family, b"generic")]
         items += name, Map([*fields, b"subcommands", _documents(inner)] if inner else fields)
     return Map(items)

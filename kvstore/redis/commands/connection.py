@@ -1,5 +1,7 @@
 """Commands that need no key. Those without a handler are answered by the connection."""
 
+from typing import Final
+
 from kvstore.redis.database import Database
 from kvstore.redis.replies import CommandError, Reply, Status
 from kvstore.redis.table import NO_KEYS, Arguments, command, declare, wrong_arity
@@ -61,3 +63,8 @@ declare("punsubscribe", -1, "noscript pubsub no_multi")
 declare("pubsub|channels", -2, "noscript pubsub")
 declare("pubsub|numsub", -2, "noscript pubsub")
 declare("pubsub|numpat", 2, "noscript pubsub")
+
+WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script")
+"""The commands with subcommands. The error for an unknown one points to HELP."""
+for _name in WITH_HELP:
+    declare(f"{_name}|help", 2, "noscript")

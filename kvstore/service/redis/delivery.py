@@ -7,7 +7,15 @@ from typing import Final
 
 import msgspec
 
-from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ReadTimeout, ShardSealed, Unavailable
+from kvstore.errors import (
+    KvError,
+    NotApplied,
+    NotReady,
+    OutcomeUnknown,
+    ReadTimeout,
+    ShardSealed,
+    Unavailable,
+)
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.service.backend import Backend
@@ -55,6 +63,8 @@ class Delivery:
         self._is_doubtful = False
         self._is_waiting = False
         self._call: Call | None = None
+        self._closure: NotReady | None = None
+        """Why the shard is closed. That says more than the time-out of the last try."""
 
     @property
     def _gives_up_at(self) -> float:
@@ -65,7 +75,7 @@ class Delivery:
             return
         now = self._runtime.now()
         if now >= self._gives_up_at:
-            self._fail(Unavailable("the shard's leader was not reached in time"))
+            self._fail(self._closure or Unavailable("the shard's leader was not reached in time"))
             return
         self._sent_at, deadline = now, self._deadline
         if now >= deadline:
@@ -107,7 +117,7 @@ class Delivery:
         parcel, config = self._parcel, self._backend.config
         batch = msgspec.structs.replace(parcel.batches[0], steps=[outcome.command])
         parcel.batches = [batch]
-        self._is_waiting = True
+        self._is_waiting, self._closure = True, None
         # An answer that gets lost must still be stored when we ask again.
         parcel.held_until_s = self._runtime.now() + min(WAIT_SLICE_S, self._remembered_s / 4)
         self._safe_until = self._sent_at + self._remembered_s
@@ -117,12 +127,14 @@ class Delivery:
     def _on_error(self, error: KvError) -> None:
         self._is_doubtful |= self._parcel.identity is not None and not isinstance(error, NotApplied)
         is_passing = isinstance(error, OutcomeUnknown | Unavailable | ReadTimeout | ShardSealed)
+        if isinstance(error, NotReady):
+            self._closure = error
         now = self._runtime.now()
         pause_s = RETRY_S if now < self._deadline else LATE_RETRY_S
         if is_passing and now + pause_s < self._gives_up_at:
             self._runtime.call_later(pause_s, self.send)
         else:
-            self._fail(error)
+            self._fail((self._closure or error) if is_passing else error)
 
     def _fail(self, error: KvError) -> None:
         self._finish(OutcomeUnknown(error.detail) if self._is_doubtful or self._is_waiting else error)

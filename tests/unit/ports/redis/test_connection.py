@@ -18,6 +18,13 @@ def test_every_command_has_a_handler():
     assert {each.name for each in COMMANDS.values() if each.handler is None} <= HANDLERS.keys()
 
 
+def test_the_help_that_an_unknown_subcommand_points_to_exists(client):
+    for name in sorted({name.partition(b"|")[0].upper().decode() for name in COMMANDS if b"|" in name}):
+        assert client(name, "NOPE").endswith(f"Try {name} HELP.")
+        assert "+HELP" in client(name, "HELP")
+    assert client("CONFIG", "HELP") == ["+CONFIG has these subcommands here:", "+GET", "+HELP"]
+
+
 def test_a_pipeline_is_one_batch_with_its_errors_and_transactions_in_place(node, client):
     replies = client.send("SET a 1", "NOPE", "MULTI", "INCR a", "EXEC", "GET a")
     assert replies == ["+OK", UNKNOWN, "+OK", "+QUEUED", [2], b"2"]
