@@ -13,6 +13,7 @@ import pytest
 from playwright.sync_api import expect
 
 from kvstore.access import tokens
+from tests.support.balancers import haproxy, nginx
 from tests.support.console import PAGES, Api, chromium, furnish
 from tests.support.gateway_process import service
 from tests.support.local_cluster import kvctl, served_cluster
@@ -212,8 +213,109 @@ def test_an_edit_keeps_type_lease_and_expiry_and_earlier_versions_can_be_read(pa
     press(page, "Earlier versions")
     page.get_by_role("button", name="Version 1").click()
     expect(page.locator("pre")).to_have_text('{ "b": 12345678901234567890, "1": 1.0 }')
+    expect(page.get_by_role("region", name="Details")).to_contain_text("application/json")
+    expect(page.get_by_role("button", name="Edit")).to_have_count(0)
     press(page, "Hex")
     shows(page, "000000 7b 22 62 22")
+
+
+def test_unchanged_fields_follow_the_revision_that_is_replaced(page, api):
+    def replace(query, media):
+        revision = api("PUT", f"/v1/kv/follow{query}", b"theirs", media)["revision"]
+        press(page, "Save")
+        expect(page.get_by_role("status")).to_contain_text(media)
+        press(page, f"Replace revision {revision}")
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        item = stored(api, b"follow")
+        shows(page, f"Revision{item['revision']}")
+        return item["value"], item["content_type"], item.get("lease"), item["ttl_ms"]
+
+    api("PUT", "/v1/kv/follow?ttl=1h", b"first", "text/first")
+    page.goto("#/key?key=follow")
+    edit(page, "1")
+    assert replace("?lease=worker-2", "text/x") == (b"1", "text/x", "worker-2", None)
+    edit(page, "2")
+    page.get_by_label("Content type").fill("text/mine")
+    *rest, ttl_ms = replace("?ttl=2h", "text/y")
+    assert rest == [b"2", "text/mine", None]
+    assert 3_600_000 < ttl_ms <= 7_200_000
+
+
+def test_an_edit_takes_the_time_to_live_from_the_node_and_asks_after_an_expiry(page, api):
+    def outdated(route):
+        [result] = route.fetch().json()["results"]
+        route.fulfill(json={"results": [result | {"ttl_ms": 7_200_000}]})
+
+    api("PUT", "/v1/kv/brief?ttl=1h", b"first", "text/x-own")
+    # The page has an outdated time to live, as if it had been open for an hour.
+    page.route("**/v1/batch", outdated)
+    page.goto("#/key?key=brief")
+    edit(page, "second")
+    page.unroute_all(behavior="wait")
+    save(page)
+    assert 3_000_000 < stored(api, b"brief")["ttl_ms"] <= 3_600_000
+
+    expect(page.locator("pre")).to_have_text("second")
+    edit(page, "third")
+    api("DELETE", "/v1/kv/brief")
+    page.clock.set_system_time(page.evaluate("Date.now()") / 1000 + 3600)
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("The key has expired")
+    ttl = page.get_by_label("Time to live")
+    press(page, "Create it again")
+    expect(ttl).to_be_focused()
+    ttl.fill(" 1 d 30min ")
+    press(page, "Create it again")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    item = stored(api, b"brief")
+    assert (item["value"], item["content_type"]) == (b"third", "text/x-own")
+    assert 86_400_000 < item["ttl_ms"] <= 88_200_000
+
+
+def test_a_draft_is_not_lost_without_a_question(page, api):
+    def answer(action, *, discards=False):
+        page.once("dialog", lambda question: question.accept() if discards else question.dismiss())
+        with page.expect_event("dialog"):
+            action()
+
+    put(api, b"draft", b"first")
+    page.goto("#/leases")
+    page.goto("#/key?key=draft")
+    edit(page, "mine")
+    for action in (
+        lambda: page.keyboard.press("Escape"),
+        lambda: page.evaluate("location.reload()"),
+        page.go_back,
+    ):
+        answer(action)
+        expect(page.get_by_role("textbox", name="Value")).to_have_value("mine")
+    page.get_by_label("Time to live").fill("0")
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("The time to live must be from")
+    page.get_by_label("Time to live").fill("")
+    save(page)
+    expect(page.locator("pre")).to_have_text("mine")
+    edit(page, "unwanted")
+    answer(lambda: press(page, "Cancel"), discards=True)
+    expect(page.locator("dialog")).to_have_count(0)
+
+
+@pytest.mark.parametrize("balancer", [nginx, haproxy])
+def test_behind_a_balancer_every_name_can_read_and_a_private_one_can_write(
+    page, cluster, api, balancer, tmp_path
+):
+    put(api, b"balanced", b"first")
+    with balancer([cluster.url(name).partition("//")[2] for name in cluster.names], tmp_path) as port:
+        page.goto(f"http://kv.example.test:{port}/ui/#/tokens")
+        shows(page, "billing")
+        page.goto(f"http://kv.example.test:{port}/ui/#/key?key=balanced")
+        edit(page, "first")
+        press(page, "Save")
+        expect(page.get_by_role("dialog")).to_contain_text("or use TLS or authentication")
+        page.goto(f"http://balancer:{port}/ui/#/key?key=balanced")
+        edit(page, "second")
+        save(page)
+    assert stored(api, b"balanced")["value"] == b"second"
 
 
 def test_changes_appear_as_they_happen_and_a_flood_is_sampled(page, api):
@@ -310,22 +412,26 @@ def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
     assert [op["if_revision"] for op in ops if op["op"] == "put"] == [revision]
 
 
-def test_checks_evaluations_and_entries_can_be_tried(page):
+def test_checks_evaluations_and_entries_can_be_tried(page, cluster):
     outcome = page.get_by_role("status")
+    page.goto("#/key?key=_limits/logins")
+    shows(page, "Only kvctl limit apply")
+    # These two only read, so they work under any name.
+    named = cluster.url("n1", "/ui/").replace("127.0.0.1", "kv.example.test")
+    page.goto(f"{named}#/caches")
+    page.get_by_label("Cache", exact=True).fill("html")
+    page.get_by_label("Key").fill("home")
+    press(page, "Look up")
+    expect(outcome).to_contain_text("<h1>Home</h1>")
+    page.goto(f"{named}#/experiments")
+    page.get_by_label("User").fill("ann")
+    press(page, "Evaluate")
+    expect(outcome).to_contain_text("buttongreen#0a0")
     page.goto("#/policies")
     page.get_by_label("IP address").fill("10.1.1.1")
     for name, verdict in (("Try", "Allowed"), ("Check and charge", "Allowed"), ("Try", "Rejected")):
         press(page, name)
         expect(outcome).to_contain_text(verdict)
-    page.goto("#/experiments")
-    page.get_by_label("User").fill("ann")
-    press(page, "Evaluate")
-    expect(outcome).to_contain_text("buttongreen#0a0")
-    page.goto("#/caches")
-    page.get_by_label("Cache", exact=True).fill("html")
-    page.get_by_label("Key").fill("home")
-    press(page, "Look up")
-    expect(outcome).to_contain_text("<h1>Home</h1>")
 
 
 def test_a_lease_and_a_gateway_token_can_be_revoked(page, api):
@@ -426,6 +532,10 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
         assert page.context.cookies() == []
         own("DELETE", "/v1/users/ann")
         shows(page, "no longer accepts your token")
+        page.get_by_label("Token").fill(token_of("root"))
+        press(page, "Sign in")
+        save(page)
+        expect(page.locator("pre")).to_have_text("2")
     finally:
         own("PUT", "/v1/auth", {"mode": "off"})
         cluster.wait_until_served(60)
@@ -434,18 +544,29 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
 def test_the_console_says_that_its_node_is_dead_and_goes_on_when_it_is_back(page, cluster, api):
     page.goto("#/keys?prefix=outage/")
     shows(page, "No key begins")
+    shows(page, "Live")
     other = page.context.new_page()
     other.goto(cluster.url("n2", "/ui/"))
     cluster.kill("n1")
     try:
         expect(page.locator("#connection")).to_contain_text("Node n1 has not answered")
+        expect(page.get_by_role("link", name="n2")).to_have_attribute("href", cluster.url("n2", "/ui/"))
         shows(other, "2 of 3 nodes up")
         expect(other.get_by_role("region", name="Failed checks")).to_contain_text("down: n1")
         expect(other.locator(".map .lost")).to_have_count(5)
         cluster.wait_until_served(60, ["n2", "n3"])
         put(api, b"outage/meanwhile", b"")
+        other.goto(cluster.url("n2", "/ui/#/key?key=outage/meanwhile"))
+        shows(other, "Live")
+        cluster.kill("n3")
+        try:
+            shows(other, "cut off from the majority")
+            shows(other, "Not live")
+        finally:
+            cluster.start("n3")
     finally:
         cluster.start("n1")
+    shows(other, "Live")
     shows(page, "meanwhile")
     expect(page.locator("#connection")).to_be_empty()
     put(api, b"outage/afterwards", b"")

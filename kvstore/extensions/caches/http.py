@@ -158,6 +158,11 @@ def cached_delete(caches: Caches, exchange: Exchange, name: str, key: str) -> No
     caches.run_then(exchange, _decoded(name), op, partial(_on_entry, exchange, op))
 
 
+def _has_only_gets(exchange: Exchange) -> bool:
+    ops = exchange.body(CachedBatch, 'an object with a list "ops"').ops
+    return all(isinstance(op, CachedGetOp) for op in ops)
+
+
 @routes.add(
     "POST",
     _CACHE,
@@ -167,6 +172,7 @@ def cached_delete(caches: Caches, exchange: Exchange, name: str, key: str) -> No
     body_limit="batch_bytes_max",
     answers={200: ("One result per operation.", CachedResults)},
     errors=(413, 415, *_ERRORS),
+    only_reads=_has_only_gets,
 )
 def cached_batch(caches: Caches, exchange: Exchange, name: str) -> None:
     """Run independent operations on entries of a cache, each with its own result."""

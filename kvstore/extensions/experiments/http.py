@@ -120,6 +120,7 @@ async def evaluate(experiments: Experiments, exchange: Exchange, encoded_name: s
         400: ("", NotEvaluated),
     },
     errors=(501, 503, 504),
+    only_reads=lambda _: True,
 )
 async def evaluate_all(experiments: Experiments, exchange: Exchange) -> None:
     """Find the variants of all experiments that a user gets."""

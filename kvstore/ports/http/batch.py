@@ -37,6 +37,11 @@ class _PlainPutResult(msgspec.Struct, gc=False):
     created: bool
 
 
+def _has_only_gets(exchange: Exchange) -> bool:
+    body = exchange.body(Batch, 'an object with a list "ops"')
+    return body.shards is None and all(isinstance(op, BatchGet) for op in body.ops)
+
+
 @routes.add(
     "POST",
     "/v1/batch",
@@ -47,6 +52,7 @@ class _PlainPutResult(msgspec.Struct, gc=False):
     answers={200: ("One result per operation.", BatchResults)},
     errors=(413, 415, 421, 422, 429, 503, 504),
     is_nestable=True,
+    only_reads=_has_only_gets,
 )
 def batch(exchange: Exchange) -> None:
     """Run independent operations, each with its own result."""

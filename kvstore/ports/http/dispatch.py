@@ -10,7 +10,7 @@ from multidict import istr
 
 from kvstore import __version__
 from kvstore.access.caller import UNRESTRICTED
-from kvstore.errors import KvError, MethodNotAllowed, NotFound
+from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
 from kvstore.http.messages import JSON, Headers, Request, Response
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http import (
@@ -33,7 +33,7 @@ from kvstore.ports.http import (
 )
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
-from kvstore.ports.http.routes import ANY_USER, PUBLIC, Route
+from kvstore.ports.http.routes import ANY_USER, IDENTITY, PUBLIC, Route
 from kvstore.service.service import Service
 from kvstore.wire import api
 
@@ -194,9 +194,22 @@ class Api:
         caller, request = exchange.caller, exchange.request
         is_anonymous = not caller.name and (caller is UNRESTRICTED or caller.is_observed)
         if is_anonymous and request.method not in ("GET", "HEAD", "OPTIONS"):
-            refuse_rebinding(
-                request.headers, (node.client for node in self.service.backend.view.routes().nodes)
-            )
+            addresses = (node.client for node in self.service.backend.view.routes().nodes)
+            try:
+                refuse_rebinding(request.headers, addresses)
+            except Denied:
+                if not self._is_read_by_script(exchange):
+                    raise
+
+    def _is_read_by_script(self, exchange: Exchange) -> bool:
+        """Whether a POST is as harmless as a GET. A page of another origin cannot send X-Requested-With,
+        which needs a CORS preflight. A request with an identity may leave a record."""
+        request = exchange.request
+        if "X-Requested-With" not in request.headers or any(name in request.headers for name in IDENTITY):
+            return False
+        found = self._match(api.origin_form(request.target).partition("?")[0])
+        route = found and found[0].routes.get(request.method)
+        return bool(route and route.only_reads and route.only_reads(exchange))
 
     def _route(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -221,7 +234,11 @@ class Api:
             raise MethodNotAllowed(f"{method} is not for {path.template}; allowed: {allow}", allow=allow)
         exchange.route = route.name
         if method == "POST":
-            refuse_cross_origin(request.headers)
+            try:
+                refuse_cross_origin(request.headers)
+            except Denied:
+                if not self._is_read_by_script(exchange):
+                    raise
         if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
             self.service.backend.guard.admit(exchange.caller, route.grant)
         if query_text:

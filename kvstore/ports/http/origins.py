@@ -23,7 +23,8 @@ def refuse_cross_origin(headers: Headers) -> None:
     site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
     is_other_host = origin is not None and origin.partition("://")[2] != headers.get("Host")
     if site != "same-origin" and (is_other_host or site not in (None, "none")):
-        raise Denied("a page of another origin must not write here")
+        remedy = ". If a proxy is in between, let it pass the Host header on, or give it TLS"
+        raise Denied(f"a page of another origin must not write here{'' if site else remedy}")
 
 
 def refuse_rebinding(headers: Headers, addresses: Iterable[str]) -> None:

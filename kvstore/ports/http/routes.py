@@ -71,6 +71,8 @@ class Route(NamedTuple):
     is_nestable: bool = False
     """Whether the route may be called inside `/v1/requests`. That check looks only at the path up to its
     first `{argument}`. So no route with the same prefix may stream its answer."""
+    only_reads: Callable[[Any], bool] | None = None
+    """For a POST: whether an exchange changes nothing, so that a browser may send it under any host name."""
 
 
 class Routes(list[Route]):

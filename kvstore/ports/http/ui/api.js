@@ -63,6 +63,13 @@ export async function operate(op, key, fields, signal) {
   return result.status === 404 ? null : result;
 }
 
+/** Reads a key, or null. If it has a time to live, `expiresAt` is the end of that by the browser's clock. */
+export async function readKey(key, revision, signal) {
+  const askedAt = Date.now();
+  const item = await operate("get", key, { revision }, signal);
+  return item && { ...item, expiresAt: item.ttl_ms === null ? null : askedAt + item.ttl_ms };
+}
+
 /** Yields the text of a stream as it arrives. It throws if the stream falls silent. */
 export async function* stream(path, query, signal) {
   const end = new AbortController();

@@ -36,7 +36,10 @@ async function cells(cache, name, signal) {
 
 async function lookUp({ cache, key }) {
   const body = { ops: [{ op: "get", key_b64: btoa(unescaped(key)) }] };
-  const [result] = (await request("POST", `v1/caches/${segment(fromText(cache))}`, { body })).results;
+  const { results } = await request("POST", `v1/caches/${segment(fromText(cache))}`, { body }).catch((error) => {
+    throw error.status === 404 ? new Error("There is no such cache: kvctl cache create makes one.") : error;
+  });
+  const [result] = results;
   if (result.status === 404) return h("p", badge("quiet", "Miss"));
   if (result.status !== 200) throw new Error(result.detail);
   const { element, show } = viewer();

@@ -1,60 +1,69 @@
 // The dialog that creates or edits a key. Every write has a condition, so it never replaces an unseen value.
 
-import { operate } from "./api.js";
+import { operate, readKey } from "./api.js";
 import { escaped, field, fromHex, fromText, toHex, toText, unescaped } from "./bytes.js";
 import { h } from "./dom.js";
-import { cancel, dialog, form, input, written } from "./parts.js";
+import { metadataFacts, metadataInputs } from "./metadata.js";
+import { DONE, cancel, dialog, facts, form, input, written } from "./parts.js";
 import { viewer } from "./value.js";
 
 /** Null if a text area would not keep the bytes: it turns carriage returns into line feeds. */
 const editableText = (bytes) => (/[\r\0]/.test(bytes) ? null : toText(bytes));
 
-/** Edits `item`, or creates a key if it is null. Calls `onSaved(key)`. */
+/** Edits `item`, which `readKey` gave, or creates a key if it is null. Calls `onSaved(key)`. */
 export function edit(key, item, onSaved) {
-  const openedAt = performance.now();
-  const ttl = item?.ttl_ms === null || !item ? "" : `${Math.max(1, Math.ceil(item.ttl_ms / 1000))}s`;
-  const value = valueInput(item ? field(item, "value") : "");
-  const save = h("button.primary", "Save");
-  const content = [
-    input("Key", { name: "key", value: escaped(key), required: true, readonly: Boolean(item) }),
-    value.element,
-    h(
-      "div.fields",
-      input("Content type", { name: "type", value: item?.content_type, placeholder: "none" }),
-      input("Time to live", { name: "ttl", value: ttl, placeholder: "for ever, or like 30s" }),
-      input("Lease", { name: "lease", value: item?.lease, placeholder: "none" }),
-    ),
-    h("div.actions", cancel(), save),
-  ];
-  // After a lost race, the key and revision that the user was shown. Only the button "Replace" uses them.
+  const [value, metadata] = [valueInput(item ? field(item, "value") : ""), metadataInputs(item)];
+  // After a lost race, the item that the user was shown. Only the button "replace" uses it.
   let rival = null;
-  const element = dialog(
-    item ? "Edit key" : "New key",
-    form("stack", content, async (fields, submitter) => {
-      const target = unescaped(fields.key);
-      const base = submitter?.name === "replace" && rival.key === target ? rival.item : item;
-      // An untouched time to live goes on counting while the dialog is open.
-      const leftMs = () => Math.max(1000, Math.round(item.ttl_ms - (performance.now() - openedAt)));
-      const put = {
-        value_b64: btoa(value.read()),
-        content_type: fields.type || undefined,
-        ttl: ttl && fields.ttl === ttl ? `${leftMs()}ms` : fields.ttl || undefined,
-        lease: fields.lease || undefined,
-        ...(base ? { if_revision: base.revision } : { if_absent: true }),
-      };
-      try {
-        await written(() => operate("put", target, put));
-      } catch (error) {
-        if (error.status !== 412) throw error;
-        rival = { key: target, item: await operate("get", target) };
-        return lostRace(rival.item, Boolean(item));
-      }
-      element.close();
-      onSaved(target);
-    }),
-  );
+  const onRenamed = () => {
+    metadata.follow(null);
+    element.querySelector(".outcome").replaceChildren();
+  };
+
+  const refused = (current) => {
+    rival = current;
+    // A deleted key is created again as it was last seen.
+    if (current || !item) metadata.follow(current);
+    const hasExpired = metadata.askIfExpired();
+    return refusal(reasonOf(current, { isEdit: Boolean(item), hasExpired }), current, value.read());
+  };
+
+  const save = async (fields, submitter) => {
+    const [target, bytes] = [unescaped(fields.key), value.read()];
+    const base = submitter?.name === "replace" ? rival : item;
+    // Only the node knows how much time the key has left now.
+    const current = base && (await readKey(target));
+    if (current?.revision !== base?.revision) return refused(current);
+    if (current) metadata.follow(current);
+    if (metadata.askIfExpired()) return refusal(reasonOf(current, { hasExpired: true }), (rival = current));
+    const condition = base ? { if_revision: base.revision } : { if_absent: true };
+    try {
+      await written(() => operate("put", target, { value_b64: btoa(bytes), ...metadata.read(), ...condition }));
+    } catch (error) {
+      if (error.status !== 412) throw inOwnWords(error);
+      return refused(await readKey(target));
+    }
+    element.close(DONE);
+    onSaved(target);
+  };
+
+  const content = [
+    input("Key", { name: "key", value: escaped(key), required: true, readonly: Boolean(item), oninput: onRenamed }),
+    value.element,
+    metadata.element,
+    h("div.actions", cancel(), h("button.primary", "Save")),
+  ];
+  const hasDraft = () => value.isChanged() || metadata.isChanged();
+  const element = dialog(item ? "Edit key" : "New key", form("stack", content, save), hasDraft);
   if (item) element.querySelector("textarea").focus();
   else element.querySelector("input").setSelectionRange(1e6, 1e6);
+}
+
+/** The node names the fields of a batch, which the user has never seen. */
+function inOwnWords(error) {
+  if (error.code === "lease-not-found") return new Error("Not saved: there is no such lease. It may have ended.");
+  const named = (_, name) => `the ${name === "ttl" ? "time to live" : name.replace("_b64", "").replace("_", " ")}`;
+  return Object.assign(error, { message: error.message.replace(/\$\.ops\[0\]\.(\w+)/, named) });
 }
 
 function valueInput(bytes) {
@@ -63,6 +72,7 @@ function valueInput(bytes) {
   let isHex = editableText(bytes) === null;
   area.value = isHex ? toHex(bytes) : editableText(bytes);
   const read = () => (isHex ? fromHex(area.value) : fromText(area.value));
+  const isChanged = () => area.value !== (isHex ? toHex(bytes) : editableText(bytes));
   const onchange = ({ target }) => {
     try {
       const converted = isHex ? editableText(read()) : toHex(read());
@@ -76,27 +86,33 @@ function valueInput(bytes) {
     }
   };
   const toggle = h("label.check", h("input", { type: "checkbox", checked: isHex, onchange }), "Edit as hex");
-  return { element: h("div.value-input", label, toggle), read };
+  const note = isHex && h("p.muted", "Only hex keeps this value exact: it is not UTF-8, or has CR or NUL bytes.");
+  return { element: h("div.value-input", label, toggle, note), read, isChanged };
 }
 
-function lostRace(current, isEdit) {
+function reasonOf(current, { isEdit, hasExpired }) {
+  const question = 'Enter a new time to live, or "for ever".';
+  if (hasExpired) return `The key ${current ? "is about to expire" : "has expired"}. ${question}`;
+  if (!current) return "The key was deleted meanwhile.";
+  return isEdit ? "The key was changed meanwhile." : "The key exists already.";
+}
+
+/** Says why nothing was saved, shows the `current` item if there is one, and offers to replace that. */
+function refusal(reason, current, draft) {
   const { element, show } = viewer();
   if (current) show(field(current, "value"));
-  const what = !current
-    ? "The key was deleted meanwhile."
-    : isEdit
-      ? "The key was changed meanwhile."
-      : "The key exists already.";
+  const isSame = current && field(current, "value") === draft;
   const outcome = h(
     "div.stack",
     h(
       "p.notice.warning",
       { tabindex: "-1" },
       h("strong", "Not saved. "),
-      what,
-      current && ` This is its value at revision ${current.revision}:`,
+      reason,
+      isSame && " It already has your value, perhaps from an earlier attempt.",
+      current && ` This is revision ${current.revision}; the fields that you have not changed now follow it.`,
     ),
-    current && element,
+    current && [element, facts(metadataFacts(current))],
     h(
       "div.actions",
       h("button.danger", { name: "replace" }, current ? `Replace revision ${current.revision}` : "Create it again"),

@@ -9,12 +9,13 @@ export function experiments(page) {
   const listing = documentTable(page, {
     path: "v1/experiments",
     keyPrefix: "_experiments/",
-    columns: ["State", "Variants and weights", "Traffic", "Target"],
+    columns: ["State", "Variants and weights", "Traffic", "Target", "Forced"],
     cells: (each) => [
       each.error ? brief(each.error) : each.enabled === false ? badge("quiet", "off") : badge("good", "on"),
       each.variants ? list(variantsOf(each.variants)) : muted("flag"),
       brief(typeof each.traffic === "number" ? `${+(100 * each.traffic).toFixed(4)}%` : (each.traffic ?? "100%")),
       each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
+      brief(each.force),
     ],
     nothing: ["No flags or experiments. ", h("code", "kvctl experiment apply"), " stores them."],
   });

@@ -1,18 +1,27 @@
 // The page of one key: its value, its facts and its earlier versions.
 
-import { operate } from "./api.js";
+import { operate, readKey } from "./api.js";
 import { field } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
-import { duration, size } from "./format.js";
-import { trail } from "./keys.js";
+import { size } from "./format.js";
+import { KEPT_APART, trail } from "./keys.js";
 import { follow } from "./live.js";
+import { metadataFacts } from "./metadata.js";
 import * as parts from "./parts.js";
 import { viewer } from "./value.js";
 
 const { button, card, muted, name } = parts;
 const VERSIONS_AT_ONCE = 5;
 const VERSIONS_MAX = 50;
+/** The reserved keys that a put cannot write, by their first segment, and what changes them. */
+const COMMANDS = new Map([
+  ["_limits/", "kvctl limit apply"],
+  ["_experiments/", "kvctl experiment apply"],
+  ["_caches/", "kvctl cache"],
+  ["_locks/", "kvctl lock"],
+  ["_elections/", "kvctl elect"],
+]);
 
 export function key(page) {
   const { key = "" } = page.query;
@@ -28,13 +37,16 @@ export function key(page) {
       chosen = version === item ? null : version;
       draw();
     };
-    const write = button(item ? "Edit" : "Create", () => edit(key, item, reload), "primary");
-    patch(actions, write, item && button("Delete", () => remove(key, item, folder)));
+    const command = COMMANDS.get(key.slice(0, key.indexOf("/") + 1));
+    const write = button(item ? "Edit" : "Create", () => edit(key, item, onSaved), "primary");
+    if (command) patch(actions, muted("Only ", h("code", command), " and its routes change this key."));
+    else if (chosen && item) patch(actions, button("Show the current version", choose(item)));
+    else patch(actions, write, item && button("Delete", () => remove(key, item, folder)));
     value.element.hidden = !item;
     if (item) value.show(field(chosen ?? item, "value"));
     const earlier =
       chosen && h("p.notice.quiet", `This is the earlier version ${chosen.version}, of revision ${chosen.revision}.`);
-    patch(notice, item ? earlier : parts.empty("This key does not exist."));
+    patch(notice, item ? earlier : [parts.empty("This key does not exist."), h("p.muted", KEPT_APART)]);
     drawFacts();
     const row = (each) =>
       h(
@@ -56,18 +68,9 @@ export function key(page) {
   };
 
   const drawFacts = () => {
-    const [item] = versions;
-    patch(
-      details,
-      item &&
-        parts.facts({
-          Revision: item.revision,
-          "Created at revision": item.create_revision,
-          "Time to live": item.ttl_ms === null ? muted("–") : duration(item.ttl_ms - (performance.now() - readAt)),
-          Lease: item.lease ? parts.leaseLink(item.lease) : muted("–"),
-          "Content type": parts.brief(item.content_type),
-        }),
-    );
+    const item = versions[0] && (chosen ?? versions[0]);
+    const revisions = item && { Revision: item.revision, "Created at revision": item.create_revision };
+    patch(details, item && parts.facts({ ...revisions, ...metadataFacts(item) }));
   };
 
   const load = async (signal) => {
@@ -83,7 +86,8 @@ export function key(page) {
     isCompacted &&= isGapless;
     draw();
   };
-  const reload = () => load(page.signal).catch(page.report);
+  // A draft can outlive this page.
+  const onSaved = () => (page.signal.aborted ? parts.go("key", { key }) : load(page.signal).catch(page.report));
 
   // A key as of the revision before its last change is its previous version.
   const more = async () => {
@@ -102,7 +106,8 @@ export function key(page) {
     draw();
   };
 
-  follow(page, { key }, { load, onChange: () => true, onState: (now) => patch(state, parts.watchState(now)) });
+  const onState = (now) => patch(state, parts.watchState(now));
+  follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange: () => true, onState });
   const timer = setInterval(drawFacts, 1000);
   page.signal.addEventListener("abort", () => clearInterval(timer));
   return [
@@ -116,7 +121,7 @@ export function key(page) {
 }
 
 async function read(key, revision, signal) {
-  const item = await operate("get", key, { revision }, signal);
+  const item = await readKey(key, revision, signal);
   return item && { ...item, size: field(item, "value").length };
 }
 

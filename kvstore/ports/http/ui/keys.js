@@ -15,6 +15,8 @@ const SCANS_MAX = 8;
 const SCAN_ITEMS = 100;
 const CHANGES_MAX = 20;
 const TONES = { put: "accent", delete: "bad", expire: "quiet" };
+export const KEPT_APART =
+  "The keys of Redis' databases 0 to 15 and of etcd count in the overview, but only redis-cli and etcdctl show them.";
 
 export function keys(page) {
   const { prefix = "", start = "", flat = "" } = page.query;
@@ -47,7 +49,8 @@ export function keys(page) {
     const isInKnownFolder = type === "put" && shown.rows.some((row) => !row.item && key.startsWith(row.key));
     return key >= start && (shown.next === null || key < shown.next) && !isInKnownFolder;
   };
-  follow(page, { prefix }, { load, onChange, onState: (now) => patch(state, parts.watchState(now)) });
+  const probe = (signal) => get("v1/kv", { prefix, limit: 1, keys_only: 1 }, signal);
+  follow(page, { prefix }, { load, probe, onChange, onState: (now) => patch(state, parts.watchState(now)) });
   const grouping = h(
     "a.button",
     { href: address("keys", { prefix, flat: flat ? "" : "1" }) },
@@ -64,6 +67,7 @@ export function keys(page) {
       h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing),
       card("Changes", state, feed),
     ),
+    !prefix && h("p.muted", KEPT_APART),
   ];
 }
 

@@ -3,6 +3,7 @@
 import { parse, stream } from "./api.js";
 
 const RETRY_MS = 2000;
+const PROBE_MS = 5000;
 /** A watch that brings more than this in one second pauses for `FLOOD_PAUSE_MS`. */
 const CHANGES_PER_S_MAX = 50;
 const CHARACTERS_PER_S_MAX = 2 << 20;
@@ -61,28 +62,44 @@ export function poll(page, everyMs, load) {
 const isFinal = (error) => [400, 401, 403].includes(error?.status);
 
 /** Watches the keys that `query` names, and calls `load(signal)` at the start and after changes.
-    `onChange(event)` returns whether the change needs that. `onState` gets "live", "busy" or "broken". */
-export function follow(page, query, { load, onChange, onState }) {
+    `onChange(event)` returns whether the change needs that. `onState` gets "live", "busy" or "broken".
+    A node without a majority keeps a watch open, so `probe(signal)` must be a read that needs the majority. */
+export function follow(page, query, { load, probe, onChange, onState }) {
   whileVisible(page.signal, async (signal) => {
-    const refresh = paced(() => attempt(load, signal, page.report), signal);
+    // `failure` is that of the last read: null if there was none, and undefined before the first read.
+    let watchState, failure;
+    const tell = (state) => {
+      watchState = state;
+      if (failure || (state && (state !== "live" || failure === null))) onState(failure ? "broken" : state);
+    };
+    const report = (error) => {
+      page.report((failure = error));
+      tell(watchState);
+    };
+    const refresh = paced(() => attempt(load, signal, report), signal);
+    const keepProbing = async () => {
+      for (await sleep(PROBE_MS, signal); !signal.aborted; await sleep(PROBE_MS, signal)) {
+        if (failure === null && (await attempt(probe, signal, (error) => error && report(error)))) refresh();
+      }
+    };
+    keepProbing();
+    signal.addEventListener("abort", () => onState("broken"));
     while (!signal.aborted) {
       let state = "broken";
       try {
         state = await watch(query, signal, (event) => {
           // Reading after the watch has started leaves no gap in which a change could be missed.
-          if (event.type === "start") onState("live");
+          if (event.type === "start") tell("live");
           if (event.type === "start" || ("revision" in event && onChange(event))) refresh();
         });
       } catch (error) {
         if (signal.aborted) return;
-        if (isFinal(error)) {
-          onState(state);
-          return page.report(error);
-        }
+        tell(state);
+        if (isFinal(error)) return report(error);
         // The keys may be readable although the node takes no more watches.
         refresh();
       }
-      onState(state);
+      if (!signal.aborted) tell(state);
       await sleep(state === "busy" ? FLOOD_PAUSE_MS : RETRY_MS, signal);
     }
   });

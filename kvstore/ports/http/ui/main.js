@@ -15,7 +15,7 @@ import { lease, leases } from "./leases.js";
 import { poll } from "./live.js";
 import { locks } from "./locks.js";
 import { overview } from "./overview.js";
-import { address, button, empty, heading, muted, problem } from "./parts.js";
+import { SET_ASIDE, address, button, empty, heading, muted, problem, reopen } from "./parts.js";
 import { policies } from "./policies.js";
 import { signIn, userOf } from "./sign_in.js";
 import { tokens } from "./tokens.js";
@@ -37,12 +37,14 @@ const LISTED_IN = { key: "keys", lease: "leases" };
 const THEME = "kvstore.theme";
 const THEMES = ["system", "light", "dark"];
 const INFO_MS = 3000;
+const OTHERS_MAX = 8;
 
 const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) =>
   document.querySelector(each),
 );
 let visit = new AbortController();
 let info = null;
+let routes = null;
 let isSigningIn = false;
 
 function show() {
@@ -71,6 +73,7 @@ function show() {
   poll({ signal, report() {} }, INFO_MS, async (polling) => {
     info = await get("v1/info", {}, polling);
     showSession();
+    routes ??= await get("v1/routes", {}, polling);
   });
   showSession();
 }
@@ -109,8 +112,12 @@ node.addEventListener("unauthenticated", () => {
   if (isSigningIn) return;
   leave();
   isSigningIn = true;
-  for (const each of document.querySelectorAll("dialog")) each.close();
-  main.replaceChildren(signIn(show));
+  for (const each of document.querySelectorAll("dialog")) each.close(SET_ASIDE);
+  const onSignedIn = () => {
+    show();
+    document.querySelectorAll("dialog").forEach(reopen);
+  };
+  main.replaceChildren(signIn(onSignedIn));
   main.querySelector("input").focus();
   showSession();
 });
@@ -119,7 +126,14 @@ node.addEventListener("up", () => connection.replaceChildren());
 node.addEventListener("down", () => {
   if (connection.hasChildNodes()) return;
   const since = `${info ? `Node ${info.node}` : "The node"} has not answered since ${clock(new Date())}.`;
-  patch(connection, h("strong", since), " What you see may be out of date. The console goes on when the node is back.");
+  const others = (routes?.nodes ?? []).filter((each) => each.id !== info.node && each.client);
+  const link = ({ id, client, tls }) => [" ", h("a", { href: `${tls ? "https" : "http"}://${client}/ui/` }, id)];
+  patch(
+    connection,
+    h("strong", since),
+    " What you see may be out of date. The console goes on when the node is back.",
+    others.length > 0 && [" Other nodes:", others.slice(0, OTHERS_MAX).map(link)],
+  );
 });
 
 addEventListener("hashchange", () => {

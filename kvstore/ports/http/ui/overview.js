@@ -106,7 +106,7 @@ function nodeTable({ nodes, load }) {
     return [
       [h("b", node.id), " ", muted(node.client, node.zone && ` · ${node.zone}`)],
       badge(TONES[node.state] ?? "accent", node.state === "member" ? "up" : node.state),
-      `${node.leaders} of ${node.replicas}`,
+      node.replicas ? `${node.leaders} of ${node.replicas}` : "–",
       count(own.operations_per_s),
       milliseconds(own.request_p99_ms),
       milliseconds(own.sync_p99_ms),

@@ -98,6 +98,7 @@ export function problem(error) {
   return h(
     "p.notice.bad",
     error.message.replace(/^./, (first) => first.toUpperCase()),
+    [503, 504].includes(error.status) && ". The node may be cut off from the majority: see the overview.",
   );
 }
 
@@ -133,12 +134,31 @@ export function prefixForm(page, ...more) {
   return form("bar", content, (fields) => go(page.name, { ...rest, prefix: unescaped(fields.prefix) }));
 }
 
-/** Opens a modal dialog, which Escape closes. */
-export function dialog(title, ...content) {
-  const element = h("dialog", { "aria-label": title, onclose: () => element.remove() }, h("h2", title), content);
+/** Reasons to close a dialog: its work is done, or it waits out of sight for `reopen`. */
+export const [DONE, SET_ASIDE] = ["done", "set aside"];
+
+/** Opens a modal dialog, which Escape closes. While `hasDraft()`, closing it or the tab takes a question. */
+export function dialog(title, content, hasDraft = () => false) {
+  const onUnload = (event) => hasDraft() && event.preventDefault();
+  // Not every way of closing a dialog can be prevented, so it is opened again instead.
+  const onclose = () => {
+    if (element.returnValue !== DONE && hasDraft()) {
+      if (element.returnValue === SET_ASIDE) return;
+      if (!window.confirm("Discard what you have typed?")) return reopen(element);
+    }
+    removeEventListener("beforeunload", onUnload);
+    element.remove();
+  };
+  const element = h("dialog", { "aria-label": title, onclose }, h("h2", title), content);
+  addEventListener("beforeunload", onUnload);
   document.body.append(element);
   element.showModal();
   return element;
+}
+
+export function reopen(element) {
+  element.returnValue = "";
+  element.showModal();
 }
 
 export const cancel = () => button("Cancel", (event) => event.target.closest("dialog").close());

@@ -100,3 +100,25 @@ def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host), **as_user("root")).status == 201
     set_mode(guarded, "observe")
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 403
+
+
+@pytest.mark.parametrize("host", ["kv.example", "upstream"])
+def test_a_script_may_read_by_a_batch_where_it_may_not_write(host: str) -> None:
+    node, page = ApiNode(), {"Origin": "http://kv.example", "Host": host}
+    script = page | {"X-Requested-With": "console"}
+    get, put = '{"op": "get", "key": "a"}', '{"op": "put", "key": "a", "value": ""}'
+
+    def ask(ops: str, headers: dict[str, str], target: str = "/v1/batch") -> int:
+        return node.ask("POST", target, b'{"ops": [%b]}' % ops.encode(), headers).status
+
+    assert ask(get, script) == 200
+    assert ask(get, page) == ask(get, script | {"Idempotency-Key": '"1"'}) == 403
+    assert ask(put, script) == ask(f"{get}, {put}", script) == ask(get, script, "/v1/txn") == 403
+    assert ask('], "shards": [0', script) == 403
+    assert ask('{"op": "get", "op": "put", "key": "a", "value": ""}', script) == 400
+    assert node.ask("GET", "/v1/kv/a").status == 404
+
+
+def test_a_refusal_behind_a_proxy_names_the_remedy() -> None:
+    reply = ApiNode().ask("POST", "/v1/kv/a?op=incr", b"", {"Origin": "http://kv", "Host": "upstream"})
+    assert b"pass the Host header on, or give it TLS" in reply.body

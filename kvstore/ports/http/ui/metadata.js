@@ -1,0 +1,62 @@
+// The fields of the editor beside the value: content type, time to live and lease. A put replaces all three, so
+// those that the user has not changed are copied from the revision that the put replaces.
+
+import { h } from "./dom.js";
+import { duration, millisecondsOf } from "./format.js";
+import { brief, input, leaseLink, muted } from "./parts.js";
+
+/** A key with less time left counts as expired: what is saved would be gone before anyone saw it. */
+const LEFT_MS_MIN = 1000;
+const FOR_EVER = "for ever";
+
+const leftMs = (item) => (item?.expiresAt ? item.expiresAt - Date.now() : null);
+
+export const metadataFacts = (item) => ({
+  "Content type": brief(item.content_type),
+  "Time to live": item.expiresAt ? duration(leftMs(item)) : muted("–"),
+  Lease: item.lease ? leaseLink(item.lease) : muted("–"),
+});
+
+export function metadataInputs(first) {
+  const element = h(
+    "div.fields",
+    input("Content type", { name: "type", placeholder: "none" }),
+    input("Time to live", { name: "ttl", placeholder: `${FOR_EVER}, or like 30s` }),
+    input("Lease", { name: "lease", placeholder: "none" }),
+  );
+  const [type, ttl, lease] = element.querySelectorAll("input");
+  // What the console has put into each field. Null once the field is the user's for good.
+  const filled = new Map([type, ttl, lease].map((each) => [each, ""]));
+  const isChanged = (each) => each.value.trim() !== filled.get(each);
+  const fill = (each, text) => filled.set(each, isChanged(each) ? null : (each.value = text));
+  let source;
+
+  /** Makes the unchanged fields those of `item`, which may be null. */
+  const follow = (item) => {
+    source = item;
+    fill(type, item?.content_type ?? "");
+    fill(ttl, item?.expiresAt ? `${Math.max(1, Math.ceil(leftMs(item) / 1000))}s` : "");
+    fill(lease, item?.lease ?? "");
+  };
+
+  /** If the time to live that would be kept has run out, makes the user enter one, and returns true. */
+  const askIfExpired = () => {
+    if (isChanged(ttl) || (leftMs(source) ?? Infinity) >= LEFT_MS_MIN) return false;
+    Object.assign(ttl, { value: "", required: true });
+    filled.set(ttl, null);
+    return true;
+  };
+
+  const typedMs = (text) => (text && text !== FOR_EVER ? millisecondsOf(text, "The time to live") : null);
+  const read = () => {
+    const ms = isChanged(ttl) ? typedMs(ttl.value.trim()) : leftMs(source);
+    return {
+      content_type: (isChanged(type) ? type.value.trim() : source?.content_type) || undefined,
+      ttl: ms === null ? undefined : `${ms}ms`,
+      lease: (isChanged(lease) ? lease.value.trim() : source?.lease) || undefined,
+    };
+  };
+
+  follow(first);
+  return { element, follow, askIfExpired, read, isChanged: () => [type, ttl, lease].some(isChanged) };
+}
