@@ -39,6 +39,13 @@ def test_the_batches_of_one_turn_share_an_entry_and_keep_their_order(script) -> 
     assert script.machine().applied == before + 1
 
 
+def test_many_small_writes_are_cut_into_entries_that_are_quick_to_apply(script) -> None:
+    before = script.machine().applied
+    with patch("kvstore.service.redis.steps.FULL_RECORDS", 10):
+        assert script.replies(script.begin(N2, *(f"SET k{n} 1" for n in range(35)))) == [OK] * 35
+    assert script.machine().applied == before + 4
+
+
 def test_a_node_without_a_replica_reads_and_writes_through_the_leader() -> None:
     script = RedisScript(nodes=4)
     [outside] = [name for name in script.cluster.processes if 0 not in split_stages.hosted(script, name)]

@@ -40,6 +40,8 @@ BACKLOG_BYTES_MAX: Final = 64 << 20
 """Input that may wait for the client to read, or for a blocking command. Clients write a whole pipeline
 before they read, and a close can be seen only behind all input, so reading must go on in these cases."""
 FLUSH_BYTES: Final = 64 << 10
+COMMANDS_IN_A_TURN_MAX: Final = 100
+"""Many connections may bring long pipelines in the same turn of the loop."""
 _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser send commands as the body of a request. These words come before it."""
 _WITHOUT_WAITING: Final = frozenset({"multi", "exec", "discard", "unwatch"})
@@ -249,6 +251,7 @@ class Connection:
 
     async def _serve(self) -> None:
         parser, pipeline, checks = self._parser, self.pipeline, self.port.checks
+        gathered_count = 0
         while self.is_open:
             caller: Caller | CommandError | None = self._access.caller(self.credentials)
             if caller is None:
@@ -271,6 +274,8 @@ class Connection:
                     await self.pause()
                     continue
                 if parser.is_inside_command:
+                    if (gathered_count := gathered_count + 1) % COMMANDS_IN_A_TURN_MAX == 0:
+                        await self.port.backend.turns.next()
                     continue
             if self._input:
                 self.input_bytes -= len(self._input[0])

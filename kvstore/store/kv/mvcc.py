@@ -137,11 +137,14 @@ def write_head(
         if flags:
             detach(batch, key, old)
         kept = batch.keep_old(key, old, revision, version % MARK_EVERY == 0)
-    batch.set_head(b"h" + key, records.pack_head(revision, create_revision, version, value, attributes))
-    if attributes.deadline_ms is not None:
-        batch.set_deadline(attributes.deadline_ms, deadlines.KEY, key)
-    if attributes.lease is not None:
-        attachments.attach(batch, attributes.lease, key)
+    if attributes is NO_ATTRIBUTES:
+        batch.set_head(b"h" + key, pack_plain_head(0, revision, create_revision, version) + value)
+    else:
+        batch.set_head(b"h" + key, records.pack_head(revision, create_revision, version, value, attributes))
+        if attributes.deadline_ms is not None:
+            batch.set_deadline(attributes.deadline_ms, deadlines.KEY, key)
+        if attributes.lease is not None:
+            attachments.attach(batch, attributes.lease, key)
     batch.changes.extend((key, replaced, CHANGE_PUT | flag, kept))
     return revision, version
 

@@ -44,6 +44,12 @@ def test_select_and_hello_take_effect_between_batches(node, client):
     assert client("SELECT", 17) == "-ERR DB index is out of range"
 
 
+def test_a_long_pipeline_is_read_in_several_turns_and_stays_one_batch(node, client):
+    client.connection.receive(packed(["INCR", "a"]) * 250)
+    assert node.port.command_counts["incr"] == connection.COMMANDS_IN_A_TURN_MAX
+    assert (client.read(), len(node.redis.batches)) == (list(range(1, 251)), 1)
+
+
 def test_batches_are_bounded_in_steps_and_bytes(node, client):
     assert client.send(*["INCR a"] * 2001) == list(range(1, 2002))
     client.send(*[["SET", "a", "x" * 600_000]] * 3)
