@@ -17,7 +17,7 @@ WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """Of a hash's field, and of a member of a set or sorted set: they are part of a record's key."""
 WRITTEN_RECORDS_MAX: Final = 50_000
-"""Of one command, MULTI or script. Replicas apply them without a pause, at about 7 microseconds each, and
+"""Of one command, MULTI or script. Replicas apply them without a pause, at about 5 microseconds each, and
 that must stay well below an election timeout."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
