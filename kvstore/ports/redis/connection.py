@@ -51,7 +51,8 @@ _WHILE_SUBSCRIBED: Final = frozenset(
     {"subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"}
 )
 _ALONE: Final = frozenset({"blocking", "sliced"})
-_NOTHING_FOUND: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
+_CUT_SHORT: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
+"""How the reply begins when a wait is ended early: it has found nothing, or no leader."""
 _MINUS: Final = ord("-")
 
 
@@ -391,12 +392,14 @@ class Connection:
         replies = await pipeline.run(database, [words])
         pipeline.blocked_in = None
         for reply in replies:
-            if self.is_ending and reply in _NOTHING_FOUND and _would_wait(words):
+            if self.is_ending and reply.startswith(_CUT_SHORT) and _would_wait(command, words):
                 # Later commands were meant to run after the wait.
                 self.close()
             else:
                 self.write(reply)
 
 
-def _would_wait(words: list[bytes]) -> bool:
+def _would_wait(command: Command, words: list[bytes]) -> bool:
+    if "blocking" not in command.flags:
+        return False
     return words[0].lower() != b"xread" or any(word.lower() == b"block" for word in words[1:5])

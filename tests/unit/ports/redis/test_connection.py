@@ -148,6 +148,17 @@ def test_a_half_closed_connection_gets_its_replies(node, client):
     assert (client.read(), client.ending) == ([1, [b"l", b"x"], "+PONG"], "closed")
 
 
+@pytest.mark.parametrize("error", ["-TRYAGAIN no leader", "-ERR outcome unknown: no leader"])
+@pytest.mark.parametrize("command", ["BLPOP l 0", "FLUSHDB"])
+def test_a_node_that_stops_without_a_leader_gives_a_wait_no_error(node, client, command, error):
+    held = node.redis.held = []
+    node.redis.error = f"{error}\r\n".encode()
+    client.send(command)
+    node.port.stop()
+    held.pop()()
+    assert (client.read(), client.ending) == ([error] * (command == "FLUSHDB"), "closed")
+
+
 @pytest.mark.parametrize("how", ["lost", "half-closed", "stopped"])
 def test_the_end_of_a_connection_ends_its_wait_and_what_comes_after(node, client, how):
     assert client.send("INCR a", "BLPOP l 0", "INCR a") == [1]
