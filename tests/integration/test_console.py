@@ -414,6 +414,8 @@ def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
 
 def test_checks_evaluations_and_entries_can_be_tried(page, cluster):
     outcome = page.get_by_role("status")
+    page.goto("#/key?key=absent")
+    shows(page, "Redis' databases 0 to 15")
     page.goto("#/key?key=_limits/logins")
     shows(page, "Only kvctl limit apply")
     # These two only read, so they work under any name.

@@ -15,7 +15,7 @@ export function experiments(page) {
       each.variants ? list(variantsOf(each.variants)) : muted("flag"),
       brief(typeof each.traffic === "number" ? `${+(100 * each.traffic).toFixed(4)}%` : (each.traffic ?? "100%")),
       each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
-      brief(each.force),
+      each.force ? list(each.force) : brief(null),
     ],
     nothing: ["No flags or experiments. ", h("code", "kvctl experiment apply"), " stores them."],
   });
