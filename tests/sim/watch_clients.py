@@ -316,8 +316,12 @@ class WatchClient(Caller):
 
     def _compacted_at(self, position: str) -> list[ShardId]:
         """The shards that no longer keep the changes at a position."""
-        located = self._located(position).items()
-        return [shard for shard, at in located if revision_of(at) <= self.truth.compacted[shard]]
+        located = self._located(position)
+        if len(self._query.get("key", ())) > 1 and not isinstance(api.unseal("pos", position)[0], dict):
+            # A watch of several keys also follows the shards that hold none of them.
+            shard_map = self.cluster.shard_map
+            located = {shard: _at_in(position, shard_map, shard) for shard in shard_map.shards}
+        return [shard for shard, at in located.items() if revision_of(at) <= self.truth.compacted[shard]]
 
     def _is_wanted(self, key: str) -> bool:
         if "key" in self._query:
