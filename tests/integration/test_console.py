@@ -571,5 +571,7 @@ def test_the_console_says_that_its_node_is_dead_and_goes_on_when_it_is_back(page
     shows(other, "Live")
     shows(page, "meanwhile")
     expect(page.locator("#connection")).to_be_empty()
+    # The list can be read again before the watch has reopened, and only changes after that are listed.
+    shows(page, "Live")
     put(api, b"outage/afterwards", b"")
     expect(page.locator(".changes")).to_contain_text("afterwards")
