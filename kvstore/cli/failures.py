@@ -67,6 +67,16 @@ def writing_to(path: object) -> Iterator[None]:
         raise
 
 
+@contextmanager
+def writing_whole(what: str) -> Iterator[None]:
+    """For output that is useless in part. Other commands end with 0 when the reader of stdout goes away."""
+    try:
+        yield
+    except BrokenPipeError:
+        output.abandon()
+        raise Failure(f"the reader of stdout ended before the {what} did: it is incomplete") from None
+
+
 def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
     """Converts an error of the client into a `Failure`.
 

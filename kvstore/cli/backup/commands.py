@@ -25,7 +25,7 @@ from kvstore.cli.backup.requests import restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
-from kvstore.cli.failures import Failure, writing_to
+from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress
@@ -110,7 +110,11 @@ def create(
         else:
             with writing_to(directory), graceful_termination(), folder.new_directory(directory) as made:
                 manifest = _write_directory(made, copier, progress, is_partial)
-                _require_intact(backup_files.damage(made, manifest, sources.no_progress))
+                if damaged := backup_files.damage(made, manifest, sources.no_progress):
+                    # Later runs check only sizes, and would count it among the backups to keep.
+                    backup_files.remove(made, manifest)
+                    problem = f"the new backup did not read back intact, and was deleted: {damaged[0]}"
+                    raise Failure(problem, exit_codes.CHECK_FAILED, f"check the disk of {directory}")
                 more = {"directory": str(made), "removed": [str(each) for each in folder.prune(made, keep)]}
     _warn_if_partial(manifest)
     if directory != STDIO:
@@ -159,15 +163,12 @@ def _write_directory(
 
 def _write_stream(copier: Copier) -> Manifest:
     stdout = sys.stdout.buffer
-    try:
+    with writing_whole("backup"):
         unfinished = copier.begin()
         stdout.write(stream.head(unfinished))
         manifest = copier.copy(unfinished, lambda part: PartWriter(stdout))
         stdout.write(stream.tail(manifest))
         stdout.flush()
-    except BrokenPipeError:
-        output.abandon()
-        raise Failure("the reader of stdout ended before the backup did: it is incomplete") from None
     with suppress(UnsupportedOperation):
         if stat.S_ISREG(os.fstat(stdout.fileno()).st_mode):
             os.fsync(stdout.fileno())

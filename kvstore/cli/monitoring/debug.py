@@ -21,7 +21,7 @@ import click
 from kvstore import __version__
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, pass_settings
-from kvstore.cli.failures import Failure, writing_to
+from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
@@ -77,7 +77,7 @@ def debug(settings: Settings, file: str | None) -> None:
     }
     collector.files["about.json"] = output.json_bytes(about, indent=2)
     collector.files["problems.txt"] = "".join(f"{each}\n" for each in sorted(collector.problems)).encode()
-    with writing_to("stdout" if path == "-" else path), ExitStack() as stack:
+    with writing_to("stdout" if path == "-" else path), writing_whole("archive"), ExitStack() as stack:
         private = partial(os.open, mode=0o600)
         target = sys.stdout.buffer if path == "-" else stack.enter_context(open(path, "wb", opener=private))
         _pack(target, name, collector.files, now)

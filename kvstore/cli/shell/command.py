@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import takewhile
 
 import click
 
@@ -113,7 +114,8 @@ def _run(root: Root, settings: Settings, line: str) -> int | None:
         if len(words) == 1 and words[0] in ENDS:
             return None
         if words[0] == "help":
-            words = [*words[1:], "--help"]
+            # After "--", --help would be a value, and the command would run.
+            words = [*takewhile(lambda word: word != "--", words[1:]), "--help"]
         # The line may name another context, and its options must not last.
         own = replace(settings, sources=dict(settings.sources), _context=None)
         code = root.main(words, "kvctl", standalone_mode=False, obj=own)

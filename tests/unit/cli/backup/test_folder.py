@@ -100,3 +100,12 @@ def test_the_new_directory_is_synced_into_the_folder_before_an_old_one_goes(
     monkeypatch.setattr(OsFiles, "sync_dir", lambda _, path: synced.append((path, (old / MANIFEST).exists())))
     create(run, tmp_path, 1)
     assert (str(tmp_path), True) in synced
+
+
+def test_a_backup_that_reads_back_damaged_is_not_kept(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = dated(run, tmp_path, 2001)
+    monkeypatch.setattr(files, "damage", lambda *arguments: ["shard-0: damaged"])
+    assert run("backup", "create", str(tmp_path), "--keep", "1").exit_code == 7
+    assert backups(tmp_path) == {old}

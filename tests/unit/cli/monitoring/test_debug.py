@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import json
+import subprocess
+import sys
 import tarfile
 import threading
 from pathlib import Path
@@ -62,6 +64,14 @@ def test_no_archive_is_made_of_nothing(run: Run, cluster: LiveCluster, tmp_path:
     cluster.stop()
     assert run("debug", str(tmp_path / "a"), "--timeout", "100ms").exit_code == 6
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_reader_that_goes_away_is_a_failure(cluster: LiveCluster) -> None:
+    command = [sys.executable, "-m", "kvstore.cli", "debug", "-", "--endpoints", cluster.endpoints[0]]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        process.stdout.close()
+        assert b"incomplete" in process.stderr.read()
+    assert process.returncode == 1
 
 
 def test_stacks_show_where_a_thread_is_and_none_of_its_variables() -> None:

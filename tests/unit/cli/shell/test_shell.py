@@ -144,3 +144,7 @@ def test_the_prompt_on_a_terminal(cluster: LiveCluster, tmp_path: Path) -> None:
     history = tmp_path / "kvctl" / "history"
     assert ("get 'my key'" in history.read_text(), "hidden" in history.read_text()) == (True, False)
     assert history.stat().st_mode & 0o077 == 0
+
+
+def test_help_runs_no_command(run: Run, cluster: LiveCluster) -> None:
+    assert (run("shell", stdin=b"help put -- key").exit_code, cluster.keys) == (0, {})
