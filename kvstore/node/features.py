@@ -132,6 +132,11 @@ LEVELS: Final = (
         meta_keys=(SPLITS_KEY,),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),
     ),
+    Level(
+        release="0.4.0",
+        ops=commands.parts_of_level(3),
+        queries=queries.names_of_level(3),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

@@ -120,7 +120,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
 
         await releases.replace("n1")
         raised = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", "-o", "jsonl")
-        assert (raised.returncode, raised.stdout) == (0, '{"feature_level": 2}\n')
+        assert (raised.returncode, raised.stdout) == (0, '{"feature_level": 3}\n')
         await load.acknowledge(WRITES_BETWEEN)
         cluster.start(newcomer)
         await asyncio.to_thread(wait_for_replicas, cluster, newcomer)
@@ -192,7 +192,7 @@ def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: P
         refused = kvctl(old, "cluster", "upgrade")
         assert (refused.returncode, "_redis/mine" in refused.stderr) == (7, True)
         assert kvctl(old, "del", "_redis/mine").returncode == 0
-        assert kvctl(old, "cluster", "upgrade", "-o", "jsonl").stdout == '{"feature_level": 2}\n'
+        assert kvctl(old, "cluster", "upgrade", "-o", "jsonl").stdout == '{"feature_level": 3}\n'
         refused = kvctl(old, "backup", "restore", backup)
         assert refused.returncode != 0
         assert "the backup has the key _redis/mine" in refused.stderr

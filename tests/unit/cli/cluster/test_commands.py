@@ -19,7 +19,7 @@ def test_the_status_is_facts_for_people_and_a_document_for_programs(run: Run) ->
 
 def test_an_upgrade_reports_the_level_in_force(run: Run) -> None:
     done = run("cluster", "upgrade", "-o", "json")
-    assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": 2})
+    assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": 3})
 
 
 def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cluster: LiveCluster) -> None:
