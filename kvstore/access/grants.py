@@ -70,6 +70,7 @@ class Rights:
         "_reads",
         "_reserved_reads",
         "_reserved_writes",
+        "_write_bounds",
         "_writes",
         "is_admin",
         "reserved",
@@ -103,6 +104,7 @@ class Rights:
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
         self._caches = frozenset(scopes["cache"])
         self._databases = frozenset(map(int, scopes["redis"]))
+        self._write_bounds: list[bytes] | None = None
 
     def may_read(self, key: bytes) -> bool:
         if key[:1] == b"_" and key.startswith(self.reserved):
@@ -121,6 +123,16 @@ class Rights:
 
     def may_write_range(self, start: bytes, end: bytes | None) -> bool:
         return _covers(self._reserved_writes if self._is_reserved(start, end) else self._writes, start, end)
+
+    def write_bounds(self) -> list[bytes]:
+        """The starts and ends of the ranges of writable keys, in order. The last range may have no end."""
+        if self._write_bounds is None:
+            prefixes = {*self._writes, *self.reserved, *self._reserved_writes}
+            self._write_bounds = []
+            for edge in sorted(prefixes.union(filter(None, map(prefix_end, prefixes)))):
+                if self.may_write(edge) != len(self._write_bounds) % 2:
+                    self._write_bounds.append(edge)
+        return self._write_bounds
 
     def hidden(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
         """The reserved prefixes, in order, that overlap an allowed range but are not covered by its grant."""

@@ -21,6 +21,7 @@ from kvstore.runtime.turns import Turns
 from kvstore.service.answer_budget import AnswerBudget
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import Guard
+from kvstore.service.lease_grants import LeaseGrants
 from kvstore.service.node_view import NodeView
 from kvstore.service.route_epoch import predates
 from kvstore.store import commands
@@ -65,6 +66,7 @@ class Backend:
         self.start_interpreter: Callable[[], Interpreter | None] = lambda: None
         """Gives a Lua interpreter for Redis' scripts, or None if there can be none."""
         self.leases = Leases(router, runtime)
+        self.lease_grants = LeaseGrants(router, access, view)
         self.turns = Turns(runtime)
         self.answers = AnswerBudget(config.limits)
         self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")

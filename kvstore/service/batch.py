@@ -26,6 +26,7 @@ from kvstore.service.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE
 from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
+from kvstore.service.lease_grants import Attachment, attachments_of
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
 from kvstore.store.kv.ops import Item
@@ -189,12 +190,21 @@ class _Run:
         self.answered: set[ShardId] = set()
 
     def start(self) -> None:
-        if self.identity is None or self.identity.body_hash is None:
-            self.run_levels()
+        attachments = attachments_of(self.context.caller, self.members)
+        if attachments or (self.identity is not None and self.identity.body_hash is not None):
+            then(self.prepare(attachments), self.on_prepared)
         else:
-            then(self.backend.record_body_hash(self.identity, self.deadline), self.on_hash_recorded)
+            self.run_levels()
 
-    def on_hash_recorded(self, _: None, error: BaseException | None) -> None:
+    async def prepare(self, attachments: list[Attachment]) -> None:
+        """A refused attachment fails the whole batch. Its lease may have ended before a retry, which would
+        then give the other writes other indexes in their session."""
+        if attachments:
+            await self.backend.lease_grants.authorize_attachments(self.context, attachments)
+        if self.identity is not None and self.identity.body_hash is not None:
+            await self.backend.record_body_hash(self.identity, self.deadline)
+
+    def on_prepared(self, _: None, error: BaseException | None) -> None:
         if error is None:
             self.run_levels()
         else:

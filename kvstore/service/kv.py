@@ -11,10 +11,12 @@ import msgspec
 from kvstore.access.caller import UNRESTRICTED
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.runtime.promises import then
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE, check_duration, check_revision
 from kvstore.service.key_ops import checked_write, outcome_of
+from kvstore.service.lease_grants import attachments_of
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
 from kvstore.store.ops import KeyOp
@@ -127,6 +129,10 @@ class Keys:
         if plain:
             command = commands.encode(identity, (plain,))
             self._router.write_then(shard, command, identity is not None, context.deadline, on_written, key)
+        elif attachments := attachments_of(context.caller, (op,)):
+            write = partial(self._write, shard, key, checked, context, on_written)
+            authorized = self._backend.lease_grants.authorize_attachments(context, attachments)
+            then(authorized, partial(_on_authorized, write, done))
         else:
             self._write(shard, key, checked, context, on_written)
 
@@ -157,6 +163,15 @@ def _on_read(done: Done[Read], answer: ReadAnswer | None, error: BaseException |
     else:
         item = answer.value
         done(Read(item and Item(*item), answer.clock_ms, answer.staleness_s), None)
+
+
+def _on_authorized(
+    write: Callable[[], None], done: Done[Written], _: None, error: BaseException | None
+) -> None:
+    if error is None:
+        write()
+    else:
+        done(None, error)
 
 
 def _on_written(

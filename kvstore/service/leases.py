@@ -1,6 +1,6 @@
 """Leases: grant, renew, inspect, list and revoke.
 
-With authentication on, every user may grant leases, but only an administrator may use another user's.
+With authentication on, every user may grant leases, and `lease_grants.py` says who may use them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from kvstore.access.grants import ADMIN
 from kvstore.errors import (
     Conflict,
-    Denied,
     IdempotencyMismatch,
     InvalidArgument,
     KvError,
@@ -28,10 +27,11 @@ from kvstore.runtime.promises import Promise, prefetched, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import LEASE_ID, check_lease_id
+from kvstore.service.lease_grants import may_read
 from kvstore.store import commands
 from kvstore.store.leases import ops
 from kvstore.store.leases.apply import REVOKED
-from kvstore.store.leases.ops import Renewal
+from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 from kvstore.types import ShardId
@@ -82,6 +82,7 @@ class Leasing:
         self._guard = backend.guard
         self._router = backend.router
         self._leases = backend.leases
+        self._grants = backend.lease_grants
 
     async def grant(self, context: Context, ttl_ms: int, lease_id: bytes | None = None) -> Granted:
         """Create a lease, with a generated id if none is given. Raises: Conflict, if the id is in use."""
@@ -112,11 +113,10 @@ class Leasing:
 
     async def renew(self, context: Context, lease_id: bytes) -> Renewal:
         self._locate(context, lease_id)
-        await self._require_owner(context, lease_id)
-        [renewed] = await self._leases.renew([lease_id], context.deadline)
+        [renewed] = await self._renew(context, [lease_id])
         if isinstance(renewed, Renewal):
             return renewed
-        raise renewed or LeaseNotFound(_NO_LEASE)
+        raise renewed
 
     async def renew_many(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
         """Return one outcome for each id, in order."""
@@ -125,21 +125,25 @@ class Leasing:
         for index, lease_id in enumerate(lease_ids):
             if not LEASE_ID.fullmatch(lease_id):
                 check_lease_id(lease_id, f"$.leases[{index}]")
-        deadline = context.deadline
-        denied = await self._denials(context, lease_ids, deadline)
-        allowed = [lease_id for lease_id in lease_ids if lease_id not in denied]
-        outcomes = dict(zip(allowed, await self._leases.renew(allowed, deadline), strict=True)) | denied
-        return [outcomes[lease_id] or LeaseNotFound(_NO_LEASE) for lease_id in lease_ids]
+        return await self._renew(context, lease_ids)
+
+    async def _renew(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
+        verdicts = await self._grants.authorize_all(context, lease_ids, writes=True)
+        pairs = list(zip(lease_ids, verdicts, strict=True))
+        allowed = [(lease_id, verdict) for lease_id, verdict in pairs if isinstance(verdict, int)]
+        renewed = iter(await self._leases.renew(allowed, context.deadline))
+        outcomes = (next(renewed) if isinstance(verdict, int) else verdict for verdict in verdicts)
+        return [outcome or LeaseNotFound(_NO_LEASE) for outcome in outcomes]
 
     async def get(self, context: Context, lease_id: bytes, limit: int = PAGE_ITEMS) -> LeaseDetails:
-        """Return the lease's times and up to `limit` of its keys."""
+        """Return the lease's times and up to `limit` of its keys, less those that the caller may not read."""
         self._locate(context, lease_id)
         _check_limit(limit, 0)
-        await self._require_owner(context, lease_id)
+        generation = await self._grants.authorize(context, lease_id, writes=False)
         answer = await self._leases.read_home(lease_id, ["lease", lease_id, None], context.deadline)
-        if answer.value is None:
+        lease = None if answer.value is None else LeaseAnswer(*answer.value)
+        if lease is None or generation not in (ANY_GENERATION, lease.generation):
             raise LeaseNotFound(_NO_LEASE)
-        lease = LeaseAnswer(*answer.value)
         home = await self._leases.read_home(lease_id, ["lease_shards", lease.generation], context.deadline)
         shards = shards_with_keys(self._router.shard_map, home.shard, home.value)
         keys: list[bytes] = []
@@ -155,7 +159,8 @@ class Leasing:
             if has_more := any(page.has_more for page in pages) or len(keys) > limit:
                 break
         remaining_ms = max(0, lease.deadline_ms - answer.clock_ms)
-        return LeaseDetails(lease.ttl_ms, remaining_ms, sorted(keys[:limit]), has_more, answer.clock_ms)
+        shown = sorted(key for key in keys[:limit] if may_read(context.caller, key))
+        return LeaseDetails(lease.ttl_ms, remaining_ms, shown, has_more, answer.clock_ms)
 
     async def page(
         self,
@@ -212,12 +217,14 @@ class Leasing:
         43 in docs/pitfalls.md)."""
         self._locate(context, lease_id)
         identity, deadline = context.identity, context.deadline
-        await self._require_owner(context, lease_id)
-        lease = (await self._leases.read_home(lease_id, ["lease", lease_id, None], deadline)).value
-        if lease is None and identity is None:
+        generation = await self._grants.authorize(context, lease_id, writes=True)
+        if generation == ANY_GENERATION:
+            lease = (await self._leases.read_home(lease_id, ["lease", lease_id, None], deadline)).value
+            generation = None if lease is None else LeaseAnswer(*lease).generation
+        if generation is None and identity is None:
             raise LeaseNotFound(_NO_LEASE)
         # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
-        op = ops.Revoke(lease_id, 0 if lease is None else LeaseAnswer(*lease).generation)
+        op = ops.Revoke(lease_id, generation or 0)
         answer = await self._leases.write_home(lease_id, commands.encode(identity, [op]), True, deadline)
         try:
             revoked = ops.GenerationResult(*require_ok(answer.result.results[0]))
@@ -233,26 +240,6 @@ class Leasing:
         if not LEASE_ID.fullmatch(lease_id):
             raise LeaseNotFound("no lease has such an id")
         context.shard = self._leases.home_of(lease_id)
-
-    async def _require_owner(self, context: Context, lease_id: bytes) -> None:
-        if await self._denials(context, [lease_id], context.deadline):
-            raise Denied("the lease belongs to another user", grant=ADMIN)
-
-    async def _denials(
-        self, context: Context, lease_ids: Sequence[bytes], deadline: float
-    ) -> dict[bytes, KvError]:
-        """Return an error for each of the leases that the caller may not use."""
-        caller = context.caller
-        denials: dict[bytes, KvError] = {}
-        if caller.name and not caller.rights.is_admin:
-            user = caller.name.encode()
-            owners = await owners_of(self._router, lease_ids, deadline, user)
-            for lease_id in (each for each, owner in owners.items() if owner != user):
-                try:
-                    caller.use(ADMIN)
-                except Denied as error:
-                    denials[lease_id] = error
-        return denials
 
     async def _read(self, context: Context, shard: ShardId, *query: object) -> list[ReadAnswer]:
         """Return the answer of `shard` or, if it has split, those of its living descendants."""

@@ -18,6 +18,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
 from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
+from kvstore.service.lease_grants import attachments_of
 from kvstore.store.kv.ops import Item
 from kvstore.store.results import Result
 from kvstore.store.txn import ops as txn_ops
@@ -53,6 +54,8 @@ class Txns:
         plan = self._plan(context.caller, compares, then, otherwise)
         if len(plan.parts) == 1:
             self._backend.route(context, *plan.parts)
+        if attachments := attachments_of(context.caller, (*then, *otherwise)):
+            await self._backend.lease_grants.authorize_attachments(context, attachments)
         is_doubtful = False
         while True:
             try:

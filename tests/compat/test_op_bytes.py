@@ -13,7 +13,16 @@ from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdRenew, EtcdRevoke, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import (
+    EtcdCompact,
+    EtcdOpen,
+    EtcdRenew,
+    EtcdRenewGeneration,
+    EtcdRevoke,
+    EtcdRevokeGeneration,
+    EtcdShrink,
+    EtcdTxn,
+)
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
 from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
@@ -173,6 +182,14 @@ OPS = {
     "redis-write-void": Write(1, 0, {b"typed": 0}, {b"typed": None}, []),
     "redis-shrink": WriteShrink(1, 0, {}, {b"typed": None}, []),
     "redis-collection-expires": commands.expire(1, 100),
+    "grant-for-generations": lease_commands.GrantTo(b"{etcd}0000000000000009", 20, b"ann"),
+    "renew-generations": lease_commands.RenewGenerations(
+        [(b"{etcd}0000000000000009", each) for each in (1, 6)]
+    ),
+    "etcd-renew-other-generation": EtcdRenewGeneration(9, 1),
+    "etcd-renew-generation": EtcdRenewGeneration(9, 6),
+    "etcd-revoke-other-generation": EtcdRevokeGeneration(9, 1),
+    "etcd-revoke-generation": EtcdRevokeGeneration(9, 6),
 }
 
 

@@ -9,6 +9,9 @@ from kvstore.access.caller import Caller
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.meta.access import Access, Credentials
 from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.service import lease_grants
+from kvstore.store.etcd import leases as etcd_leases
+from kvstore.store.kv.attachments import find_lease
 from tests.sim.plant import planted
 
 
@@ -32,4 +35,28 @@ def users_not_followed() -> Iterator[None]:
             take(self, key, value)
 
     with patch.object(ClusterMap, "_take", but_users):
+        yield
+
+
+@planted(
+    24,
+    "the owner of a lease may renew and revoke it whatever keys it has",
+    shown_by="tests/sim/test_lease_grants.py::"
+    "test_a_lease_with_a_key_outside_the_grants_is_not_renewed_or_revoked",
+)
+def keys_of_lease_not_authorized() -> Iterator[None]:
+    async def none(*_: object) -> list[bytes]:
+        return []
+
+    with patch.object(lease_grants, "leases_with_keys_outside", none):
+        yield
+
+
+@planted(
+    43,
+    "etcd's Revoke ends whichever lease has the number, not the one that was authorized",
+    shown_by="tests/sim/test_lease_grants.py::test_a_lease_that_is_granted_anew_after_the_check_is_not_touched",
+)
+def revoke_ignores_generation() -> Iterator[None]:
+    with patch.object(etcd_leases, "find_generation", lambda batch, lease_id, _: find_lease(batch, lease_id)):
         yield

@@ -34,10 +34,12 @@ from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
 from kvstore.store.leases.apply import is_worth_renewing
 from kvstore.store.leases.ops import (
+    ANY_GENERATION,
     HOME_PREFIX,
     Attach,
     Renew,
     Renewal,
+    RenewGenerations,
     RenewResult,
 )
 from kvstore.store.leases.queries import LeaseAnswer
@@ -55,13 +57,15 @@ SLICE: Final = 100
 """Keys per shard that the revoke request deletes. The rest are deleted in the background."""
 POLL_S: Final = 0.1
 
-_Outcomes = dict[bytes, Renewal | KvError | None]
+Generation = tuple[bytes, int]
+"""A lease id, and the generation that is meant, or `ANY_GENERATION`."""
+_Outcomes = dict[Generation, Renewal | KvError | None]
 
 
 class _RenewRequest(NamedTuple):
-    """The lease ids of one keepalive request that have the same home shard."""
+    """The leases of one keepalive request that have the same home shard."""
 
-    ids: list[bytes]
+    leases: list[Generation]
     deadline: float
     deliver: Callable[[list[Renewal | KvError | None]], None]
 
@@ -135,17 +139,17 @@ class Leases:
         until_ms = clock_ms + HORIZON_MS
         return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}
 
-    async def renew(self, lease_ids: Sequence[bytes], deadline: float) -> list[Renewal | KvError | None]:
+    async def renew(self, leases: Sequence[Generation], deadline: float) -> list[Renewal | KvError | None]:
         """Returns for each lease its remaining time, None if it does not exist, or the error of its home
         shard."""
         found: Promise[list[Renewal | KvError | None]] = Promise()
-        scatter = Scatter([self.home_of(lease_id) for lease_id in lease_ids], found.resolve)
+        scatter = Scatter([self.home_of(lease_id) for lease_id, _ in leases], found.resolve)
 
         def enqueue(shard: ShardId, positions: list[int]) -> None:
             if not self._renewals:
                 self._runtime.call_soon(self._send_renewals)
-            ids, deliver = [lease_ids[each] for each in positions], partial(scatter.deliver, positions)
-            self._renewals.setdefault(shard, []).append(_RenewRequest(ids, deadline, deliver))
+            some, deliver = [leases[each] for each in positions], partial(scatter.deliver, positions)
+            self._renewals.setdefault(shard, []).append(_RenewRequest(some, deadline, deliver))
 
         scatter.start(enqueue)
         return await found
@@ -157,20 +161,20 @@ class Leases:
 
     async def _renew_all(self, parts: list[_RenewRequest]) -> None:
         """Renews the leases of all `parts`. Errors become the results of the affected leases."""
-        wanted = list(dict.fromkeys(lease_id for part in parts for lease_id in part.ids))
+        wanted = list(dict.fromkeys(lease for part in parts for lease in part.leases))
         deadline = max(part.deadline for part in parts)
         known: _Outcomes = {}
         for first in range(0, len(wanted), RENEWALS_PER_COMMAND):
             some = wanted[first : first + RENEWALS_PER_COMMAND]
-            homes = [HOME_PREFIX + lease_id for lease_id in some]
+            homes = [HOME_PREFIX + lease_id for lease_id, _ in some]
             await ask_by_key(self._router, homes, partial(self._renew_part, some, deadline, known))
         for part in parts:
-            part.deliver([known[lease_id] for lease_id in part.ids])
+            part.deliver([known[lease] for lease in part.leases])
 
     async def _renew_part(
-        self, lease_ids: list[bytes], deadline: float, known: _Outcomes, part: Part
+        self, leases: list[Generation], deadline: float, known: _Outcomes, part: Part
     ) -> None:
-        some = [lease_ids[position] for position in part.positions]
+        some = [leases[position] for position in part.positions]
         try:
             await self._renew_some(part.shard, some, deadline, known)
         except ShardSealed as sealed:
@@ -179,29 +183,32 @@ class Leases:
         except KvError as error:
             if part.is_doubtful and isinstance(error, NotApplied):
                 error = OutcomeUnknown(f"it may have been renewed before a split; now: {error}")
-            known.update((lease_id, error) for lease_id in some if lease_id not in known)
+            known.update((lease, error) for lease in some if lease not in known)
 
     async def _renew_some(
-        self, shard: ShardId, lease_ids: list[bytes], deadline: float, known: _Outcomes
+        self, shard: ShardId, leases: list[Generation], deadline: float, known: _Outcomes
     ) -> None:
+        lease_ids = [lease_id for lease_id, _ in leases]
         answer = await self._router.read(shard, ["leases", lease_ids], "linearizable", deadline)
         clock_ms = answer.clock_ms
-        to_renew = []
-        for lease_id, row in zip(lease_ids, answer.value, strict=True):
-            if row is None:
-                known[lease_id] = None
-                continue
-            lease = LeaseAnswer(*row)
-            if is_worth_renewing(lease.ttl_ms, lease.deadline_ms, clock_ms):
-                to_renew.append(lease_id)
+        to_renew: dict[Generation, Generation] = {}
+        """Maps each lease as it was asked for to the generation that was found."""
+        for wanted, row in zip(leases, answer.value, strict=True):
+            lease = None if row is None else LeaseAnswer(*row)
+            if lease is None or wanted[1] not in (ANY_GENERATION, lease.generation):
+                known[wanted] = None
+            elif is_worth_renewing(lease.ttl_ms, lease.deadline_ms, clock_ms):
+                to_renew[wanted] = (wanted[0], lease.generation)
             else:
-                known[lease_id] = Renewal(lease.ttl_ms, lease.deadline_ms - clock_ms)
+                known[wanted] = Renewal(lease.ttl_ms, lease.deadline_ms - clock_ms)
         if to_renew:
-            command = commands.encode(None, [Renew(to_renew)])
-            written = await self._router.write(shard, command, True, deadline)
+            # Callers name a generation only at a feature level that has `RenewGenerations`.
+            is_named = any(generation != ANY_GENERATION for _, generation in to_renew)
+            op = RenewGenerations([*to_renew.values()]) if is_named else Renew([each for each, _ in to_renew])
+            written = await self._router.write(shard, commands.encode(None, [op]), True, deadline)
             rows = RenewResult(*written.result.results[0]).renewals
-            for lease_id, row in zip(to_renew, rows, strict=True):
-                known[lease_id] = None if row is None else Renewal(*row)
+            for wanted, row in zip(to_renew, rows, strict=True):
+                known[wanted] = None if row is None else Renewal(*row)
 
     async def finish(self, lease_id: bytes, generation: int, kind: int, deadline: float) -> list[ShardId]:
         """Deletes the keys of an ended generation and waits for that. Returns the shards that are not done by

@@ -1,4 +1,4 @@
-"""Looks up and assigns the owners of leases.
+"""Looks up who may use leases: their owners, and which keys they have.
 
 With authentication on, a lease belongs to the user that created it. A lease created while authentication was
 off belongs to the first user that uses it.
@@ -6,12 +6,19 @@ off belongs to the first user that uses it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
-from kvstore.node.replication.parts import Part, ask_by_key
+from kvstore.node.leases.deletion import shards_with_keys
+from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
 from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.leases.ops import HOME_PREFIX, Own, OwnResult
+from kvstore.store.leases.queries import LeaseUse
+from kvstore.types import ShardId
+
+LEASES_PER_QUERY: Final = 500
 
 
 async def owners_of(
@@ -33,3 +40,48 @@ async def owners_of(
 
     found = await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], owners_in)
     return {lease_id: owner for _, owners in found for lease_id, owner in owners.items() if owner}
+
+
+async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -> dict[bytes, LeaseUse]:
+    """Describes those of the leases that exist. The shards in the result are living ones. Raises: KvError."""
+    distinct = list(dict.fromkeys(lease_ids))
+    uses: dict[bytes, LeaseUse] = {}
+
+    async def read(part: Part) -> None:
+        for first in range(0, len(part.positions), LEASES_PER_QUERY):
+            ids = [distinct[position] for position in part.positions[first : first + LEASES_PER_QUERY]]
+            answer = await router.read(part.shard, ["lease_uses", ids], "linearizable", deadline)
+            for lease_id, row in zip(ids, answer.value, strict=True):
+                if row is not None:
+                    use = uses[lease_id] = LeaseUse(*row)
+                    use.shards = [*shards_with_keys(router.shard_map, part.shard, map(ShardId, use.shards))]
+
+    await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], read)
+    return uses
+
+
+async def leases_with_keys_outside(
+    router: Router, uses: Mapping[bytes, LeaseUse], bounds: list[bytes], deadline: float
+) -> list[bytes]:
+    """Returns the leases that have a key in none of the ranges that begin and end at `bounds`.
+
+    Raises: KvError."""
+    by_shard: dict[ShardId, list[tuple[bytes, int]]] = {}
+    for lease_id, use in uses.items():
+        for shard in use.shards:
+            by_shard.setdefault(ShardId(shard), []).append((lease_id, use.generation))
+    outside: list[bytes] = []
+
+    async def search(registered: ShardId) -> None:
+        async def read(shard: ShardId, _is_doubtful: bool) -> None:
+            left = by_shard[registered]
+            while left:
+                query = ["lease_keys_outside", left[:LEASES_PER_QUERY], bounds]
+                found = (await router.read(shard, query, "linearizable", deadline)).value
+                outside.extend(each[0] for each, has_key in zip(left, found, strict=False) if has_key)
+                left = left[len(found) :]
+
+        await ask_shards(router, [registered], read)
+
+    await gather(map(spawn, map(search, by_shard)))
+    return outside

@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.access import directory as directories
 from kvstore.access.caller import UNRESTRICTED, Caller, joiner_name
 from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
-from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS
+from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS, Rights
 from kvstore.access.tokens import claimed_user, hash_of, token_in
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
@@ -137,9 +137,7 @@ class Access:
             return None
         is_observed = self.directory.mode == OBSERVE
         anonymous = EVERYTHING if is_observed else NOTHING
-        rights = (
-            anonymous if user is None else self.directory.rights_of(user, reserved_at(self._features.level))
-        )
+        rights = anonymous if user is None else self.rights_of(user)
         found = Caller(
             user or "",
             rights,
@@ -154,6 +152,12 @@ class Access:
                 self.callers.clear()
             self.callers[credentials] = found
         return found
+
+    def rights_of(self, user: str) -> Rights:
+        """A user that does not exist has no rights."""
+        if user not in self.directory.users:
+            return NOTHING
+        return self.directory.rights_of(user, reserved_at(self._features.level))
 
     def _joiner(self, token: str) -> NodeId | None:
         """The node that may join with this token."""

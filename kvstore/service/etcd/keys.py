@@ -15,7 +15,7 @@ from kvstore.service.etcd.ranges import Found, Ranges
 from kvstore.service.etcd.space import Space
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdShrink, EtcdTxn, TreeResult
-from kvstore.store.etcd.space import TO_THE_END
+from kvstore.store.etcd.space import PREFIX, TO_THE_END, lease_id
 from kvstore.store.etcd.tree import (
     Delete,
     DeleteResponse,
@@ -63,6 +63,8 @@ class Keys:
         space, deadline = self._space, context.deadline
         if not space.is_open:
             await space.open(deadline)
+        if context.caller is not UNRESTRICTED and Put in kinds:
+            await self._authorize_attachments(context, root)
         if isinstance(root, Put) and not root.prev_kv and len(root.value) <= SMALL_VALUE_BYTES:
             result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
             return Ran(result.revision, PutResponse(result.revision, None))
@@ -99,6 +101,11 @@ class Keys:
             self._guard.write_etcd(caller, request.key, range_end)
         if isinstance(request, Range) or request.prev_kv:
             self._guard.read_etcd(caller, request.key, range_end)
+
+    async def _authorize_attachments(self, context: Context, root: Tree) -> None:
+        puts = (each for each in tree.walk(root) if isinstance(each, Put) and each.lease)
+        if attachments := [(PREFIX + put.key, lease_id(put.lease)) for put in puts]:
+            await self._backend.lease_grants.authorize_attachments(context, attachments)
 
     async def _read(self, query: tuple[str, Packed], deadline: float, is_serializable: bool) -> TreeResult:
         """Go's STM learns a revision at one node and reads it at another, whose replica may be behind. It

@@ -1,6 +1,7 @@
 """etcd's leases: grant, keep alive, revoke, inspect and list. A TTL is in whole seconds.
 
-As over HTTP, every user may grant leases, but only an administrator may use another user's, or list them.
+As over HTTP, every user may grant leases, and `lease_grants.py` says who may use them. Only an administrator
+may list them.
 """
 
 from __future__ import annotations
@@ -8,15 +9,22 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvstore.access.grants import ADMIN
-from kvstore.errors import Conflict, OutOfRange, TooLarge
-from kvstore.node.leases.owners import owners_of
+from kvstore.errors import Conflict, Denied, LeaseNotFound, OutOfRange, TooLarge
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.etcd.space import Space
-from kvstore.store.etcd.ops import EtcdRenew, EtcdRevoke, RenewedResult, RevokedResult
+from kvstore.service.lease_grants import may_read
+from kvstore.store.etcd.ops import (
+    EtcdRenew,
+    EtcdRenewGeneration,
+    EtcdRevoke,
+    EtcdRevokeGeneration,
+    RenewedResult,
+    RevokedResult,
+)
 from kvstore.store.etcd.space import PREFIX, TAG, lease_id, lease_number
 from kvstore.store.leases.apply import REVOKED
-from kvstore.store.leases.ops import Grant, GrantTo
+from kvstore.store.leases.ops import ANY_GENERATION, Grant, GrantTo
 from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 
@@ -65,28 +73,35 @@ class Leases:
     async def keep_alive(self, context: Context, number: int) -> Lease:
         """Gives the lease its whole TTL again. The caller is authenticated anew, because streams use this."""
         self._guard.authenticate_again(context)
-        await self._require_owner(context, number)
-        renewed = RenewedResult(*require_ok(await self._space.write(EtcdRenew(number), context.deadline)))
+        generation = await self._authorize(context, number, writes=True)
+        if generation is None:
+            return Lease((await self._space.state(context.deadline)).revision, number, 0)
+        op = EtcdRenew(number) if generation == ANY_GENERATION else EtcdRenewGeneration(number, generation)
+        renewed = RenewedResult(*require_ok(await self._space.write(op, context.deadline)))
         return Lease(renewed.revision, number, renewed.ttl_ms // 1000)
 
     async def revoke(self, context: Context, number: int) -> int:
         """Ends the lease, deletes its keys, and returns the revision. Keys that do not fit into one revision
         are awaited until the deadline is near, and then deleted in the background."""
-        await self._require_owner(context, number)
-        revoked = RevokedResult(*require_ok(await self._space.write(EtcdRevoke(number), context.deadline)))
+        generation = await self._authorize(context, number, writes=True)
+        if generation is None:
+            raise LeaseNotFound("there is no such lease; it may have expired")
+        op = EtcdRevoke(number) if generation == ANY_GENERATION else EtcdRevokeGeneration(number, generation)
+        revoked = RevokedResult(*require_ok(await self._space.write(op, context.deadline)))
         if revoked.has_more:
             await self._backend.leases.finish(lease_id(number), revoked.generation, REVOKED, context.deadline)
         return revoked.revision
 
     async def get(self, context: Context, number: int, *, with_keys: bool = False) -> LeaseDetails:
-        await self._require_owner(context, number)
+        """Like etcd, refuses to list the keys if the caller may not read one of them."""
+        generation = await self._authorize(context, number, writes=False)
         stored_id, deadline = lease_id(number), context.deadline
         revision = (await self._space.state(deadline)).revision
         answer = await self._backend.leases.read_home(stored_id, ["lease", stored_id, None], deadline)
-        if answer.value is None:
+        lease = None if answer.value is None else LeaseAnswer(*answer.value)
+        if lease is None or generation not in (ANY_GENERATION, lease.generation):
             return LeaseDetails(revision, 0, -1, [])
-        lease = LeaseAnswer(*answer.value)
-        keys = await self._keys_of(stored_id, lease.generation, deadline) if with_keys else []
+        keys = await self._keys_of(context, stored_id, lease.generation) if with_keys else []
         remaining_s = max(0, lease.deadline_ms - answer.clock_ms) // 1000
         return LeaseDetails(revision, lease.ttl_ms // 1000, remaining_s, keys)
 
@@ -105,12 +120,14 @@ class Leases:
                 return revision, [lease_number(row.lease_id) for row in found]
             await self._backend.turns.next()
 
-    async def _keys_of(self, stored_id: bytes, generation: int, deadline: float) -> list[bytes]:
+    async def _keys_of(self, context: Context, stored_id: bytes, generation: int) -> list[bytes]:
         keys: list[bytes] = []
         byte_count, bytes_max = 0, self._backend.config.etcd.answer_bytes_max
         while True:
             query = ("lease_keys", stored_id, generation, PREFIX + keys[-1] if keys else b"", PAGE_ITEMS)
-            page = LeaseKeysPage(*await self._space.read(query, deadline))
+            page = LeaseKeysPage(*await self._space.read(query, context.deadline))
+            if not all(may_read(context.caller, key) for key in page.keys):
+                raise Denied("the lease has a key that the caller may not read", grant=ADMIN)
             keys += (key.removeprefix(PREFIX) for key in page.keys)
             byte_count += sum(map(len, page.keys))
             if byte_count > bytes_max:
@@ -119,12 +136,7 @@ class Leases:
                 return keys
             await self._backend.turns.next()
 
-    async def _require_owner(self, context: Context, number: int) -> None:
+    async def _authorize(self, context: Context, number: int, *, writes: bool) -> int | None:
         self._guard.require_user(context)
         await self._space.open(context.deadline)
-        caller = context.caller
-        if caller.name and not caller.rights.is_admin:
-            user = caller.name.encode()
-            owners = await owners_of(self._backend.router, [lease_id(number)], context.deadline, user)
-            if any(owner != user for owner in owners.values()):
-                caller.use(ADMIN)
+        return await self._backend.lease_grants.authorize(context, lease_id(number), writes=writes)

@@ -10,13 +10,20 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.store import deadlines
-from kvstore.store.etcd.ops import EtcdRenew, EtcdRevoke, RenewedResult, RevokedResult
+from kvstore.store.etcd.ops import (
+    EtcdRenew,
+    EtcdRenewGeneration,
+    EtcdRevoke,
+    EtcdRevokeGeneration,
+    RenewedResult,
+    RevokedResult,
+)
 from kvstore.store.etcd.space import lease_id
 from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE, CHANGE_FIELDS
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
-from kvstore.store.leases.apply import EXPIRED, REVOKED, end
+from kvstore.store.leases.apply import EXPIRED, REVOKED, end, find_generation
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, Result
 from kvstore.store.write_batch import WriteBatch
@@ -40,6 +47,13 @@ def _apply_renew(batch: WriteBatch, op: EtcdRenew) -> Result:
     return RenewedResult(OK, batch.revision, lease.ttl_ms).as_list()
 
 
+@applies(EtcdRenewGeneration)
+def _apply_renew_generation(batch: WriteBatch, op: EtcdRenewGeneration) -> Result:
+    if find_generation(batch, lease_id(op.lease), op.generation) is None:
+        return RenewedResult(OK, batch.revision, 0).as_list()
+    return _apply_renew(batch, op)
+
+
 @applies(EtcdRevoke)
 def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Result:
     stored_id = lease_id(op.lease)
@@ -49,6 +63,13 @@ def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Result:
     found, has_more = _keys_of(batch, stored_id, lease)
     _end(batch, stored_id, lease, REVOKED, found, has_more)
     return RevokedResult(OK, batch.revision, lease.generation, has_more).as_list()
+
+
+@applies(EtcdRevokeGeneration)
+def _apply_revoke_generation(batch: WriteBatch, op: EtcdRevokeGeneration) -> Result:
+    if find_generation(batch, lease_id(op.lease), op.generation) is None:
+        return [LEASE_NOT_FOUND]
+    return _apply_revoke(batch, op)
 
 
 def expire(batch: WriteBatch, stored_id: bytes) -> bool:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.space import PREFIX, stored_range
 from kvstore.store.format.bounds import Count
-from kvstore.store.ops import BaseOp, Int64, Packed, Runs, Spec
+from kvstore.store.ops import BaseOp, Int64, Packed, Positive, Runs, Spec
 from kvstore.store.results import RevisionResult
 
 if TYPE_CHECKING:
@@ -20,6 +20,8 @@ ETCD_SHRINK: Final = 46
 ETCD_COMPACT: Final = 47
 ETCD_RENEW: Final = 48
 ETCD_REVOKE: Final = 49
+ETCD_RENEW_GENERATION: Final = 37
+ETCD_REVOKE_GENERATION: Final = 38
 
 
 class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
@@ -92,6 +94,13 @@ class EtcdRenew(BaseOp, frozen=True, tag=ETCD_RENEW):
     lease: Int64
 
 
+class EtcdRenewGeneration(EtcdRenew, frozen=True, tag=ETCD_RENEW_GENERATION):
+    """A lease of another generation counts as absent."""
+
+    SPEC = Spec(level=3, result=RenewedResult, runs=Runs.ALWAYS)
+    generation: Positive
+
+
 class RevokedResult(RevisionResult):
     generation: int
     has_more: bool
@@ -108,3 +117,10 @@ class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
     def is_blocked(self, intents: Intents) -> bool:
         """The op does not name its keys, so it waits for every transaction that reads one of etcd's."""
         return any(key.startswith(PREFIX) for key in intents.locks)
+
+
+class EtcdRevokeGeneration(EtcdRevoke, frozen=True, tag=ETCD_REVOKE_GENERATION):
+    """A lease of another generation counts as absent."""
+
+    SPEC = Spec(level=3, result=RevokedResult, runs=Runs.ON_FULL_DISK)
+    generation: Positive

@@ -40,6 +40,7 @@ from kvstore.store.leases.ops import (
     Own,
     OwnResult,
     Renew,
+    RenewGenerations,
     RenewResult,
     Revoke,
     ShardDone,
@@ -105,21 +106,32 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
 
 @applies(Renew)
 def _apply_renew(batch: WriteBatch, op: Renew) -> Result:
-    clock_ms = batch.clock_ms
-    answers: list[list[int] | None] = []
-    for lease_id in op.lease_ids:
-        lease = find_lease(batch, lease_id)
-        if lease is None:
-            answers.append(None)
-            continue
-        due_ms = lease.deadline_ms
-        if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
-            batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
-            due_ms = clock_ms + lease.ttl_ms
-            write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
-            batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
-        answers.append([lease.ttl_ms, max(0, due_ms - clock_ms)])
-    return RenewResult(OK, answers).as_list()
+    renewals = [_renew(batch, each, find_lease(batch, each)) for each in op.lease_ids]
+    return RenewResult(OK, renewals).as_list()
+
+
+@applies(RenewGenerations)
+def _apply_renew_generations(batch: WriteBatch, op: RenewGenerations) -> Result:
+    renewals = [_renew(batch, each, find_generation(batch, each, number)) for each, number in op.generations]
+    return RenewResult(OK, renewals).as_list()
+
+
+def _renew(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord | None) -> list[int] | None:
+    if lease is None:
+        return None
+    clock_ms, due_ms = batch.clock_ms, lease.deadline_ms
+    if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
+        batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
+        due_ms = clock_ms + lease.ttl_ms
+        write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
+        batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
+    return [lease.ttl_ms, max(0, due_ms - clock_ms)]
+
+
+def find_generation(batch: WriteBatch, lease_id: bytes, generation: int) -> LeaseRecord | None:
+    """Returns the lease if it exists and has this generation."""
+    lease = find_lease(batch, lease_id)
+    return lease if lease is not None and lease.generation == generation else None
 
 
 def is_worth_renewing(ttl_ms: int, deadline_ms: int, clock_ms: int) -> bool:
@@ -132,8 +144,7 @@ def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
     """Succeeds also if the generation has already ended."""
     if not op.generation:
         return [LEASE_NOT_FOUND]
-    lease = find_lease(batch, op.lease_id)
-    if lease is not None and lease.generation == op.generation:
+    if lease := find_generation(batch, op.lease_id, op.generation):
         end(batch, op.lease_id, lease, REVOKED)
     return GenerationResult(OK, op.generation).as_list()
 
@@ -160,8 +171,8 @@ def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> No
 
 @applies(Attach)
 def _apply_attach(batch: WriteBatch, op: Attach) -> Result:
-    lease = find_lease(batch, op.lease_id)
-    if lease is None or lease.generation != op.generation:
+    lease = find_generation(batch, op.lease_id, op.generation)
+    if lease is None:
         return [LEASE_NOT_FOUND]
     registered = keys.lease_shard(op.generation, op.shard)
     if batch.get(registered) is None:

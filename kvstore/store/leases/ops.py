@@ -22,7 +22,10 @@ ENDED: Final = 11
 SHARD_DONE: Final = 12
 GRANT_TO: Final = 13
 OWN: Final = 14
+RENEW_GENERATIONS: Final = 36
 
+ANY_GENERATION: Final = -1
+"""Stands for whichever generation a lease has when it is written. It never appears in an op."""
 OWNER_BYTES_MAX: Final = 255
 HOME_PREFIX: Final = b"_leases/"
 """Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
@@ -84,6 +87,13 @@ class RenewResult(Ok):
 class Renew(BaseOp, frozen=True, tag=RENEW):
     SPEC = Spec(level=0, result=RenewResult, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
+
+
+class RenewGenerations(BaseOp, frozen=True, tag=RENEW_GENERATIONS):
+    """Like `Renew`, but a lease of another generation counts as absent."""
+
+    SPEC = Spec(level=3, result=RenewResult, runs=Runs.ALWAYS)
+    generations: list[tuple[LeaseId, Positive]]
 
 
 class Revoke(BaseOp, frozen=True, tag=REVOKE):

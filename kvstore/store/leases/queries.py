@@ -1,4 +1,4 @@
-"""Queries of leases. All but `LeaseKeys` are sent to the home shard.
+"""Queries of leases. All but `LeaseKeys` and `KeysOutside` are sent to the home shard.
 
 A lease's home shard is the shard that stores the lease itself. A lease id gets a new generation number each
 time it is granted. Other shards are registered with a generation before their keys are attached to it.
@@ -6,6 +6,7 @@ time it is granted. Other shards are registered with a generation before their k
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import Final
 
 from kvstore.store.engine.interface import Engine
@@ -18,6 +19,8 @@ from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields
 
 LIST_MAX: Final = 10_000
+SEEKS_MAX: Final = 500
+"""`KeysOutside` begins no further lease after so many look-ups."""
 
 
 class LeaseAnswer(Fields):
@@ -69,6 +72,29 @@ class LeaseOwners(Query, frozen=True, tag="lease_owners"):
         leases = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
         owners = engine.get_many([keys.LEASE_OWNER + lease_id for lease_id in self.lease_ids])
         return [None if lease is None else owner or b"" for lease, owner in zip(leases, owners, strict=True)]
+
+
+class LeaseUse(Fields):
+    generation: int
+    owner: bytes
+    """Empty if the lease has none."""
+    shards: list[int]
+    """The shards that are registered for this generation."""
+
+
+@since_level(3)
+class LeaseUses(Query, frozen=True, tag="lease_uses"):
+    """Answers with a `LeaseUse`, or None, for each id."""
+
+    lease_ids: list[bytes]
+
+    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
+        leases = FindLeases(self.lease_ids).answer(engine, meta)
+        owners = engine.get_many([keys.LEASE_OWNER + lease_id for lease_id in self.lease_ids])
+        return [
+            lease and LeaseUse(lease[0], owner or b"", LeaseShards(lease[0]).answer(engine, meta)).as_list()
+            for lease, owner in zip(leases, owners, strict=True)
+        ]
 
 
 class LeaseRow(Fields):
@@ -134,6 +160,37 @@ class LeaseKeys(Query, frozen=True, tag="lease_keys"):
                 return LeaseKeysPage(found, True).as_list()
             found.append(key[len(prefix) :])
         return LeaseKeysPage(found, False).as_list()
+
+
+@since_level(3)
+class KeysOutside(Query, frozen=True, tag="lease_keys_outside"):
+    """Answers for each generation whether this shard has a key of it that lies in none of some ranges. The
+    answer may end early, but never before the first generation."""
+
+    generations: list[tuple[bytes, Unsigned]]
+    """Pairs of lease id and generation."""
+    bounds: list[bytes]
+    """The starts and ends of the ranges, in order. The last range may have no end."""
+
+    def answer(self, engine: Engine, meta: Meta) -> list[bool]:
+        found: list[bool] = []
+        seek_count = 0
+        for lease_id, generation in self.generations:
+            prefix, end = (keys.leased_keys_of(lease_id, generation + step) for step in (0, 1))
+            start, is_outside = b"", False
+            # One look-up for each range that has keys of the lease, however many keys that are.
+            while first := next(engine.scan(prefix + start, end), None):
+                seek_count += 1
+                position = bisect_right(self.bounds, first[0][len(prefix) :])
+                is_outside = position % 2 == 0
+                if is_outside or position == len(self.bounds):
+                    break
+                start = self.bounds[position]
+            found.append(is_outside)
+            seek_count += 1
+            if seek_count >= SEEKS_MAX:
+                break
+        return found
 
 
 class EndedRow(Fields):

@@ -1,3 +1,5 @@
+from bisect import bisect_right
+
 import pytest
 
 from kvstore.access.grants import EVERYTHING, RESERVED_PREFIXES, Grant, Rights, parse_grant, required_grant
@@ -115,3 +117,14 @@ def test_a_range_of_kept_keys_needs_their_feature() -> None:
 )
 def test_a_refusal_names_the_grant_that_would_do(kind: str, key: bytes, grant: str) -> None:
     assert required_grant(kind, key) == grant
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [[], ["write"], ["write a", "write ab", "write b", "read c"], ["write _", "etcd-write x", "cache c"]],
+)
+def test_the_bounds_of_writable_keys_agree_with_the_check_of_one_key(texts: list[str]) -> None:
+    rights = Rights(map(parse_grant, texts))
+    keys = [b"\x00", b"_", b"_a", b"_locks/a", b"_locks0", b"_cached/c/1", b"_cached/d/1", b"_etcd/{etcd}/x1"]
+    for key in (*keys, b"_etcd/{etcd}/y", b"a", b"ab", b"a\xff", b"b", b"c", b"\xff\xff"):
+        assert bisect_right(rights.write_bounds(), key) % 2 == rights.may_write(key), key

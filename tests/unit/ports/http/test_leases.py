@@ -12,7 +12,7 @@ from kvstore.node.leases.keepalive import HORIZON_MS
 from kvstore.runtime.promises import spawn
 from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
-from kvstore.store.leases.ops import Renewal
+from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from tests.support.api_node import ApiNode, Reply
 
 
@@ -164,7 +164,7 @@ def test_keepalives_of_one_turn_travel_together(node: ApiNode) -> None:
     grant(node, "10s", id="mine")
     node.router.calls.clear()
     leases = node.api.service.backend.leases
-    found = [spawn(leases.renew([b"mine"], node.runtime.now() + 5)) for _ in range(5)]
+    found = [spawn(leases.renew([(b"mine", ANY_GENERATION)], node.runtime.now() + 5)) for _ in range(5)]
     assert not node.router.calls
     node.runtime.turn()
     assert [each.result() for each in found] == [[Renewal(10_000, 10_000)]] * 5
