@@ -236,5 +236,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
 )
 
 
-def gather(stage: Stage) -> list[Caller]:
-    return [client for kind in KINDS for client in kind(stage)]
+def gather(stage: Stage, names: Sequence[str] | None = None) -> list[Caller]:
+    """The clients of the named kinds, by default of all."""
+    kinds = {kind.__name__: kind for kind in KINDS}
+    return [client for name in (kinds if names is None else names) for client in kinds[name](stage)]

@@ -69,6 +69,8 @@ ALL_FAULTS = tuple(sorted({*EVERYWHERE, *ALL_STAGED, *_OF_PROFILES} - {"fail_dis
     "fail_datasync",
 )
 """Names under which faults are counted."""
+OF_THE_SCENARIO = ("split", "join", "upgrade", "idle", "limp")
+"""What an `Aim` may name besides the faults of this module."""
 CALM_S = 2.5
 """How long a staged fault waits at most for the cluster to be healthy."""
 CLOSED_SHARE = 0.08
@@ -118,8 +120,16 @@ class Faults:
         self._dying = NodeId("")
         self.start = start
 
+    def keep_to(self, kinds: tuple[str, ...]) -> None:
+        """Inject only these kinds, instead of those that the seed has drawn."""
+        own = [kind for kind in kinds if kind.partition(":")[0] not in OF_THE_SCENARIO]
+        self.weights = {kind: own.count(kind) for kind in own}
+        self.profile = next((name for name, its in PROFILES.items() if {*its} & {*own}), "plain")
+        self.gap_s = GAPS_S[0]
+
     def begin(self) -> None:
-        self.world.after(0.5, self._next)
+        if self.weights:
+            self.world.after(0.5, self._next)
         self.world.after(MEND_S, self._mend)
 
     def _next(self) -> None:

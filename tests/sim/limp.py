@@ -28,12 +28,12 @@ ASK_AGAIN_S = 1.0
 class Limp:
     """Call `begin`, run the world until `is_over` or for `LIMP_S`, then call `end`."""
 
-    def __init__(self, faults: Faults, rng: Random) -> None:
+    def __init__(self, faults: Faults, rng: Random, manners: list[str]) -> None:
         self.faults = faults
         self.cluster = faults.cluster
         self.world = faults.world
         self.rng = rng
-        self.manner = rng.choice(MANNERS)
+        self.manner = rng.choice(manners)
         self.lame = self._choose_node()
         self._keys = {self.cluster.shard_of(key): key for key in (f"limp-{number}" for number in range(200))}
         self.waiting = set(self._keys)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.replication.replica import Replica
@@ -10,7 +10,7 @@ from kvstore.raft.invariants import InvariantViolated
 from kvstore.raft.messages import CONFIGURATION, Configuration
 from kvstore.raft.quorum import majority
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of, replica_id
-from kvstore.wal import Key
+from kvstore.wal import Key, Record, ShardCreated
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Process, SimCluster
@@ -95,11 +95,21 @@ class Membership:
         """Check each replica at the moments when the process adds and removes it."""
         remove, quarantine = process.node.host.remove, process.node.quarantine
         keep, on_tombstone = quarantine._keep, process.node.hosting._destroyed
+        write_down = process.node.host.write_down
 
         def added(replica: Replica) -> None:
             self._held.add((replica.shard, process.name))
-            if (replica.shard, replica.me) in self._ended:
-                failures.append(f"{replica.me} of shard {replica.shard} was destroyed, and is made again")
+            check_is_new(replica.shard, replica.me)
+
+        def written(records: list[Record], *more: Any, **how: Any) -> None:
+            for record in records:
+                if isinstance(record, ShardCreated):
+                    check_is_new(record.shard, replica_id(process.name, record.incarnation))
+            write_down(records, *more, **how)
+
+        def check_is_new(shard: ShardId, replica: ReplicaId) -> None:
+            if (shard, replica) in self._ended:
+                failures.append(f"{replica} of shard {shard} was destroyed, and is made again")
 
         def kept(key: Key, copy: QuarantinedReplica) -> None:
             self._held.add((key[0], process.name))
@@ -122,6 +132,7 @@ class Membership:
         process.before_add.append(added)
         quarantine._keep = kept  # type: ignore[method-assign]
         process.node.hosting._destroyed = destroyed  # type: ignore[method-assign]
+        process.node.host.write_down = written  # type: ignore[method-assign]
         process.node.host.remove = removed  # type: ignore[method-assign]
 
     def _retiring(self, replica: Replica) -> str | None:

@@ -10,10 +10,11 @@ from kvstore.node.watch.tail import Tail
 from kvstore.ports.etcd import status
 from kvstore.service.etcd.space import Space
 from kvstore.service.etcd.watches import Watch
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 
-@planted(0, "any replica answers a Range from its own state", port="etcd")
+@planted(0, "any replica answers a Range from its own state", aim=Aim("etcd"), sign="not linearizable")
 def etcd_ranges_are_stale() -> Iterator[None]:
     read = Space.read
     with patch.object(
@@ -22,13 +23,13 @@ def etcd_ranges_are_stale() -> Iterator[None]:
         yield
 
 
-@planted(0, "a write of unknown outcome is reported as not applied", port="etcd")
+@planted(0, "a write of unknown outcome is reported as not applied", aim=Aim("etcd"))
 def etcd_doubt_is_refusal() -> Iterator[None]:
     with patch.dict(status._BY_ERROR, {errors.OutcomeUnknown: status._BY_ERROR[errors.NotApplied]}):
         yield
 
 
-@planted(0, "a watch begins after its start revision", port="etcd")
+@planted(0, "a watch begins after its start revision", aim=Aim("etcd"), sign="^watch ")
 def etcd_watch_begins_late() -> Iterator[None]:
     begin = Watch.begin
 
@@ -39,7 +40,7 @@ def etcd_watch_begins_late() -> Iterator[None]:
         yield
 
 
-@planted(0, "a progress notice names the next revision, not the last one sent", port="etcd")
+@planted(0, "a progress notice names the next revision, not the last one sent", aim=Aim("etcd"))
 def etcd_progress_runs_ahead() -> Iterator[None]:
     with patch.object(Tail, "progress", lambda tail: tail.feed.revision + 1):
         yield

@@ -17,7 +17,12 @@ AT_ONCE = f"{TESTS}::test_events_and_the_answers_to_progress_requests_come_at_on
 SPLIT = f"{TESTS}::test_watches_and_leases_go_on_across_a_split"
 
 
-@planted(0, "an apply does not wake the feed of an etcd watch", shown_by=AT_ONCE)
+@planted(
+    0,
+    "an apply does not wake the feed of an etcd watch",
+    shown_by=AT_ONCE,
+    sign="told late|no progress|differ",
+)
 def etcd_watch_waits_for_a_tick() -> Iterator[None]:
     prompt_feed = Watches.prompt_feed
 
@@ -30,26 +35,41 @@ def etcd_watch_waits_for_a_tick() -> Iterator[None]:
         yield
 
 
-@planted(0, "a progress request lets a feed go on skipping the changes of other keys", shown_by=AT_ONCE)
+@planted(
+    0,
+    "a progress request lets a feed go on skipping the changes of other keys",
+    shown_by=AT_ONCE,
+    sign="told late|no progress|differ",
+)
 def etcd_progress_does_not_hurry() -> Iterator[None]:
     with patch.object(Feed, "hurry", Feed.wake):
         yield
 
 
-@planted(0, "an etcd watch stays with a sealed shard", shown_by=SPLIT)
+@planted(0, "an etcd watch stays with a sealed shard", shown_by=SPLIT, sign="told late|no progress|differ")
 def etcd_watch_stays_with_the_parent() -> Iterator[None]:
     with patch.object(Tail, "move", lambda tail: None):
         yield
 
 
-@planted(0, "a paused etcd watch resumes after the changes that it could not send", shown_by=SPLIT)
+@planted(
+    0,
+    "a paused etcd watch resumes after the changes that it could not send",
+    shown_by=SPLIT,
+    sign="told late|no progress|differ",
+)
 def etcd_watch_drops_what_is_backed_up() -> Iterator[None]:
     pause = Tail._pause
     with patch.object(Tail, "_pause", lambda tail, revision: pause(tail, revision + 1)):
         yield
 
 
-@planted(0, "an etcd lease expires like any other, with a revision for each key", shown_by=SPLIT)
+@planted(
+    0,
+    "an etcd lease expires like any other, with a revision for each key",
+    shown_by=SPLIT,
+    sign="told late|no progress|differ",
+)
 def etcd_lease_expires_key_by_key() -> Iterator[None]:
     with patch.object(expiry, "ETCD_TAG", b"{other}"):
         yield

@@ -15,6 +15,7 @@ TESTS = "tests/sim/test_etcd_writes.py::"
     23,
     "a write for etcd's clients is sent again without an identity",
     shown_by=TESTS + "test_a_put_that_its_leader_commits_but_never_answers_succeeds_once",
+    sign="twice",
 )
 def etcd_write_resent_without_identity() -> Iterator[None]:
     with patch.object(Identities, "take", lambda _: None), patch.object(Identities, "release"):

@@ -85,19 +85,19 @@ def incarnation_given_again() -> Iterator[None]:
         yield
 
 
-@planted(2, "a node is removed while shards still need it", shows_in_growth=True)
+@planted(2, "a node is removed while shards still need it")
 def removed_while_needed() -> Iterator[None]:
     with patch.object(removals, "is_free", lambda node, shards, statuses: True):
         yield
 
 
-@planted(20, "a node that has lost its disk comes back under its name", shows_in_growth=True)
+@planted(20, "a node that has lost its disk comes back under its name")
 def emptied_node_admitted() -> Iterator[None]:
     with patch.object(membership, "is_expected", lambda record: record.state != REMOVED):
         yield
 
 
-@planted(20, "the id of a removed node is reused", shows_in_growth=True)
+@planted(20, "the id of a removed node is reused")
 def id_given_again() -> Iterator[None]:
     held = membership.Membership._held
 

@@ -20,6 +20,7 @@ from kvstore.service.redis.snapshot import Snapshot
 from kvstore.service.redis.subscriptions import Subscriptions
 from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 TESTS = "tests/sim/test_through_redis.py::"
@@ -29,6 +30,7 @@ TESTS = "tests/sim/test_through_redis.py::"
     0,
     "a group is applied although a key that it read has changed",
     shown_by=TESTS + "test_a_slow_script_does_not_bring_back_a_key_that_has_expired",
+    sign="^wrong",
 )
 def redis_guards_ignored() -> Iterator[None]:
     with patch.object(apply, "_is_void", lambda batch, op: op.term != batch.term):
@@ -39,6 +41,7 @@ def redis_guards_ignored() -> Iterator[None]:
     0,
     "a group goes on, and is applied, in a later term",
     shown_by=TESTS + "test_a_script_of_an_earlier_term_runs_again_and_sees_what_came_between",
+    sign="^wrong",
 )
 def redis_term_not_checked() -> Iterator[None]:
     is_void = apply._is_void
@@ -54,7 +57,7 @@ def redis_term_not_checked() -> Iterator[None]:
         yield
 
 
-@planted(23, "no replies are kept, so a batch that is sent again runs again", port="redis")
+@planted(23, "no replies are kept, so a batch that is sent again runs again", aim=Aim("redis"))
 def redis_kept_replies_not_used() -> Iterator[None]:
     with patch.object(Sessions, "keep_decided"):
         yield
@@ -64,6 +67,7 @@ def redis_kept_replies_not_used() -> Iterator[None]:
     0,
     "a group without effects is answered without a read round",
     shown_by=TESTS + "test_a_script_that_only_reads_gets_no_old_value_from_a_deposed_leader",
+    sign="^wrong",
 )
 def redis_no_read_round() -> Iterator[None]:
     confirm = Leader._confirm
@@ -75,7 +79,9 @@ def redis_no_read_round() -> Iterator[None]:
         yield
 
 
-@planted(0, "any replica answers a reading batch from its own state", port="redis")
+@planted(
+    0, "any replica answers a reading batch from its own state", aim=Aim("redis"), sign="not linearizable"
+)
 def redis_reads_are_stale() -> Iterator[None]:
     read = runner.read
 
@@ -92,19 +98,19 @@ def redis_reads_are_stale() -> Iterator[None]:
         yield
 
 
-@planted(0, "EXEC runs although a watched key has changed", port="redis")
+@planted(0, "EXEC runs although a watched key has changed", aim=Aim("redis"), sign="not linearizable")
 def redis_watch_ignored() -> Iterator[None]:
     with patch.object(Snapshot, "has_changed", lambda *_: False):
         yield
 
 
-@planted(0, "a key is read until the store removes it", port="redis")
+@planted(0, "a key is read until the store removes it", aim=Aim("redis"), sign="after its deadline")
 def redis_overdue_key_is_read() -> Iterator[None]:
     with patch.object(Database, "find", lambda database, name: database.records.get(layout.key_of(name))):
         yield
 
 
-@planted(0, "a write of unknown outcome is reported as not applied", port="redis")
+@planted(0, "a write of unknown outcome is reported as not applied", aim=Aim("redis"))
 def redis_doubt_is_refusal() -> Iterator[None]:
     with patch.object(delivery, "OutcomeUnknown", errors.Unavailable):
         yield
@@ -114,13 +120,14 @@ def redis_doubt_is_refusal() -> Iterator[None]:
     0,
     "the wait of a closed connection still pops",
     shown_by=TESTS + "test_a_connection_that_is_closed_while_it_waits_takes_no_element",
+    sign="^wrong",
 )
 def redis_cancelled_wait_pops() -> Iterator[None]:
     with patch.object(delivery.Delivery, "end_wait"):
         yield
 
 
-@planted(0, "a killed script keeps its writes", port="redis")
+@planted(0, "a killed script keeps its writes", aim=Aim("redis"))
 def redis_killed_script_keeps_writes() -> Iterator[None]:
     reply_of = scripts._reply_of
 
@@ -131,7 +138,7 @@ def redis_killed_script_keeps_writes() -> Iterator[None]:
         yield
 
 
-@planted(0, "a node goes on using a script after SCRIPT FLUSH", port="redis")
+@planted(0, "a node goes on using a script after SCRIPT FLUSH", aim=Aim("redis"))
 def redis_flushed_script_stays_cached() -> Iterator[None]:
     find = script_store._Sources._find
 
@@ -144,7 +151,7 @@ def redis_flushed_script_stays_cached() -> Iterator[None]:
         yield
 
 
-@planted(0, "only the last message of a group is published", port="redis")
+@planted(0, "only the last message of a group is published", aim=Aim("redis"))
 def redis_messages_overwrite_each_other() -> Iterator[None]:
     all_writes = Overlay.all_writes
 
@@ -156,7 +163,9 @@ def redis_messages_overwrite_each_other() -> Iterator[None]:
         yield
 
 
-@planted(0, "a subscription begins after the revision at which it was confirmed", port="redis")
+@planted(
+    0, "a subscription begins after the revision at which it was confirmed", aim=Aim("redis"), sign="missed"
+)
 def redis_subscription_begins_late() -> Iterator[None]:
     present = Subscriptions.present
 

@@ -19,6 +19,7 @@ TESTS = "tests/sim/test_split_balancer.py"
     0,
     "a sealed shard is retired once a majority has its children",
     shown_by=f"{TESTS}::test_a_sealed_shard_stays_until_a_voter_that_was_down_has_its_children",
+    sign="the parent is gone",
 )
 def retired_at_a_majority() -> Iterator[None]:
     def leaders_only(shard: Any, shard_map: Any, observed: Any) -> str:
@@ -32,6 +33,7 @@ def retired_at_a_majority() -> Iterator[None]:
     0,
     "a node is removed once the shards of the start no longer need it",
     shown_by=f"{TESTS}::test_a_dead_node_is_not_removed_while_a_child_has_a_voter_there",
+    sign="n4 is removed, and shard 1",
 )
 def removals_keep_their_shards() -> Iterator[None]:
     start = Removals.start
@@ -49,6 +51,7 @@ def removals_keep_their_shards() -> Iterator[None]:
     0,
     "lowering the replication drops a live voter and keeps a dead one",
     shown_by=f"{TESTS}::test_a_voter_that_dies_while_the_replication_is_lowered_is_dropped",
+    sign="keeps the dead voter",
 )
 def live_voter_dropped() -> Iterator[None]:
     without_one = balancer._without_one

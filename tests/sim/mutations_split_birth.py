@@ -21,6 +21,7 @@ TESTS = "tests/sim/test_split_birth.py::"
     0,
     "a node that restarts with a sealed parent bears its children again",
     shown_by=TESTS + "test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_the_parent",
+    sign="has forgotten",
 )
 def child_born_at_every_start() -> Iterator[None]:
     bear = Births.bear
@@ -41,6 +42,7 @@ def child_born_at_every_start() -> Iterator[None]:
     0,
     "a child is born again on a node from which it was moved away",
     shown_by=TESTS + "test_a_child_that_was_moved_away_is_not_born_again",
+    sign="was destroyed, and is made again",
 )
 def child_born_after_its_tombstone() -> Iterator[None]:
     def is_not_hosted(self: Births, child: Any) -> bool:
@@ -54,6 +56,7 @@ def child_born_after_its_tombstone() -> Iterator[None]:
     0,
     "a child is born again after damage has erased it from the log",
     shown_by=TESTS + "test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again",
+    sign="has forgotten",
 )
 def child_born_after_log_damage() -> Iterator[None]:
     with patch.object(Births, "doubt", lambda self, replicas: None):
@@ -61,7 +64,10 @@ def child_born_after_log_damage() -> Iterator[None]:
 
 
 @planted(
-    0, "a child starts at index 0", shown_by=TESTS + "test_a_new_replica_of_a_child_gets_the_parents_keys"
+    0,
+    "a child starts at index 0",
+    shown_by=TESTS + "test_a_new_replica_of_a_child_gets_the_parents_keys",
+    sign="two states at index 0",
 )
 def child_starts_at_index_0() -> Iterator[None]:
     with patch.object(copier, "FIRST_INDEX", 0):
@@ -72,6 +78,7 @@ def child_starts_at_index_0() -> Iterator[None]:
     0,
     "a child starts in term 0",
     shown_by=TESTS + "test_a_late_copy_of_a_cache_put_does_not_undo_a_put_to_the_child",
+    sign="an old value is back",
 )
 def child_starts_in_term_0() -> Iterator[None]:
     finish = Copier.finish
@@ -91,6 +98,7 @@ def child_starts_in_term_0() -> Iterator[None]:
     0,
     "only a replica that applies the seal's entry has children",
     shown_by=TESTS + "test_a_voter_that_gets_the_seal_with_a_snapshot_has_children",
+    sign="the children have lost their majority",
 )
 def birth_only_by_the_entry() -> Iterator[None]:
     apply_slice, due = Replica.apply_slice, Births.due

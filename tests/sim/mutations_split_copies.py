@@ -22,7 +22,10 @@ def _following_only(is_copied: Callable[[bytes | None], bool]) -> AbstractContex
 
 
 @planted(
-    0, "the copy misses a write behind its cursor", shown_by=f"{_TESTS}::test_a_put_during_the_copy_is_kept"
+    0,
+    "the copy misses a write behind its cursor",
+    shown_by=f"{_TESTS}::test_a_put_during_the_copy_is_kept",
+    sign="a put is lost",
 )
 def copy_misses_a_write() -> Iterator[None]:
     with _following_only(lambda value: value is None):
@@ -33,6 +36,7 @@ def copy_misses_a_write() -> Iterator[None]:
     0,
     "the copy misses a deletion behind its cursor",
     shown_by=f"{_TESTS}::test_a_key_deleted_during_the_copy_stays_deleted",
+    sign="a deleted key is back",
 )
 def copy_misses_a_deletion() -> Iterator[None]:
     with _following_only(lambda value: value is not None):

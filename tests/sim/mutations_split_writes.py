@@ -21,6 +21,7 @@ TESTS = "tests/sim/test_split_writes.py::"
     23,
     "an op's index in its session counts within the child",
     shown_by=TESTS + "test_a_batch_whose_answer_is_lost_is_replayed_by_the_children",
+    sign="another op's result",
 )
 def indexes_count_within_the_child() -> Iterator[None]:
     cut, numbered = Part.cut, parts.numbered
@@ -42,6 +43,7 @@ def indexes_count_within_the_child() -> Iterator[None]:
     23,
     "a write that may have been applied is reported as not applied once it meets the seal",
     shown_by=TESTS + "test_writes_whose_answer_is_lost_stay_in_doubt_while_the_children_have_no_leader",
+    sign="reported as not applied",
 )
 def seal_ends_the_doubt() -> Iterator[None]:
     follow = Call.follow_split
@@ -59,6 +61,7 @@ def seal_ends_the_doubt() -> Iterator[None]:
     "a leader that has not applied the seal serves its cache under its lease",
     shown_by=TESTS
     + "test_a_leader_that_cannot_apply_the_seal_shows_no_cache_entry_that_a_child_has_replaced",
+    sign="an old entry",
 )
 def cached_under_the_lease_alone() -> Iterator[None]:
     at_leader = Router._at_leader

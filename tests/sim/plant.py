@@ -3,40 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, NamedTuple
+from contextlib import AbstractContextManager, contextmanager
+from typing import NamedTuple
+
+from tests.sim.aim import ANYTHING, Aim
 
 
 class Mutation(NamedTuple):
     name: str
     pitfall: int
     claim: str
-    plant: Callable[[], Any]
+    plant: Callable[[], AbstractContextManager[None]]
     """Returns the context manager within which the bug is active."""
-    shows_in_growth: bool = False
-    """The bug shows only when nodes are removed, so it is hunted with `growth.py`."""
+    aim: Aim = ANYTHING
+    """The runs in which seeds look for the bug. The seed that finds it is in `planted_seeds.json`."""
     shown_by: str = ""
-    """`FILE::NAME` of a test without arguments that fails with the bug, for a schedule that seeds rarely
-    reach."""
-    port: str = ""
-    """`etcd` or `redis`, if the bug is hunted with the clients of that port."""
+    """Instead of a seed: `FILE::NAME` of a test without arguments that fails with the bug."""
+    sign: str = ""
+    """A pattern that the verdict must contain, so that a failure for another reason is no find."""
 
 
 MUTATIONS: dict[str, Mutation] = {}
 
 
 def planted(
-    pitfall: int,
-    claim: str,
-    *,
-    shows_in_growth: bool = False,
-    shown_by: str = "",
-    port: str = "",
+    pitfall: int, claim: str, *, aim: Aim = ANYTHING, shown_by: str = "", sign: str = ""
 ) -> Callable[[Callable[[], Iterator[None]]], None]:
     def register(plant: Callable[[], Iterator[None]]) -> None:
         name = plant.__name__
-        MUTATIONS[name] = Mutation(
-            name, pitfall, claim, contextmanager(plant), shows_in_growth, shown_by, port
-        )
+        assert name not in MUTATIONS, f"two planted bugs are named {name}"
+        MUTATIONS[name] = Mutation(name, pitfall, claim, contextmanager(plant), aim, shown_by, sign)
 
     return register

@@ -17,6 +17,7 @@ from kvstore.raft.messages import NORMAL, AppendRequest
 from kvstore.runtime.protocols import Lane
 from kvstore.types import META_SHARD, LogIndex, NodeId
 from kvstore.wire import peer
+from tests.sim.aim import Aim
 from tests.sim.cluster import Process
 from tests.sim.faults import Faults
 
@@ -28,11 +29,11 @@ BACK_SHARE = 0.3
 
 
 class RollingUpgrade:
-    def __init__(self, faults: Faults, rng: Random) -> None:
+    def __init__(self, faults: Faults, rng: Random, aim: Aim) -> None:
         self._faults = faults
         self._cluster = faults.cluster
         self._rng = rng
-        self.is_on = rng.random() < SHARE
+        self.is_on = aim.has("upgrade", by_seed=rng.random() < SHARE)
         self._is_founded = self._upgrades_all = self._is_upgraded = False
         self._old_level = rng.randrange(SUPPORTED) if self.is_on else SUPPORTED
         if self.is_on:

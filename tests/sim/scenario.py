@@ -27,6 +27,7 @@ from kvstore.node.telemetry.raft_trace import Trace
 from kvstore.service import backup
 from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
+from tests.sim.aim import ANYTHING, Aim
 from tests.sim.backup_clients import SHORT_PIN_MS
 from tests.sim.births import watch_births
 from tests.sim.caller import Caller
@@ -38,7 +39,7 @@ from tests.sim.durability import Durability
 from tests.sim.faults import Faults
 from tests.sim.idle import Idle
 from tests.sim.invariants import ClusterInvariants
-from tests.sim.limp import LIMP_S, SETTLE_S, Limp
+from tests.sim.limp import LIMP_S, MANNERS, SETTLE_S, Limp
 from tests.sim.membership import unmet_placements
 from tests.sim.newcomer import Newcomer, was_removed
 from tests.sim.pace import DRIFT_MAX
@@ -91,7 +92,10 @@ class Outcome(msgspec.Struct):
 class Scenario:
     """`fault_s`: seconds of clients and faults together, before the healing. `raft_trace` receives a line for
     every Raft event of all nodes (docs/internals/trace.md). With `tablets_root`, tablets use RocksDB in that
-    real directory (`real_tablets.py`)."""
+    real directory (`real_tablets.py`).
+
+    `failures` is for the verdicts of checks. All else that fails a seed, such as an exception, goes to
+    `errors`, and does not count as finding a planted bug."""
 
     def __init__(
         self,
@@ -102,8 +106,11 @@ class Scenario:
         fault_s: float = FAULT_PHASE_S,
         raft_trace: IO[bytes] | None = None,
         tablets_root: str | None = None,
+        aim: Aim = ANYTHING,
     ) -> None:
         self.seed = seed
+        self.aim = aim
+        self._splits = aim.has("split", by_seed=splits_shards(seed))
         self.fault_s = fault_s
         self.rng = Random(f"{seed}/scenario")
         self.world = World(seed)
@@ -127,11 +134,15 @@ class Scenario:
         stage = self._make_stage()
         self.clients = self._make_clients(stage)
         self.failures: list[str] = []
+        self.errors: list[str] = []
         self.faults = Faults(self.cluster, Random(f"{seed}/faults"), self._start)
+        if aim.faults is not None:
+            self.faults.keep_to(aim.faults)
         self.faults.favourite = FAVOURITE
         self.changes = self._make_changes(Random(f"{seed}/changes")) if stage.splits else None
-        self.upgrade = RollingUpgrade(self.faults, Random(f"{seed}/renewal"))
+        self.upgrade = RollingUpgrade(self.faults, Random(f"{seed}/renewal"), aim)
         self.newcomer = Newcomer(self.cluster, Random(f"{seed}/newcomer"))
+        self.newcomer.is_on = aim.has("join", by_seed=self.newcomer.is_on)
         self.world.on_crash = self.faults.after_crash
         self.cluster.maintenance = _maintenance(Random(f"{seed}/keeper"), self.faults.profile)
         if Random(f"{seed}/trim").random() < 0.25:
@@ -156,16 +167,18 @@ class Scenario:
         history = Random(f"{self.seed}/history").choice((100_000, 100_000, 40))
         cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
         cluster.config = _config(cluster.config, Random(f"{self.seed}/config"))
-        if splits_shards(self.seed):
+        if self._splits:
             # These runs last longer and have more clients.
             cluster.think_s *= 2
         return cluster
 
     def _make_stage(self) -> Stage:
-        return Stage(self.cluster, self.history, splits=splits_shards(self.seed))
+        return Stage(
+            self.cluster, self.history, splits=self._splits, has_all_kinds=self.aim.clients is not None
+        )
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
-        return gather(stage)
+        return gather(stage, self.aim.clients)
 
     def _make_changes(self, rng: Random) -> ClusterChanges:
         return ClusterChanges(self.faults, rng, draw_goals(self.faults, rng))
@@ -206,7 +219,7 @@ class Scenario:
             with nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")):
                 self._run()
         except Exception as error:
-            self.failures.append(f"{type(error).__name__}: {error}")
+            self.errors.append(f"{type(error).__name__}: {error}")
             self._check_history()
             raise
         finally:
@@ -227,7 +240,8 @@ class Scenario:
         for client in self.clients:
             client.is_stopped = True
         idle = Idle(self.faults, Random(f"{self.seed}/idle"))
-        idle.begin()
+        if self.aim.has("idle", by_seed=True):
+            idle.begin()
         self.world.run_until(self.world.now + REST_S)
         self.failures += self.newcomer.check()
         self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
@@ -286,7 +300,7 @@ class Scenario:
     def _on_exit(self, process: Process, error: BaseException) -> None:
         """Handle a node that exited by itself. Only `Fatal` and `OSError` are acceptable reasons."""
         if not isinstance(error, Fatal | OSError):
-            self.failures.append(f"{process.name} stopped with {error!r}")
+            self.errors.append(f"{process.name} stopped with {error!r}")
         self.world.note(f"{process.name} exits: {error!r}")
         self.cluster.count("exits")
         if isinstance(error, WalPoisoned):
@@ -329,9 +343,11 @@ class Scenario:
     def _limp(self) -> None:
         """In some runs, add one permanent fault after healing (`limp.py`)."""
         rng = Random(f"{self.seed}/limp")
-        if self.failures or rng.random() >= LIMP_SHARE:
+        by_seed = rng.random() < LIMP_SHARE
+        manners = [each for each in MANNERS if self.aim.has(f"limp: {each}", by_seed=by_seed)]
+        if self.failures or self.errors or not manners:
             return
-        limp = Limp(self.faults, rng)
+        limp = Limp(self.faults, rng, manners)
         limp.begin()
         self.world.run_while(lambda: not limp.is_over(), LIMP_S + SETTLE_S, LOOK_S)
         failure = limp.failure()
@@ -359,7 +375,7 @@ class Scenario:
             self._compare_contents(shard)
         for name, process in self.cluster.processes.items():
             if finding := process.node.state_hashes.findings():
-                self.failures.append(f"{name} reports {finding}")
+                self.errors.append(f"{name} reports {finding}")
         self._check_logs()
         if self.changes is not None:
             self.world.run_while(lambda: bool(debris(self.cluster)), REST_S, LOOK_S)
@@ -411,7 +427,7 @@ class Scenario:
         acknowledged = sum(operation.outcome in ("ok", "conflict") for operation in operations)
         return Outcome(
             self.seed,
-            self.failures,
+            self.failures + self.errors,
             len(operations),
             acknowledged,
             self.faults.fired,

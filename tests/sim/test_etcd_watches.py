@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
-from tests.sim.mutations import MUTATIONS
-from tests.sim.mutations_etcd_watches import TESTS
-from tests.sim.planted import staged_test_of
 from tests.sim.script import Script
 from tests.sim.split_stages import hosted
 from tests.support.etcd_calls import LocalCall
@@ -99,10 +94,3 @@ def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -
     cluster.mend()
     cluster.run_until(lambda: all(revisions_of(each) == [revision] for each in patient), 12.0, "they go on")
     cluster.check()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name, each in MUTATIONS.items() if TESTS in each.shown_by])
-def test_a_planted_bug_is_found(name: str) -> None:
-    with MUTATIONS[name].plant(), pytest.raises(AssertionError, match=r"told late|no progress|differ"):
-        staged_test_of(MUTATIONS[name])()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
 from tests.support.etcd_calls import LocalCall
 
@@ -36,14 +33,6 @@ def test_a_put_that_its_leader_commits_but_never_answers_succeeds_once() -> None
     assert script.leader() in (N2, N3)
     assert result_of(script, start(script, "Range", key=b"a")).kvs[0].version == 2, "applied twice"
     script.check()
-
-
-def test_a_resend_without_an_identity_is_found() -> None:
-    with (
-        MUTATIONS["etcd_write_resent_without_identity"].plant(),
-        pytest.raises(AssertionError, match="twice"),
-    ):
-        test_a_put_that_its_leader_commits_but_never_answers_succeeds_once()
 
 
 def test_a_serializable_range_finds_a_revision_that_its_node_has_not_yet_heard_of() -> None:

@@ -1,38 +1,25 @@
-"""The simulator finds the planted bugs: a few by default, all of them in the long tests."""
+"""The simulator finds every planted bug, and only the verdict of a check counts as a find."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 
-from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import hunt, stage, staged_test_of
-from tests.sim.scenario import SHORT_FAULT_PHASE_S
+from kvstore.node.replication.host import Host
+from kvstore.node.txn.coordinator import Transactions
+from kvstore.store.machine import Machine
+from kvstore.wal import Wal
+from tests.sim.aim import Aim
+from tests.sim.bank import OPENING, Bank
+from tests.sim.mutations import MUTATIONS, Mutation
+from tests.sim.planted import recorded_seeds, replay
+from tests.sim.script import N3
+from tests.sim.verdicts import Accident, Verdict, staged_test_of, try_seed, try_staged
 
-SOON = (
-    "acknowledges_before_sync",
-    "applied_index_ahead_of_data",
-    "own_clock_in_state",
-    "sessions_ignored",
-    "sessions_lost_at_restart",
-)
-"""Bugs that the first few short seeds find. `python -m tests.sim.planted` prints the seed for each."""
-SEEDS = range(1, 201)
-
-
-@pytest.fixture(autouse=True)
-def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    with caplog.at_level(100):
-        yield
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", SOON)
-def test_planted_bug_is_found_soon(name: str) -> None:
-    found = hunt(MUTATIONS[name], range(1, 9), fault_s=SHORT_FAULT_PHASE_S)
-    assert found.seed is not None
+SEEDS = recorded_seeds()
 
 
 def test_every_pitfall_has_a_planted_bug() -> None:
@@ -48,22 +35,51 @@ def test_what_a_planted_bug_patches_is_there(name: str) -> None:
         assert not inspect.signature(staged_test_of(MUTATIONS[name])).parameters
 
 
-@pytest.mark.sim_long
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", MUTATIONS)
-def test_planted_bug_is_found_within_200_seeds(name: str) -> None:
-    assert (stage(MUTATIONS[name]) or hunt(MUTATIONS[name], SEEDS)).seed is not None
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.shown_by or name in SEEDS])
+def test_a_planted_bug_is_found(name: str) -> None:
+    found = replay(MUTATIONS[name], SEEDS.get(name, 1))
+    assert isinstance(found.result, Verdict), str(found)
 
 
-@pytest.mark.sim_long
-@pytest.mark.timeout(7200)
-def test_half_of_the_planted_bugs_show_without_invariants() -> None:
-    """Run seed after seed until half of the bugs have shown. Some never show from outside."""
-    hidden = dict(MUTATIONS)
-    for seed in SEEDS:
-        for name, mutation in list(hidden.items()):
-            if hunt(mutation, [seed], check_invariants=False).seed is not None:
-                del hidden[name]
-        if 2 * len(hidden) <= len(MUTATIONS):
-            return
-    pytest.fail(f"hidden from outside: {', '.join(hidden)}")
+# ---- what is no find
+
+
+def transfer() -> None:
+    bank = Bank()
+    answer = bank.transfer(N3)
+    bank.script.run(3.0)
+    assert answer.status == 200, "the transfer fails"
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
+
+
+def bug_that_patches(owner: type, method: str, replacement: object, sign: str = "") -> Mutation:
+    plant = partial(patch.object, owner, method, replacement)
+    aim = Aim(faults=(), clients=("transactions",), fault_s=1.0)
+    return Mutation("broken", 0, "", plant, aim, "tests/sim/test_planted.py::transfer", sign)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [(Machine, "apply"), (Wal, "append"), (Transactions, "_resend"), (Host, "no_such_method")],
+    ids=["on the loop", "in a thread", "in a coroutine", "when it is planted"],
+)
+def test_a_patch_that_merely_raises_is_not_found(owner: type, method: str) -> None:
+    bug = bug_that_patches(owner, method, lambda: None)
+    for result in (try_staged(bug), try_seed(bug, 2)):
+        assert isinstance(result, Accident)
+        assert result.text.startswith(("TypeError", "AttributeError"))
+
+
+def test_an_assert_of_the_node_is_no_verdict() -> None:
+    names: dict[str, object] = {}
+    exec(compile("def apply(*_, **__): assert False", inspect.getfile(Machine), "exec"), names)
+    result = try_staged(bug_that_patches(Machine, "apply", names["apply"]))
+    assert isinstance(result, Accident)
+    assert result.text.startswith("AssertionError")
+
+
+def test_an_assertion_of_the_staged_test_is_a_verdict_if_it_is_the_expected_one() -> None:
+    bug = bug_that_patches(Bank, "balances", lambda bank: [])
+    assert isinstance(try_staged(bug), Verdict)
+    assert isinstance(try_staged(bug._replace(sign="the transfer fails")), Accident)

@@ -23,7 +23,6 @@ from kvstore.store.restore.ops import PinHistory
 from kvstore.store.txn.ops import Decide, Prepare
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.at_rest import unrest
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, SHARD, Script
 from tests.sim.test_balancer import damage
 
@@ -339,21 +338,3 @@ def test_auto_splits_large_shards_until_they_are_small(monkeypatch: pytest.Monke
     script.run(12.0)
     assert progress(script)[:4] == (8, 8, True, [])
     assert script.values(N1, written) == written
-
-
-# ---- planted bugs --------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "reason"),
-    [
-        ("retired_at_a_majority", "the parent is gone"),
-        ("removals_keep_their_shards", "n4 is removed, and shard 1"),
-        ("live_voter_dropped", "keeps the dead voter"),
-    ],
-)
-def test_a_planted_bug_fails_its_test_for_the_right_reason(name: str, reason: str) -> None:
-    mutation = MUTATIONS[name]
-    with mutation.plant(), pytest.raises(AssertionError, match=reason):
-        globals()[mutation.shown_by.partition("::")[2]]()

@@ -23,7 +23,6 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
 from kvstore.wal.batch import nonce_of, parse, starts
 from kvstore.wal.segment import HEADER_BYTES, number_of
 from kvstore.wire import peer
-from tests.sim.mutations import MUTATIONS
 from tests.sim.rot import WAL
 from tests.sim.script import N1, N2, N3, SHARD, Script
 from tests.sim.split_stages import (
@@ -453,7 +452,8 @@ def test_a_child_that_was_moved_away_is_not_born_again() -> None:
         script.run(0.5)
         script.kill(source)
         script.restart(source)
-        script.run(3.0)
+        script.world.run_while(lambda: not script.violations, 3.0)
+        script.check()
         assert not script.exits
         assert script.replica(source).machine.seal is not None
     script.check()
@@ -540,24 +540,3 @@ def test_a_late_copy_of_a_cache_put_does_not_undo_a_put_to_the_child() -> None:
     assert script.ask(N1, "PUT", target, b"new").status == 200
     script.ask(N1, "PUT", target, b"old", identity)
     assert script.ask(N1, "GET", target).body == b"new", "an old value is back"
-
-
-# ---- the planted bugs
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "sign"),
-    [
-        ("child_born_after_its_tombstone", "is destroyed"),
-        ("child_born_at_every_start", "has forgotten"),
-        ("child_born_after_log_damage", "has forgotten"),
-        ("child_starts_at_index_0", "two states at index 0"),
-        ("child_starts_in_term_0", "an old value is back"),
-        ("birth_only_by_the_entry", "the children have lost their majority"),
-    ],
-)
-def test_a_planted_bug_is_found(name: str, sign: str) -> None:
-    mutation = MUTATIONS[name]
-    with mutation.plant(), pytest.raises(AssertionError, match=sign):
-        globals()[mutation.shown_by.partition("::")[2]]()

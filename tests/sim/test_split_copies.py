@@ -6,9 +6,6 @@ import pytest
 
 from tests.sim.__main__ import report, run_seed
 from tests.sim.from_one_node import FromOneNode
-from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import hunt, staged_test_of
-from tests.sim.scenario import SHORT_FAULT_PHASE_S
 from tests.sim.script import N1, N2, Script
 from tests.sim.split_stages import CHILDREN, copy_ahead, started
 
@@ -40,21 +37,6 @@ def test_a_key_deleted_during_the_copy_stays_deleted() -> None:
     script.wait_for_splits(2)
     assert script.values(N2, keys) == dict.fromkeys(keys), "a deleted key is back"
     script.check()
-
-
-@pytest.mark.parametrize(
-    ("bug", "sign"),
-    [("copy_misses_a_write", "a put is lost"), ("copy_misses_a_deletion", "a deleted key is back")],
-)
-def test_a_copy_that_misses_a_change_is_caught(bug: str, sign: str) -> None:
-    with MUTATIONS[bug].plant(), pytest.raises(AssertionError, match=sign):
-        staged_test_of(MUTATIONS[bug])()
-
-
-@pytest.mark.slow
-def test_a_random_seed_finds_a_copy_that_misses_a_write() -> None:
-    found = hunt(MUTATIONS["copy_misses_a_write"], (5, 1, 6), fault_s=SHORT_FAULT_PHASE_S)
-    assert "with a copy that differs from its parent" in found.sign
 
 
 @pytest.mark.slow

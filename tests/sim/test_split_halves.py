@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
-import pytest
 
 from kvstore.node.txn import resolver
 from kvstore.raft.messages import AppendRequest
@@ -19,8 +18,6 @@ from kvstore.store.results import OK
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import Decide, Prepare
 from kvstore.types import ShardId
-from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import staged_test_of
 from tests.sim.script import N1, N2, Script
 
 JSON = {"Content-Type": "application/json"}
@@ -162,20 +159,3 @@ def test_a_revoke_after_the_split_deletes_the_keys_in_both_halves_of_the_home_sh
     assert script.ask(N1, "DELETE", "/v1/leases/job").status == 200
     assert script.values(N1, keys) == dict.fromkeys(keys), "a key outlives its lease"
     script.check()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "reason"),
-    [
-        ("command_behind_seal_applied", "a write behind the seal is lost or doubled"),
-        ("seal_ignores_prepare", "sealed while a transaction is prepared"),
-        ("seal_ignores_pins", "the backup has lost its shard"),
-        ("heir_lacks_transactions", "half of a transaction"),
-        ("sessions_go_to_one_child", "a write was applied twice"),
-        ("own_registration_stays", "a key outlives its lease"),
-    ],
-)
-def test_each_planted_bug_fails_its_test_for_the_right_reason(name: str, reason: str) -> None:
-    with MUTATIONS[name].plant(), pytest.raises(AssertionError, match=reason):
-        staged_test_of(MUTATIONS[name])()

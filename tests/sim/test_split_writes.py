@@ -11,7 +11,6 @@ import pytest
 from kvstore.raft.messages import VoteRequest
 from kvstore.types import NodeId
 from kvstore.wire import peer
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Pending, Script
 
 KEYS = [f"k{number}" for number in range(8)]
@@ -110,20 +109,6 @@ def test_a_leader_that_cannot_apply_the_seal_shows_no_cache_entry_that_a_child_h
         assert script.ask(N1, "GET", entry, b"", {"KV-Timeout": "200ms"}).body != b"old", (
             "an old entry is shown"
         )
-
-
-@pytest.mark.parametrize(
-    ("bug", "reason"),
-    [
-        ("indexes_count_within_the_child", "another op's result"),
-        ("seal_ends_the_doubt", "reported as not applied"),
-        ("cached_under_the_lease_alone", "an old entry"),
-    ],
-)
-def test_the_planted_bug_is_found(bug: str, reason: str) -> None:
-    mutation = MUTATIONS[bug]
-    with mutation.plant(), pytest.raises(AssertionError, match=reason):
-        globals()[mutation.shown_by.partition("::")[2]]()
 
 
 def test_waiting_reads_and_lock_waiters_keep_their_place_through_two_splits() -> None:

@@ -3,8 +3,6 @@
 import pytest
 
 from tests.sim.__main__ import report, run_seed
-from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import hunt
 from tests.sim.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.through_etcd import ThroughEtcd
 
@@ -21,12 +19,3 @@ def test_histories_of_the_etcd_port_pass_the_checkers(seed, fault_s):
     outcome = run_seed(seed, fault_s, kind=ThroughEtcd)
     assert not outcome.failures, report(outcome, fault_s) + " --etcd"
     assert outcome.counts["etcd_events"] > 10, "hardly anything was written and watched"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "sign"), [("etcd_ranges_are_stale", "not linearizable"), ("etcd_watch_begins_late", "watch ")]
-)
-def test_the_checkers_find_a_planted_bug_of_the_port(name, sign):
-    found = hunt(MUTATIONS[name], range(2, 9), check_invariants=False, fault_s=SHORT_FAULT_PHASE_S)
-    assert found.outside_sign.startswith(sign)

@@ -5,8 +5,6 @@ from random import Random
 import pytest
 
 from tests.sim.__main__ import report, run_seed
-from tests.sim.mutations import MUTATIONS
-from tests.sim.planted import hunt, stage
 from tests.sim.redis_link import Link
 from tests.sim.redis_stages import NIL, RedisScript, bulk, multi
 from tests.sim.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
@@ -26,26 +24,6 @@ def test_histories_of_the_redis_port_pass_the_checkers(seed, fault_s):
     outcome = run_seed(seed, fault_s, kind=ThroughRedis)
     assert not outcome.failures, report(outcome, fault_s) + " --redis"
     assert outcome.counts["redis_get_ok"] > 10, "hardly anything was read"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "sign"),
-    [
-        ("redis_reads_are_stale", "not linearizable"),
-        ("redis_watch_ignored", "not linearizable"),
-        ("redis_overdue_key_is_read", "after its deadline"),
-        ("redis_subscription_begins_late", "missed"),
-    ],
-)
-def test_the_checkers_find_a_planted_bug_of_the_port(name, sign):
-    found = hunt(MUTATIONS[name], range(2, 12), check_invariants=False, fault_s=SHORT_FAULT_PHASE_S)
-    assert sign in found.outside_sign
-
-
-@pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if "through_redis" in bug.shown_by])
-def test_a_staged_test_finds_its_planted_bug(name):
-    assert stage(MUTATIONS[name]).sign.startswith("AssertionError: wrong")
 
 
 def slow_once(script: RedisScript, answer_number: int, delay_s: float) -> None:
