@@ -17,6 +17,7 @@ from contextlib import nullcontext
 from functools import partial
 from tempfile import TemporaryDirectory
 
+from tests.sim.bad_day.scenario import BadDay
 from tests.sim.cluster_changes import splits_shards
 from tests.sim.coverage import Coverage
 from tests.sim.from_one_node import FromOneNode
@@ -25,7 +26,12 @@ from tests.sim.through_etcd import ThroughEtcd
 from tests.sim.through_redis import ThroughRedis
 from tests.sim.world import World
 
-KINDS: dict[str, type[Scenario]] = {"from-one-node": FromOneNode, "etcd": ThroughEtcd, "redis": ThroughRedis}
+KINDS: dict[str, type[Scenario]] = {
+    "from-one-node": FromOneNode,
+    "etcd": ThroughEtcd,
+    "redis": ThroughRedis,
+    "bad-day": BadDay,
+}
 """By the flag that chooses them."""
 
 
@@ -51,6 +57,7 @@ def main() -> int:
     )
     kinds.add_argument("--etcd", action="store_true", help="clients of the etcd port, see through_etcd.py")
     kinds.add_argument("--redis", action="store_true", help="clients of the Redis port, see through_redis.py")
+    kinds.add_argument("--bad-day", action="store_true", help="a majority is lost, see bad_day/scenario.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",

@@ -184,7 +184,8 @@ class Process:
         """Connect to another node, if this node knows its current address."""
         link, heard = (self.name, other.name), self.node.address_of(other.name)
         is_found = other.place in (self._seeds.get(other.name), heard and heard.peer)
-        if not is_found or other.node.cluster_map.has_removed(self.name):
+        is_closed = self.cluster.world.now < self.cluster.network.closed_until.get(link, 0.0)
+        if is_closed or not is_found or other.node.cluster_map.has_removed(self.name):
             self.cluster.network.astray.add(link)
             return
         self.cluster.network.astray.discard(link)
@@ -399,6 +400,17 @@ class SimCluster:
             except (Crashed, Exception):  # noqa: BLE001 - the process is dead, so its errors do not matter
                 self.count("work_torn")
         files.on_step = None
+
+    def reset_links(self, one: NodeId, other: NodeId, down_s: float) -> None:
+        """Reset the connections between two nodes, as TCP does. Both dial again after `down_s`."""
+
+        def dial(source: NodeId, target: NodeId) -> None:
+            if source in self.processes and target in self.processes:
+                self.processes[source].runtime.call_soon(self.processes[source].dial, self.processes[target])
+
+        for link in ((one, other), (other, one)):
+            self.network.reset(*link, down_s)
+            self.world.after(down_s, dial, *link)
 
     def declare_lost(self, name: NodeId) -> None:
         """Declare the replicas that are missing from a stopped node's data directory lost, as an operator."""

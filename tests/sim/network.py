@@ -1,7 +1,8 @@
-"""A seeded network: every frame may be delayed, lost, repeated or overtaken; links may be cut one way."""
+"""A seeded network: every frame may be delayed, lost, repeated or overtaken; links may be cut or reset."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 
@@ -37,7 +38,11 @@ class Network:
         self.cut: set[tuple[NodeId, NodeId]] = set()
         """Directed links on which nothing arrives."""
         self.astray: set[tuple[NodeId, NodeId]] = set()
-        """Directed links that are down because the source has a wrong address for the target."""
+        """Directed links that are down because the source has a wrong address for the target, or has not
+        dialled it since a reset."""
+        self.closed_until: dict[tuple[NodeId, NodeId], float] = {}
+        """For each directed link that was reset: the time before which it cannot be dialled."""
+        self._resets: Counter[tuple[NodeId, NodeId]] = Counter()
         self.stuck: set[tuple[NodeId, NodeId, Lane]] = set()
         """Single connections that hang, while others between the same nodes do not."""
         self.delays: dict[tuple[NodeId, NodeId], float] = {}
@@ -72,12 +77,20 @@ class Network:
             self.counts["lost"] += 1
             return True
         arrival = self._arrival(source, target, lane)
-        self._world.at(arrival, self._deliver, source, target, lane, frame)
+        resets = self._resets.get((source, target), 0)
+        self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
         if faults.repeat and rng.random() < faults.repeat:
             self.counts["repeated"] += 1
             arrival += rng.uniform(0, faults.repeat_within_s)
-            self._world.at(arrival, self._deliver, source, target, lane, frame)
+            self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
         return True
+
+    def reset(self, source: NodeId, target: NodeId, down_s: float) -> None:
+        """Lose what is in flight on a link, and take it down until its source dials again."""
+        link = source, target
+        self._resets[link] += 1
+        self.astray.add(link)
+        self.closed_until[link] = self._world.now + down_s
 
     def reconnect(self) -> None:
         """Remove all cuts, hung connections and extra delays."""
@@ -103,6 +116,10 @@ class Network:
     def inject(self, source: NodeId, target: NodeId, message: peer.PeerMessage) -> None:
         """Deliver a message that was held back, now."""
         self._deliver(source, target, Lane.CONTROL, peer.encode([message]))
+
+    def _arrive(self, resets: int, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
+        if resets == self._resets.get((source, target), 0):
+            self._deliver(source, target, lane, frame)
 
     def _deliver(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
         if self._is_cut(source, target, lane):
