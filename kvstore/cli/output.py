@@ -34,11 +34,19 @@ def prepare() -> None:
 
     A closed stream is reopened on /dev/null, so that no socket gets its descriptor. stdin is then opened for
     writing and stdout for reading, so that using them still fails. Characters that stdout's encoding lacks
-    are escaped."""
+    are escaped.
+
+    stdout is buffered even with PYTHONUNBUFFERED. An unbuffered write may write only a part, on a full disk
+    or after a signal, and says so only by its result. `click.echo` flushes anyway."""
     for name, other_way in (("stdin", os.O_WRONLY), ("stdout", os.O_RDONLY), ("stderr", os.O_WRONLY)):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, other_way), "r" if name == "stdin" else "w"))
     if isinstance(sys.stdout, io.TextIOWrapper):
+        if isinstance(sys.stdout.buffer, io.RawIOBase):
+            encoding = sys.stdout.encoding
+            sys.stdout = io.TextIOWrapper(
+                io.BufferedWriter(sys.stdout.detach()), encoding, line_buffering=True
+            )
         sys.stdout.reconfigure(errors="backslashreplace")
 
 

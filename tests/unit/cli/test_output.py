@@ -1,4 +1,9 @@
 import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -95,3 +100,17 @@ def test_a_value_is_exact_in_json_in_a_pipe_and_with_raw(run: Run, monkeypatch: 
 def test_text_keeps_its_lines_and_a_cell_has_one() -> None:
     assert output.escaped("a\tb\r\nü\u00a0\n") == "a\tb\r\nü\u00a0\n"
     assert output.cell({"a\n": ["b\n"]}) == r"a\n=b\n"
+
+
+@pytest.mark.parametrize("command", ["get large", "export", "ls -o jsonl", "backup create -"])
+def test_output_that_does_not_fit_is_a_failure_also_without_buffers(
+    run: Run, cluster: LiveCluster, tmp_path: Path, command: str
+) -> None:
+    """The limit on the file's size makes a write short, as a full disk does. It would cut cached bytecode
+    too, hence -B."""
+    assert run("put", "large", "-", stdin=os.urandom(100_000)).exit_code == 0
+    variables = os.environ | {"PYTHONUNBUFFERED": "1", "KVCTL_ENDPOINTS": cluster.endpoints[0]}
+    with open(tmp_path / "out", "wb") as file:
+        script = f'ulimit -f 64; exec "$0" -B -m kvstore.cli {command}'
+        done = subprocess.run(["sh", "-c", script, sys.executable], env=variables, stdout=file, stderr=PIPE)
+    assert (done.returncode, b"File too large" in done.stderr) == (1, True), done.stderr
