@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import shlex
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
@@ -16,10 +15,11 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, LazyGroup, Root, global_options, pass_settings
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings, text_of
+from kvstore.cli.shell.words import split
 
 ENDS = ("exit", "quit")
 _OPERATOR = re.compile(r"\A(2?>|[|<&;])|(?<!\\);\Z")
-_BARE_JSON = re.compile(r'[{\[]+[^\\\']*"')
+_BARE_JSON = re.compile(r'[{\[][^\\\'"]*+"')
 _NOT_IN_SHELL = ("shell", "demo", "completion")
 _HELP = "Type kvctl's commands without `kvctl`. `help COMMAND` explains one; `exit` ends the shell."
 
@@ -130,16 +130,13 @@ def _run(root: Root, settings: Settings, line: str) -> int | None:
 def words_of(line: str) -> list[str]:
     """Splits a line at spaces outside of quotes. Raises UsageError for an open quote, and for text that the
     user hardly meant as it would be stored."""
-    words, rest = [], io.StringIO(line)
-    lexer = shlex.shlex(rest, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
-    while (ahead := line[rest.tell() :].lstrip()) and not ahead.startswith("#"):
-        start = rest.tell()
-        try:
-            words.append(next(lexer))
-        except ValueError as error:
-            raise click.UsageError(f"the line is incomplete: {str(error).lower()}") from None
-        typed = line[start : rest.tell()].strip()
+    words = []
+    for text, typed, lacks in split(line):
+        if typed.startswith("#"):
+            break
+        if lacks:
+            raise click.UsageError(f"the line is incomplete: {lacks}")
+        words.append(text)
         if _OPERATOR.search(typed):
             raise click.UsageError("this shell has no pipes, redirections or lists: quote | < > & and ;")
         if _BARE_JSON.match(typed):

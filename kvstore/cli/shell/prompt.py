@@ -52,10 +52,11 @@ class _Completer(Completer):
 
 class _FileHistory(FileHistory):
     def store_string(self, string: str) -> None:
-        if not string.startswith(" "):
+        # Pasted text may have several lines.
+        if kept := "\n".join(line for line in string.split("\n") if not line.startswith(" ")):
             # A full disk must not keep an operator from typing commands.
             with suppress(OSError):
-                super().store_string(string)
+                super().store_string(kept)
 
 
 def _history() -> History:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -11,6 +9,7 @@ import click
 from click.shell_completion import ShellComplete
 
 from kvstore.cli.global_settings import Settings
+from kvstore.cli.shell.words import split
 from kvstore.errors import KvError
 from kvstore.reserved import prefix_end
 
@@ -24,19 +23,8 @@ PAGE_S = 1.0
 
 def last_word(text: str) -> tuple[list[str], str, str]:
     """Returns the finished words, and the unfinished one both without and with its quotes."""
-    words: list[str] = []
-    rest = io.StringIO(text + _CURSOR)
-    lexer = shlex.shlex(rest, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
-    while True:
-        typed = text[rest.tell() :].lstrip(lexer.whitespace)
-        try:
-            word = next(lexer)
-        except ValueError:
-            word = lexer.token  # its quote is still open
-        if word.endswith(_CURSOR):
-            return words, word.removesuffix(_CURSOR), typed
-        words.append(word)
+    *words, last = split(text + _CURSOR)
+    return [word.text for word in words], last.text.removesuffix(_CURSOR), last.typed.removesuffix(_CURSOR)
 
 
 def suggestions(root: click.Group, settings: Settings, words: list[str], begun: str) -> list[tuple[str, str]]:

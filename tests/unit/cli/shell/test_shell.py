@@ -136,6 +136,7 @@ def test_the_prompt_on_a_terminal(cluster: LiveCluster, tmp_path: Path) -> None:
         type_until(b"watch --prefix my --snapshot\r", b"first-value")
         type_until(b"\x03", prompt)
         type_until(b" incr hidden 41\r", b"700041", prompt)
+        type_until(b"\x1b[200~get 'my key'\n incr hidden 1\x1b[201~\r", b"700042", prompt)
         os.write(master, b"\x04")
         assert process.wait() == 0
     finally:
