@@ -4,7 +4,8 @@ The level is one number for the cluster and never decreases (`meta/upgrade.py` r
 supports a level can read everything that the level allows, so nodes can be upgraded or downgraded one by one.
 `Host.post`, `Host.propose` and `LogWriter.add` refuse anything above the current level.
 
-Ops and queries declare their own level. Add each new peer message, log record or meta shard key to `LEVELS`.
+Ops and queries declare their own level. Add each new peer message, log record, meta shard key or setting to
+`LEVELS`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class Level(NamedTuple):
     """Prefixes of meta shard keys."""
     reserved: tuple[bytes, ...] = ()
     """Key prefixes that become reserved, so no user key may have them."""
+    settings: tuple[str, ...] = ()
+    """Settings, or whole sections, that an earlier release would refuse in its cluster.yaml."""
 
 
 LEVELS: Final = (
@@ -131,6 +134,23 @@ LEVELS: Final = (
         queries=queries.names_of_level(2),
         meta_keys=(SPLITS_KEY,),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),
+        settings=(
+            "etcd",
+            "redis",
+            "limits.answer_bytes_max",
+            "limits.answers_bytes_max",
+            "limits.body_objects_max",
+            "limits.caches_max",
+            "limits.check_bytes_max",
+            "limits.check_counters_max",
+            "limits.check_patterns_max",
+            "limits.checks_max",
+            "limits.document_depth_max",
+            "limits.documents_bytes_max",
+            "limits.evaluation_bytes_max",
+            "limits.experiments_max",
+            "limits.policies_max",
+        ),
     ),
     Level(
         release="0.4.0",
@@ -140,6 +160,8 @@ LEVELS: Final = (
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
+SPLITS_LEVEL: Final = 2
+"""The level that has splits, and `shards: auto`."""
 ETCD_LEVEL: Final = 2
 """The level that has etcd's key space, and the address of the etcd port in a node's record."""
 REDIS_LEVEL: Final = 2

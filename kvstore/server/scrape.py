@@ -44,7 +44,7 @@ def scraper(
         for port, left_s in certificates.seconds_left().items():
             metrics.certificate_expires_seconds.of(port).value = left_s
         metrics.disk_full.of().value = node.router.is_read_only
-        metrics.raft_leader_changes.of().value = node.role_changes
+        metrics.raft_leader_changes.of().value = node.host.leader_changes
         metrics.peer_frames_dropped.of("all").value = links.counters.frames_dropped
         for peer, seconds in node.heartbeats.round_trip_seconds.items():
             metrics.peer_round_trip_seconds.show(seconds, peer)

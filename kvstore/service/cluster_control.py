@@ -92,7 +92,7 @@ class ClusterControl:
             JOINING,
         )
         await membership.admit(node, record, deadline)
-        return AddedNodeRow(node, JOINING, command, self._node.welcome())
+        return AddedNodeRow(node, JOINING, command, self._node.welcome(body.feature_level))
 
     def _join_command(self, node: NodeId) -> str:
         tls, address = self._node.config.tls, self._view.client_address(self._view.me)

@@ -20,8 +20,9 @@ from chaos.targets.local import free_ports
 from kvstore import __version__
 from kvstore.apps import Experiments, SharedCache
 from kvstore.client import Client
-from kvstore.config import split_address
-from kvstore.node.meta.joining import certificate_files
+from kvstore.config import Config, split_address
+from kvstore.config.settings import SECTIONS
+from kvstore.node.meta.joining import certificate_files, settings_for
 from tests.support.busy_cluster import WRITES, BusyCluster, busy
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
@@ -31,6 +32,7 @@ from tests.support.redis_nodes import wait_until_answering
 PROJECT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE = "2f8004d"
 SECOND_RELEASE = "e2f4ddf"
+THIRD_RELEASE = "097fbee5"
 WRITES_BETWEEN = 200
 WAIT_S_MAX = 5.0
 """Allows for an election, and a few retries by the caller."""
@@ -153,11 +155,12 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
     await asyncio.to_thread(use_all_that_is_new, cluster)
 
 
-async def test_a_cluster_of_the_second_release_is_renewed_and_taken_back_under_load(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+@pytest.mark.parametrize(("revision", "release"), [(SECOND_RELEASE, "0.2.0"), (THIRD_RELEASE, "0.3.0")])
+async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, revision: str, release: str
 ) -> None:
     with LocalCluster(tmp_path, shards=4) as cluster:
-        releases = Releases(cluster, released(SECOND_RELEASE, tmp_path_factory.mktemp("release")))
+        releases = Releases(cluster, released(revision, tmp_path_factory.mktemp("release")))
         releases.take_back(*cluster.names)
         cluster.start()
         await asyncio.to_thread(cluster.wait_until_served, 60)
@@ -177,7 +180,40 @@ async def test_a_cluster_of_the_second_release_is_renewed_and_taken_back_under_l
         logs = "".join(map(cluster.log, cluster.names))
         assert not re.search("malformed|Traceback|the state on", logs)
         refused = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", asked="n1")
-        assert (refused.returncode, "n2 runs release 0.2.0" in refused.stderr) == (7, True)
+        assert (refused.returncode, f"n2 runs release {release}" in refused.stderr) == (7, True)
+
+
+@pytest.mark.parametrize(("level", "revision"), [(1, SECOND_RELEASE), (2, THIRD_RELEASE)])
+def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
+    tmp_path: Path, level: int, revision: str
+) -> None:
+    listing = "from kvstore.config.settings import *; print(*(each[0] for each in describe_settings()))"
+    known = subprocess.check_output(
+        [sys.executable, "-c", listing], cwd=released(revision, tmp_path), text=True
+    )
+    # No value is its default, so that all are sent.
+    sections = {name: kind(**dict.fromkeys(kind.__struct_fields__, -1)) for name, kind in SECTIONS.items()}
+    sent = settings_for(Config("c", (), has_auto_shards=True, **sections), level)
+    assert {f"{section}.{name}" for section in SECTIONS for name in sent.get(section, ())} == {*known.split()}
+    assert sent["shards"] == (16 if level == 1 else "auto")
+
+
+def test_a_node_of_the_second_release_joins_through_a_member_with_a_later_setting(tmp_path: Path) -> None:
+    second = {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
+    with served_cluster(tmp_path, nodes=1, shards=1, environment=second) as cluster:
+        cluster.stop("n1")
+        cluster.node_environment["n1"] = {"PYTHONPATH": str(PROJECT), "KVSTORE_ETCD_TXN_OPS_MAX": "500"}
+        cluster.start()
+        cluster.wait_until_served(60)
+        newcomer = cluster.join()
+
+        def is_member() -> bool:
+            assert cluster.is_running(newcomer), cluster.log(newcomer)
+            rows = cluster.get("n1", "/v1/nodes")["nodes"]
+            return any((row["id"], row["state"]) == (newcomer, "member") for row in rows)
+
+        cluster.wait_until(is_member, 60, "the node has not joined")
+        assert "does not know the setting etcd" in cluster.log("n1")
 
 
 def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: Path) -> None:

@@ -174,6 +174,11 @@ class ClusterMap:
         """Like `present`, but without nodes that were added and never started."""
         return [node for node in self.present() if not is_expected(self.nodes[node])]
 
+    def never_started(self) -> set[NodeId]:
+        """Return the nodes that have not reported a first start, and are meant to hold no replica."""
+        joining = {node for node, record in self.nodes.items() if record.state == JOINING}
+        return joining.difference(*(placement.nodes for placement in self.desired_placements.values()))
+
     def has_removed(self, node: NodeId) -> bool:
         return node in self.nodes and self.nodes[node].state == REMOVED
 

@@ -26,6 +26,7 @@ from kvstore.node.boot.identity import (
     decode_identity,
     refuse_removed,
 )
+from kvstore.node.features import LEVELS, SPLITS_LEVEL
 from kvstore.node.meta import follower
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
@@ -57,17 +58,30 @@ _decode = msgspec.msgpack.Decoder(Welcome).decode
 
 
 def welcome(
-    config: Config, identity: DirectoryIdentity, addresses: Addresses, cluster_map: ClusterMap
+    config: Config, identity: DirectoryIdentity, addresses: Addresses, cluster_map: ClusterMap, supported: int
 ) -> bytes:
     """Encode the `Welcome` for a new member. `config` is the answering member's effective configuration,
-    which has the founding shards and replication. The present ones are in `cluster_map`."""
+    which has the founding shards and replication. The present ones are in `cluster_map`. `supported` is the
+    highest feature level of the new member's release."""
     assert identity.accepted is not None, "a member knows its plan"
-    settings = as_tree(config)
+    settings = settings_for(config, supported)
     others = [node for node in cluster_map.running() if cluster_map.nodes[node].state != DEAD]
     settings["nodes"] = [_seed(node, cluster_map, addresses) for node in others]
     return _encode(
         Welcome(identity.accepted, identity.founded, addresses.all(), follower.packed(cluster_map), settings)
     )
+
+
+def settings_for(config: Config, supported: int) -> dict[str, Any]:
+    """The settings without those that a release with this highest feature level does not know."""
+    settings = as_tree(config)
+    if supported < SPLITS_LEVEL:
+        settings["shards"] = config.shards
+    for path in (path for level in LEVELS[supported + 1 :] for path in level.settings):
+        section, _, name = path.partition(".")
+        if (settings.get(section, {}).pop(name, None) if name else settings.pop(section, None)) is not None:
+            log.warning("a joining node does not know the setting %s: set it there after its upgrade", path)
+    return settings
 
 
 def _seed(node: Any, cluster_map: ClusterMap, addresses: Addresses) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from kvstore.errors import NotUpgradable
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import LEVELS
+from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status
@@ -34,7 +35,15 @@ NAMED_MAX = 20
 
 
 class Upgrade:
-    def __init__(self, host: Host, directory: DataDirectory, status: Status, records: MetaRecords) -> None:
+    def __init__(
+        self,
+        host: Host,
+        directory: DataDirectory,
+        status: Status,
+        records: MetaRecords,
+        cluster_map: ClusterMap,
+    ) -> None:
+        self._map = cluster_map
         self._host = host
         self._features = host.features
         self._directory = directory
@@ -101,7 +110,8 @@ class Upgrade:
             for node, status in sorted(statuses.items())
             if status.supported < level
         }
-        silent = [node for node in sorted(self._host.peers) if node not in statuses]
+        # A node whose join has failed holds nothing. If it starts later, the handshake checks its release.
+        silent = sorted(set(self._host.peers) - statuses.keys() - self._map.never_started())
         if too_old or silent:
             raise _refusal(level, too_old, silent)
 

@@ -308,11 +308,11 @@ class TestAddresses:
         assert node.client_address(NodeId("n9")) is None
 
 
-def test_every_role_change_is_counted(script: Script) -> None:
-    before = {name: script.process(name).node.role_changes for name in (N1, N2)}
+def test_every_replica_counts_a_change_of_leader_once(script: Script) -> None:
+    hosts = [script.process(name).node.host for name in (N1, N2, N3)]
+    before = [host.leader_changes for host in hosts]
     script.lead(N2)
-    after = {name: script.process(name).node.role_changes for name in (N1, N2)}
-    assert (after[N1] - before[N1], after[N2] - before[N2]) == (1, 1)
+    assert [host.leader_changes - count for host, count in zip(hosts, before, strict=True)] == [1, 1, 1]
 
 
 def test_a_node_that_lost_its_whole_log_holds_nothing_back_from_the_others(script: Script) -> None:

@@ -13,7 +13,7 @@ from kvstore import __version__
 from kvstore.access.directory import EMPTY, ON, encode
 from kvstore.access.tokens import hash_of
 from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
-from kvstore.node.features import ACCESS_KEY
+from kvstore.node.features import ACCESS_KEY, SUPPORTED
 from kvstore.node.node import Node
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId
@@ -217,3 +217,17 @@ def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(
     old.run(3.0)
     assert not pending.is_done or pending.status != 409
     assert levels(old) == [1, 1, 1]
+
+
+def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = 1
+    script.start()
+    for name in (N1, N2, N3):
+        upgrade_node(script, name, SUPPORTED)
+    said = {"id": "n4", "directory": "ab" * 16, "client": "10.0.0.4:7400", "peer": "10.0.0.4:7500"}
+    said |= {"release": "0.2.0", "feature_level": 1, "host": "h4"}
+    assert script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said)).status == 201
+    script.run(1.0)
+    assert upgrade(script) == (200, {"feature_level": SUPPORTED})
