@@ -76,7 +76,7 @@ def retries_run_again() -> None:
     from kvstore.store import apply, results
 
     def resume(batch: Any, session: Any, identity: Any, ops: list[Any], earlier: Any) -> Any:
-        return results.CommandResult(False, apply.apply_ops(batch, ops))
+        return results.CommandResult(False, (yield from apply.apply_ops(batch, ops)))
 
     replace(apply, "_resume", resume)
 
@@ -123,9 +123,9 @@ def states_differ() -> None:
 
     finish_entry = WriteBatch.finish_entry
 
-    def finish_with_pid(batch: Any, index: int, term: int) -> None:
+    def finish_with_pid(batch: Any, index: int, term: int) -> Any:
         batch.writes[b"~pid"] = b"%d" % os.getpid()
-        finish_entry(batch, index, term)
+        return finish_entry(batch, index, term)
 
     replace(WriteBatch, "finish_entry", finish_with_pid)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from types import GeneratorType
 from typing import Any, Final
 
 from kvstore.store.kv import mvcc
@@ -11,13 +12,14 @@ from kvstore.store.ops import OPS, Packed, declared
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
 from kvstore.store.sessions import EarlierResults, Session, runs_of
+from kvstore.store.slices import RECORD_WORK, Steps
 from kvstore.store.write_batch import WriteBatch
 
 NOWHERE: Final[deque[Result]] = deque(maxlen=0)
 """Discards whatever is appended. Followers use it for results that they do not need."""
 
 
-def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
+def apply_once(batch: WriteBatch, command: list[Any]) -> Steps[CommandResult]:
     """Executes the ops that have no stored result from an earlier try. Returns the results of all ops."""
     identity, ops = RequestIdentity(*command[0]), command[1:]
     sessions = batch.sessions
@@ -28,7 +30,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
         return CommandResult(False, [])
     earlier = sessions.recall(batch, session, identity)
     if isinstance(earlier, EarlierResults):
-        return _resume(batch, session, identity, ops, earlier)
+        return (yield from _resume(batch, session, identity, ops, earlier))
     if earlier is not None:
         return CommandResult(False, [earlier] * len(ops))
     if batch.intents.locks and batch.intents.meets(ops):
@@ -38,7 +40,8 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
             return CommandResult(False, [[SESSION_CAP]] * len(ops))
         sessions.open(batch, session)
     batch.has_refused = False
-    results = apply_ops(batch, ops)
+    results: list[Result] = []
+    yield from run_ops(batch, ops, results)
     runs = [[identity.indexes, results]]
     if batch.has_refused or type(identity.indexes) is list:
         by_index = dict(zip(identity.indexes_of(len(ops)), results, strict=True))
@@ -51,7 +54,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> CommandResult:
 
 def _resume(
     batch: WriteBatch, session: Session, identity: RequestIdentity, ops: list[Packed], earlier: EarlierResults
-) -> CommandResult:
+) -> Steps[CommandResult]:
     """Handles a retry of a request that was applied in part or completely."""
     sessions, intents = batch.sessions, batch.intents
     indexes = identity.indexes_of(len(ops))
@@ -64,7 +67,7 @@ def _resume(
         if intents.locks and intents.meets(to_do):
             return intents.locked(ops)
         batch.has_refused = False
-        fresh = dict(zip(missing, apply_ops(batch, to_do), strict=True))
+        fresh = dict(zip(missing, (yield from apply_ops(batch, to_do)), strict=True))
         runs = runs_of(earlier.results | (_final(fresh) if batch.has_refused else fresh))
         sessions.keep(batch, session, identity.sequence, earlier.body_hash or identity.body_hash, runs)
     sessions.settle(batch, session, identity.acked_below, identity.sequence)
@@ -77,19 +80,23 @@ def _final(results: dict[int, Result]) -> dict[int, Result]:
     return {index: result for index, result in results.items() if result[0] != REFUSED}
 
 
-def apply_ops(batch: WriteBatch, ops: list[Packed]) -> list[Result]:
+def apply_ops(batch: WriteBatch, ops: list[Packed]) -> Steps[list[Result]]:
     results: list[Result] = []
-    run_ops(batch, ops, results)
+    yield from run_ops(batch, ops, results)
     return results
 
 
-def run_ops(batch: WriteBatch, ops: list[Packed], results: list[Result] | deque[Result]) -> None:
+def run_ops(batch: WriteBatch, ops: list[Packed], results: list[Result] | deque[Result]) -> Steps[None]:
     position = 0
     while position < len(ops):
+        if batch.work >= batch.pause_at:
+            yield
         op = ops[position]
         if op[0] == PUT and len(op) == 3:
             position = mvcc.apply_plain_puts(batch, ops, position, results)
         else:
             shape, apply = OPS.get(op[0]) or declared(op[0])
-            results.append(apply(batch, shape(*op[1:])))
+            result: Any = apply(batch, shape(*op[1:]))
+            results.append((yield from result) if type(result) is GeneratorType else result)
+            batch.work += RECORD_WORK
             position += 1

@@ -36,7 +36,7 @@ from kvstore.store.kv.ops import (
     PutOptions,
     SetLimits,
 )
-from kvstore.store.ops import OPS, Op, Packed, Runs, checked
+from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
 from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn.ops import GET, Get, transaction_of
@@ -119,6 +119,14 @@ def grows(command: bytes) -> bool:
     """Whether the command may need disk space, so that a node with a nearly full disk must refuse it."""
     _identity, ops = decode(command)
     return any(Runs.ON_FULL_DISK not in OPS[op[0]].shape.SPEC.runs for op in ops)
+
+
+def copies(ops: Iterable[Packed]) -> bool:
+    """Whether a command with these ops may copy far more stored data than its own size."""
+    for op in ops:  # noqa: SIM110 - every write passes here, and a generator costs more
+        if op[0] in COPYING_CODES or (type(op[-1]) is dict and "prev" in op[-1]):
+            return True
+    return False
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:

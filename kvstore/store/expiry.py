@@ -28,17 +28,18 @@ from kvstore.store.locks.queue import expire_claim, expire_entry
 from kvstore.store.ops import applies
 from kvstore.store.redis.apply import note_dropped
 from kvstore.store.results import OK, Result
+from kvstore.store.slices import Steps, steps_of
 from kvstore.store.txn.apply import expire_group, expire_refusal
 from kvstore.store.write_batch import WriteBatch
 
 EXPIRED_MAX: Final = 1000
 """Caps the `limit` of an EXPIRE op."""
 
-Handler = Callable[[WriteBatch, int, bytes], bool]
+Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
 
 
 @applies(Expire)
-def apply_expire(batch: WriteBatch, op: Expire) -> Result:
+def apply_expire(batch: WriteBatch, op: Expire) -> Steps[Result]:
     if op.term != batch.term:
         return ExpireResult(OK, batch.revision, 0, False).as_list()
     limit = min(op.limit, EXPIRED_MAX)
@@ -57,10 +58,12 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Result:
     done = 0
     for record_key in due:
         due_ms, kind, subject = deadlines.parts(record_key)
-        if _HANDLERS[kind](batch, due_ms, subject):
+        if (yield from steps_of(_HANDLERS[kind](batch, due_ms, subject))):
             done += 1
         else:
             batch.deadlines.note(due_ms)
+        if batch.spend():
+            yield
     return ExpireResult(
         OK, batch.revision, done, following is not None and following <= batch.clock_ms
     ).as_list()
@@ -76,7 +79,7 @@ def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
     return True
 
 
-def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
+def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool | Steps[bool]:
     if lease_id.startswith(ETCD_TAG):
         return etcd_leases.expire(batch, lease_id)
     return expire_lease(batch, due_ms, lease_id)

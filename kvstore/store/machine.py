@@ -8,10 +8,13 @@ become one engine write, together with the applied index, term, configuration, r
 state hash. So a crash leaves the tablet as it was after some entry, and the tablet names that entry. The log
 may be cut only up to `durable_applied`.
 
+`apply_slice` does a bounded part of that work and returns (`slices.py`). Between two slices every query and
+property shows the state before the unfinished entries, and the tablet may be flushed, copied or closed.
+
 Apply depends only on the entry and the replicated state; it reads no clock and authorizes nothing. An op that
 fails returns a result. A full disk raises `DiskFull`, and the same entries may be applied again. Any other
-failure is `Fatal` (`Corrupt` for a damaged tablet) and the replica must stop. Nothing is written in either
-case.
+failure is `Fatal` (`Corrupt` for a damaged tablet) and the replica must stop. No entry takes effect in
+either case.
 
 Once the shard is sealed for a split, every op gets SEALED and queries raise `ShardSealed`. The machine then
 reports no background work: no deadline, ended lease, open transaction or limits to propose.
@@ -21,7 +24,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -29,7 +32,7 @@ from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, ShardSealed
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
 from kvstore.store import answer_size, commands, queries
-from kvstore.store.apply import NOWHERE, apply_once, apply_ops, run_ops
+from kvstore.store.apply import NOWHERE, apply_once, run_ops
 from kvstore.store.counters import apply as counters
 from kvstore.store.deadlines import Deadlines
 from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
@@ -44,6 +47,7 @@ from kvstore.store.ops import Packed
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
+from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import ClockMs, LogIndex, Revision, Term
@@ -61,6 +65,16 @@ _DEFAULT_LIMITS = StoreLimits()
 _NOTHING: dict[bytes, bytes | None] = {}
 
 
+class _Run(NamedTuple):
+    """Entries that are being applied, and will become one engine write."""
+
+    entries: Sequence[Entry]
+    batch: WriteBatch
+    steps: Steps[None]
+    results: list[list[CommandResult]]
+    """Grows with each finished entry."""
+
+
 class Machine:
     """Applies committed entries to one tablet and answers queries from it.
 
@@ -76,10 +90,12 @@ class Machine:
         self._sessions = Sessions(engine)
         self._compaction = Compaction()
         self._deadlines = Deadlines(engine)
-        self.intents = Intents(engine)
-        """Locked keys and open transactions. Read-only for other modules."""
+        self._intents = Intents(engine)
         self._ends = EndedCount(engine)
         self._restoring = Restoring(engine)
+        self._applied_restoring = Restoring(engine)
+        """What readers see. `_restoring` is ahead of it between two slices."""
+        self._paused: _Run | None = None
         self._failure: str | None = None
         meta, members, stored_limits, seal = engine.get_many(
             [keys.META, keys.CONFIGURATION, keys.LIMITS, keys.SEAL]
@@ -99,12 +115,22 @@ class Machine:
         self.written: dict[bytes, bytes | None] = {}
         """If `keeps_written` is set, the records that the last apply wrote. They wake waiting reads."""
         self.on_write: Callable[[Mapping[bytes, bytes | None]], None] | None = None
-        """Called at the end of each apply with the records that it wrote, and None for those it deleted."""
+        """Called after each write to the engine with its records, and None for those that it deleted."""
 
     @property
     def engine(self) -> Engine:
         """Only for reading."""
         return self._engine
+
+    @property
+    def intents(self) -> Intents:
+        """Locked keys and open transactions. Only for reading, and only until the next slice."""
+        return self._intents.applied
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether `apply_slice` has begun entries that it has not finished."""
+        return self._paused is not None
 
     @property
     def applied(self) -> LogIndex:
@@ -135,11 +161,11 @@ class Machine:
     @property
     def is_closed(self) -> bool:
         """Whether the shard is being restored from a backup, or recovered from a lost majority."""
-        return self._restoring.is_closed
+        return self._applied_restoring.is_closed
 
     @property
     def is_settling(self) -> bool:
-        return self._restoring.current.state == SETTLING
+        return self._applied_restoring.current.state == SETTLING
 
     @property
     def has_lease_ends(self) -> bool:
@@ -179,57 +205,104 @@ class Machine:
         self._sessions.inherit_usage(parent._sessions)
 
     def apply(self, entries: Sequence[Entry], *, wants_results: bool = True) -> list[list[CommandResult]]:
-        """Applies committed entries as one engine write, and returns each entry's command results. With
-        `wants_results` False, as on followers, commands without an identity return no result.
+        """Applies committed entries without returning between their slices. See `apply_slice`."""
+        results: list[list[CommandResult]] = []
+        while True:
+            results += self.apply_slice(entries[len(results) :], wants_results=wants_results)
+            if len(results) == len(entries):
+                return results
 
-        Raises: DiskFull (the call may be repeated), Fatal (the replica must stop)."""
+    def apply_slice(
+        self, entries: Sequence[Entry], *, wants_results: bool = True, work: int = SLICE_WORK
+    ) -> list[list[CommandResult]]:
+        """Does about `work` on committed entries, and returns the command results of the leading entries that
+        have taken effect, in one engine write. Call it again with the other entries. If none has taken effect
+        it `is_paused`, and the next call goes on with the same entries and options, whatever it is given.
+
+        With `wants_results` False, as on followers, each entry's list of results is empty.
+
+        Raises: DiskFull (the next call begins anew), Fatal (the replica must stop)."""
         if self._failure is not None:
             raise Fatal(self._failure)
-        if not entries:
-            return []
-        self._check_order(entries)
+        run, self._paused = self._paused, None
+        if run is None:
+            if not entries:
+                return []
+            run = self._begin(entries, wants_results, work)
+        batch = run.batch
         try:
-            heads = self._heads
-            # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
-            # decoded just before it runs, while its bytes are in the CPU cache.
-            decode = _decode if heads.is_cold else _decode_shell
-            payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
-            if heads.is_cold:
-                heads.fetch(mvcc.heads_of(payloads))
-            caches = (self._deadlines, self.intents, self._sessions, self._restoring, self._ends)
-            batch = WriteBatch(self._engine, self._meta, self.limits, *caches, heads)
-            batch.configuration, batch.seal = self.configuration, self.seal
-            results, hashes = [], []
-            for entry, payload in zip(entries, payloads, strict=True):
-                batch.term = entry.term
-                answers: list[CommandResult] = []
-                if payload is not None:
-                    answers = self._apply_commands(batch, payload, wants_results=wants_results)
-                elif entry.kind == CONFIGURATION:
-                    batch.configuration = _decode_configuration(entry.payload)
-                    batch.writes[keys.CONFIGURATION] = entry.payload
-                batch.finish_entry(entry.index, entry.term)
-                results.append(answers)
-                if entry.index % HASH_EVERY == 0:
-                    hashes.append((entry.index, batch.state_hash))
-            meta = batch.meta(entries[-1].index, entries[-1].term)
-            batch.pending[keys.META] = meta.pack()
-            self._engine.write(batch.pending)
+            for _ in run.steps:
+                written, self._paused = batch.pause(), run
+                break
+            else:
+                written = batch.pending
+                self._engine.write(written)
         except Exception as error:
-            self._give_up(entries, error)
+            self._give_up(run.entries, error)
             raise
-        self._meta = meta
-        self._hashes += hashes
+        if self._paused is None:
+            self._take_effect(batch)
+        self.written_count += len(written)
+        if self.on_write is not None and written:
+            self.on_write(written)
+        return run.results if self._paused is None else []
+
+    def _begin(self, entries: Sequence[Entry], wants_results: bool, work: int) -> _Run:
+        self._check_order(entries)
+        caches = (self._deadlines, self._intents, self._sessions, self._restoring, self._ends)
+        batch = WriteBatch(self._engine, self._meta, self.limits, *caches, self._heads, work)
+        batch.configuration, batch.seal = self.configuration, self.seal
+        results: list[list[CommandResult]] = []
+        return _Run(entries, batch, self._apply_entries(batch, entries, results, wants_results), results)
+
+    def _apply_entries(
+        self,
+        batch: WriteBatch,
+        entries: Sequence[Entry],
+        results: list[list[CommandResult]],
+        wants_results: bool,
+    ) -> Steps[None]:
+        """Fills the batch. Takes no further entry once it has done the work of a slice."""
+        # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
+        # decoded just before it runs, while its bytes are in the CPU cache.
+        decode = _decode if self._heads.is_cold else _decode_shell
+        payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
+        if self._heads.is_cold:
+            yield from batch.fetch_heads(mvcc.heads_of(payloads))
+        full_at = batch.work + batch.slice_work
+        for entry, payload in zip(entries, payloads, strict=True):
+            batch.term = entry.term
+            answers: list[CommandResult] = []
+            if payload is not None:
+                batch.work += len(entry.payload) // BYTES_PER_WORK
+                yield from self._apply_commands(batch, payload, answers if wants_results else None)
+            elif entry.kind == CONFIGURATION:
+                batch.configuration = _decode_configuration(entry.payload)
+                batch.writes[keys.CONFIGURATION] = entry.payload
+            yield from batch.finish_entry(entry.index, entry.term)
+            results.append(answers)
+            if entry.index % HASH_EVERY == 0:
+                batch.hashes.append((entry.index, batch.state_hash))
+            if batch.work >= full_at:
+                # The engine write is large, so it gets a slice of its own.
+                yield
+                break
+        batch.close(entry.index, entry.term)
+
+    def _take_effect(self, batch: WriteBatch) -> None:
+        """Shows readers the state after the batch, which the engine has now."""
+        pending = batch.pending
+        self._meta = batch.meta
+        self._hashes += batch.hashes
         self.configuration, self.seal = batch.configuration, batch.seal
         self.limits = batch.limits
         self.is_empty = False
-        self.written_count += len(batch.pending)
-        self.written = batch.pending if self.keeps_written else _NOTHING
-        heads.settle(len(batch.pending), batch.large_heads)
+        self.written = pending if self.keeps_written else _NOTHING
+        self._heads.settle(len(pending), batch.large_heads)
         self._sessions.trim()
-        if self.on_write is not None:
-            self.on_write(batch.pending)
-        return results
+        self._intents.settle()
+        if keys.RESTORE in pending:
+            self._applied_restoring.reset()
 
     def _check_order(self, entries: Sequence[Entry]) -> None:
         """Raises Fatal for a gap, a repeated index or a decreasing term."""
@@ -247,7 +320,7 @@ class Machine:
         self._sessions.reset()
         self._compaction.reset()
         self._deadlines.reset()
-        self.intents.reset()
+        self._intents.reset()
         self._ends.reset()
         self._restoring.reset()
         if isinstance(error, DiskFull):
@@ -258,37 +331,39 @@ class Machine:
         raise kind(self._failure) from error
 
     def _apply_commands(
-        self, batch: WriteBatch, payload: list[Any], *, wants_results: bool
-    ) -> list[CommandResult]:
-        """The elements of `payload` are either all decoded or all `msgspec.Raw`."""
+        self, batch: WriteBatch, payload: list[Any], answers: list[CommandResult] | None
+    ) -> Steps[None]:
+        """Appends the result of each command to `answers`. The elements of `payload` are either all decoded
+        or all `msgspec.Raw`."""
         parts = iter(payload) if type(payload[0]) is int else map(_decode, payload)
         clock_ms = next(parts)
         if batch.seal is None:
             batch.clock_ms = max(batch.clock_ms, clock_ms)
-        answers: list[CommandResult] = []
-        intents, restoring = self.intents, self._restoring
+        intents, restoring = self._intents, self._restoring
         for command in parts:
             if batch.seal is not None:
-                answers.append(CommandResult(False, [[SEALED]] * (len(command) - 1)))
-                continue
-            if restoring.is_closed and restoring.refuses(command[1:]):
-                answers.append(CommandResult(False, [restoring.refusal()] * (len(command) - 1)))
-                continue
-            if command[0] is not None:
-                answers.append(apply_once(batch, command))
-                continue
-            del command[0]
-            if intents.locks and intents.meets(command):
-                answers.append(intents.locked(command))
-            elif wants_results:
-                answers.append(CommandResult(False, apply_ops(batch, command)))
+                answer = CommandResult(False, [[SEALED]] * (len(command) - 1))
+            elif restoring.is_closed and restoring.refuses(command[1:]):
+                answer = CommandResult(False, [restoring.refusal()] * (len(command) - 1))
+            elif command[0] is not None:
+                answer = yield from apply_once(batch, command)
+                if batch.spend():
+                    yield
             else:
-                run_ops(batch, command, NOWHERE)
+                del command[0]
+                if intents.locks and intents.meets(command):
+                    answer = intents.locked(command)
+                elif answers is None:
+                    yield from run_ops(batch, command, NOWHERE)
+                else:
+                    answer = CommandResult(False, [])
+                    yield from run_ops(batch, command, answer.results)
+            if answers is not None:
+                answers.append(answer)
         logged = batch.close_changes()
         if batch.seal is None:
             self._compaction.step(batch, logged)
             self._sessions.expire(batch)
-        return answers
 
     def query(self, query: list[Any]) -> Any:
         """Answers a query from the applied state. The newest versions of keys are read through the head
@@ -299,7 +374,7 @@ class Machine:
         name = query[0]
         if self.seal is not None:
             raise ShardSealed("the shard has split")
-        self._restoring.check_query(name)
+        self._applied_restoring.check_query(name)
         if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head)
@@ -364,12 +439,14 @@ class Machine:
         return read_snapshot_meta(self._engine.engines, directory)
 
     def clear_head_cache(self) -> None:
-        self._heads.clear()
+        if self._paused is None:
+            self._heads.clear()
 
     def byte_count(self) -> int:
         return self._engine.byte_count()
 
     def close(self) -> None:
+        self._paused = None
         self._engine.close()
 
 

@@ -8,7 +8,8 @@ field declared as a tuple or a struct may hold a list.
 To add an op:
 1. In the `ops.py` of its subject, declare a struct with an unused code and a `SPEC`. Derive it from `KeyOp`
    if it writes one key.
-2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`.
+2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`. If it may
+   visit many keys, make it a generator that pauses (`slices.py`).
 
 Codes and fields are disk and wire format: add fields only at the end and with a default, and never narrow a
 bound.
@@ -25,6 +26,7 @@ from msgspec import Meta
 
 from kvstore.errors import Fatal, InvalidArgument
 from kvstore.store.results import Ok, Result
+from kvstore.store.slices import Steps, steps_of
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -59,6 +61,9 @@ class Spec(NamedTuple):
     """The feature level from which the op may be proposed."""
     result: type[Ok]
     runs: Runs = Runs.NORMALLY
+    copies: bool = False
+    """The op may copy megabytes of stored data into its result or its writes, however small it is itself.
+    A leader puts only a few such commands into one entry."""
 
 
 class Shape(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -96,30 +101,32 @@ Op = BaseOp | Packed
 
 class DeclaredOp(NamedTuple):
     shape: type[BaseOp]
-    apply: Callable[[WriteBatch, Any], Result]
+    apply: Callable[[WriteBatch, Any], Result | Steps[Result]]
 
 
 OPS: Final[dict[int, DeclaredOp]] = {}
 """All ops by code. Filled by `applies` while `kvstore.store` is imported."""
 KEY_CODES: Final[set[int]] = set()
 """The codes of all `KeyOp`s, for hot paths that take the key from the packed op."""
+COPYING_CODES: Final[set[int]] = set()
+"""The codes of the ops with `Spec.copies`."""
 
-_Op = TypeVar("_Op", bound=BaseOp)
+_Apply = TypeVar("_Apply", bound="Callable[[WriteBatch, Any], Result | Steps[Result]]")
 _Shape = TypeVar("_Shape", bound=Shape)
 
 
-def applies(
-    shape: type[_Op],
-) -> Callable[[Callable[[WriteBatch, _Op], Result]], Callable[[WriteBatch, _Op], Result]]:
+def applies(shape: type[BaseOp]) -> Callable[[_Apply], _Apply]:
     """Registers the decorated function as the implementation of an op."""
 
-    def register(apply: Callable[[WriteBatch, _Op], Result]) -> Callable[[WriteBatch, _Op], Result]:
+    def register(apply: _Apply) -> _Apply:
         code = shape.__struct_config__.tag
         assert isinstance(code, int), f"{shape.__name__} has no code"
         assert code not in OPS, f"two ops have code {code}"
         OPS[code] = DeclaredOp(shape, apply)
         if issubclass(shape, KeyOp):
             KEY_CODES.add(code)
+        if shape.SPEC.copies:
+            COPYING_CODES.add(code)
         return apply
 
     return register
@@ -135,9 +142,12 @@ def unpack(op: Packed) -> BaseOp:
     return declared(op[0]).shape(*op[1:])
 
 
-def apply_op(batch: WriteBatch, op: Packed) -> Result:
+def apply_op(batch: WriteBatch, op: Packed) -> Steps[Result]:
+    """Applies an op that is nested in another."""
     shape, apply = declared(op[0])
-    return apply(batch, shape(*op[1:]))
+    if batch.spend():
+        yield
+    return (yield from steps_of(apply(batch, shape(*op[1:]))))
 
 
 def checked_among(op: Any, shapes: Mapping[int, type[_Shape]]) -> _Shape | None:

@@ -5,13 +5,17 @@ A head is the record of a key's newest version.
 Ops must see the writes of earlier ops, so reads look in the batch first. The state hash covers each entry's
 records in the order in which they were first written. That order must depend only on the entries and the
 replicated state.
+
+A large entry takes several slices (`slices.py`). The large versions that it replaces do not wait for the
+atomic write: each pause writes them to the engine and drops them from memory. That is safe, because only the
+entry's change record leads to them, and applying the entry again after a crash writes the same records.
 """
 
 from __future__ import annotations
 
 import heapq
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
@@ -30,6 +34,8 @@ from kvstore.store.format.records import (
     Meta,
     SealRecord,
 )
+from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, SLICE_WORK, Steps
+from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
@@ -38,6 +44,16 @@ if TYPE_CHECKING:
     from kvstore.store.sessions import Sessions
     from kvstore.store.txn.intents import Intents
 
+FETCHED_KEYS_MAX: Final = 16
+"""The most heads per look-up in the engine, whose sizes are not known beforehand."""
+FETCHED_BYTES_MAX: Final = 2 << 20
+PAGE_RECORDS_MAX: Final = 256
+PAGE_BYTES_MAX: Final = 256 << 10
+"""What `WriteBatch.stored_in_pages` reads ahead."""
+
+_SCANNED_PER_WORK: Final = 32
+_WRITTEN_AHEAD: Final = b"\x00written ahead"
+"""Stands in `WriteBatch.writes` for a record that the engine has already. It is compared by identity."""
 _COUNTERS: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
 _NO_MEMBERS: Final = Configuration()
@@ -58,11 +74,19 @@ class WriteBatch:
         restoring: Restoring,
         ends: EndedCount,
         head_cache: HeadCache,
+        slice_work: int = SLICE_WORK,
     ) -> None:
         self.engine = engine
+        self._head_cache = head_cache
         self._find_head = head_cache.find
-        self.fetch_heads = head_cache.fetch
-        """Loads many records into `heads` with one look-up."""
+        self.work = 0
+        """The work that the batch has done, in the unit of `slices.py`."""
+        self.pause_at = self.slice_work = slice_work
+        """The value of `work` at which the current slice is used up."""
+        self._olds: list[bytes] = []
+        """The record keys of the large old versions in `writes`."""
+        self._ahead_bytes: dict[bytes, int] = {}
+        """The sizes of the records of the current entry that were written ahead."""
         self.limits = limits
         self.deadlines = deadlines
         self.intents = intents
@@ -82,6 +106,10 @@ class WriteBatch:
         self.key_count = meta.key_count
         self.session_bytes = meta.session_bytes
         self.state_hash = meta.state_hash
+        self.meta = meta
+        """The meta record before the batch, and after `close` the new one."""
+        self.hashes: list[tuple[LogIndex, int]] = []
+        """The state hashes that the machine will remember, with their indexes."""
         self.pending: dict[bytes, bytes | None] = {}
         """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}
@@ -99,6 +127,26 @@ class WriteBatch:
         """None if each change gets its own revision. While changes share a revision: whether that revision
         has been allocated yet."""
 
+    def spend(self, work: int = RECORD_WORK) -> bool:
+        """Counts work, and returns whether the caller should yield. The batch itself counts the bytes that it
+        reads. No iterator of `scan` may be open at a yield."""
+        self.work += work
+        return self.work >= self.pause_at
+
+    def pause(self) -> dict[bytes, bytes | None]:
+        """Ends a slice, and frees the large records that it has read. Returns those that it wrote ahead."""
+        writes, pending = self.writes, self.pending
+        ahead = {key: writes[key] for key in self._olds}
+        self._olds = []
+        if ahead:
+            self.engine.write(ahead)
+        for key, old in ahead.items():
+            if old is not None:
+                writes[key], self._ahead_bytes[key] = _WRITTEN_AHEAD, len(old)
+        self._head_cache.pause(lambda key: key in writes or key in pending)
+        self.pause_at = self.work + self.slice_work
+        return ahead
+
     def get(self, record_key: bytes) -> bytes | None:
         """Reads any record except a head."""
         if record_key in self.writes:
@@ -109,10 +157,22 @@ class WriteBatch:
 
     def head(self, record_key: bytes) -> bytes | None:
         try:
-            return self.heads[record_key]
+            found = self.heads[record_key]
         except KeyError:
             found = self.heads[record_key] = self._find_head(record_key)
-            return found
+        if found is not None:
+            self.work += len(found) // BYTES_PER_WORK
+        return found
+
+    def fetch_heads(self, record_keys: Sequence[bytes]) -> Steps[None]:
+        """Loads heads in bulk, so that `head` finds them faster. Stops early if they are large."""
+        fetch, large_bytes = self._head_cache.fetch, 0
+        for at in range(0, len(record_keys), FETCHED_KEYS_MAX):
+            large_bytes += fetch(record_keys[at : at + FETCHED_KEYS_MAX])
+            if large_bytes >= FETCHED_BYTES_MAX:
+                return
+            if self.spend(FETCHED_KEYS_MAX // 2):
+                yield
 
     def keep_old(self, key: bytes, old: bytes, revision: int, has_marker: bool) -> bytes | bool:
         """Preserves the record that the change at `revision` replaces. Returns the value for the change
@@ -126,6 +186,8 @@ class WriteBatch:
         apart = keys.old(revision, key)
         self.writes[apart] = old
         self.others.append(apart)
+        self._olds.append(apart)
+        self.work += len(old) // BYTES_PER_WORK
         return True
 
     def share_revision(self, shares: bool) -> None:
@@ -154,15 +216,42 @@ class WriteBatch:
         self.writes[deadline_key(due_ms, kind, subject)] = None
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields records in key order, including this batch's writes. Finish iterating before the next
-        write."""
+        """Yields records in key order, including this batch's writes. Finish iterating before the next write
+        or pause."""
+        return self._with_writes(self.engine.scan(start, end), start, end)
+
+    def long_scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, but the caller may pause while it iterates."""
+        return self._with_writes(self.stored_in_pages(start, end), start, end)
+
+    def stored_in_pages(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the engine's records without keeping an iterator open, which a pause may invalidate."""
+        while start < end:
+            page, following = self._page(start, end)
+            yield from page
+            start = following
+
+    def _page(self, start: bytes, end: bytes) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """Returns the first records of a range, and the start of the rest."""
+        page, byte_count, following = [], 0, end
+        for key, record in self.engine.scan(start, end):
+            page.append((key, record))
+            byte_count += len(key) + len(record)
+            if len(page) == PAGE_RECORDS_MAX or byte_count >= PAGE_BYTES_MAX:
+                following = key + b"\x00"
+                break
+        self.work += byte_count // BYTES_PER_WORK
+        return page, following
+
+    def _with_writes(
+        self, stored: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
         over = {key for layer in (self.pending, self.writes) for key in layer if start <= key < end}
+        self.work += (len(self.pending) + len(self.writes)) // _SCANNED_PER_WORK
         if not over:
-            yield from self.engine.scan(start, end)
-            return
-        stored = (pair for pair in self.engine.scan(start, end) if pair[0] not in over)
+            return stored
         written = ((key, value) for key in sorted(over) if (value := self.get(key)) is not None)
-        yield from heapq.merge(stored, written)
+        return heapq.merge((pair for pair in stored if pair[0] not in over), written)
 
     def close_changes(self) -> Logged | None:
         """Writes the change record of the current entry, if the entry changed any key."""
@@ -183,15 +272,46 @@ class WriteBatch:
         self.compacted = self.revision
         self._first_revision = self.revision + 1
 
-    def finish_entry(self, index: int, term: int) -> None:
+    def finish_entry(self, index: int, term: int) -> Steps[None]:
         """Adds the entry's writes to the state hash and begins the next entry."""
-        writes = self.writes
-        names = b"".join(writes)
-        values = writes.values()
-        try:
-            content = b"".join(values)  # type: ignore[arg-type]
-        except TypeError:
-            content = b"".join([_REMOVED if value is None else value for value in values])
+        writes, self._olds = self.writes, []
+        if self._ahead_bytes:
+            yield from self._hash_in_slices(index, term)
+        else:
+            values = writes.values()
+            try:
+                content = b"".join(values)  # type: ignore[arg-type]
+            except TypeError:
+                content = b"".join([_REMOVED if value is None else value for value in values])
+            self.state_hash = _extend(self._hash_before_values(index, term, len(content)), content)
+        if self.pending:
+            self.pending.update(writes)
+        else:
+            self.pending = writes
+        self.writes = {}
+
+    def _hash_in_slices(self, index: int, term: int) -> Steps[None]:
+        """Gives the same hash, but reads the records that were written ahead back one by one. They then leave
+        `writes`."""
+        writes, ahead_bytes = self.writes, self._ahead_bytes
+        byte_count = sum(
+            ahead_bytes[key] if value is _WRITTEN_AHEAD else len(_REMOVED if value is None else value)
+            for key, value in writes.items()
+        )
+        state_hash = self._hash_before_values(index, term, byte_count)
+        for key in list(writes):
+            value = writes[key]
+            if value is _WRITTEN_AHEAD:
+                value = self.engine.get(key)
+                assert value is not None, "a record that was written ahead is gone"
+                del writes[key]
+            state_hash = _extend(state_hash, _REMOVED if value is None else value)
+            if self.spend(1 + len(value or b"") // BYTES_PER_WORK):
+                yield
+        self.state_hash, self._ahead_bytes = state_hash, {}
+
+    def _hash_before_values(self, index: int, term: int, values_bytes: int) -> int:
+        names = b"".join(self.writes)
         counters = _COUNTERS.pack(
             index,
             term,
@@ -200,17 +320,14 @@ class WriteBatch:
             self.compacted,
             self.key_count,
             len(names),
-            len(content),
+            values_bytes,
         )
-        self.state_hash = _extend(_extend(_extend(self.state_hash, counters), names), content)
-        if self.pending:
-            self.pending.update(writes)
-        else:
-            self.pending = writes
-        self.writes = {}
+        state_hash: int = _extend(_extend(self.state_hash, counters), names)
+        return state_hash
 
-    def meta(self, applied: int, applied_term: int) -> Meta:
-        return Meta(
+    def close(self, applied: int, applied_term: int) -> None:
+        """Adds the meta record, after the last entry."""
+        self.meta = Meta(
             applied,
             applied_term,
             self.revision,
@@ -220,3 +337,4 @@ class WriteBatch:
             self.session_bytes,
             self.state_hash,
         )
+        self.pending[keys.META] = self.meta.pack()

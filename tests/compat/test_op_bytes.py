@@ -15,6 +15,8 @@ from kvstore.store.counters import ops as counter_commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import (
     EtcdCompact,
+    EtcdLargeShrink,
+    EtcdLargeTxn,
     EtcdOpen,
     EtcdRenew,
     EtcdRenewGeneration,
@@ -190,6 +192,8 @@ OPS = {
     "etcd-renew-generation": EtcdRenewGeneration(9, 6),
     "etcd-revoke-other-generation": EtcdRevokeGeneration(9, 1),
     "etcd-revoke-generation": EtcdRevokeGeneration(9, 6),
+    "etcd-large-txn": EtcdLargeTxn(tree.Txn([], [tree.Put(b"x", b"1"), tree.Put(b"y", b"2")], [])),
+    "etcd-large-shrink": EtcdLargeShrink(tree.Delete(b"x", b"z")),
 }
 
 

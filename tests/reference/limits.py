@@ -42,6 +42,16 @@ GROUPS = {
         ("the body of a transaction", "limits.txn_bytes_max", TOO_LARGE),
         ("shards of a transaction", "limits.txn_shards_max", TOO_LARGE),
         ("values that a transaction reads in one shard", "store.txn.apply:READ_BYTES_MAX", TOO_LARGE),
+        (
+            "`prev` values of a transaction in one shard",
+            "store.answer_size:SHARD_ANSWER_BYTES_MAX",
+            TOO_LARGE,
+        ),
+        (
+            "stored values that a write reads before the node serves others; it may replace any amount",
+            "store.slices:SLICE_BYTES",
+            "it goes on in the next [slice](../internals/slices.md)",
+        ),
         ("history of a shard, in revisions", "history.revisions", "410 `compacted`"),
         ("history of a shard, in time", "history.minutes", "410 `compacted`"),
         ("the time in which a write can be retried", "sessions.lifetime_s", "its result is forgotten"),
@@ -121,7 +131,17 @@ GROUPS = {
             "store.etcd.evaluation:READ_KEYS_MAX",
             "an error",
         ),
-        ("their size", "store.etcd.evaluation:READ_BYTES_MAX", "an error"),
+        (
+            "their names, and the values that it returns or copies",
+            "store.etcd.evaluation:READ_BYTES_MAX",
+            "an error",
+        ),
+        (
+            "values that a write only compares, replaces or deletes; below feature level 3, "
+            "and in a read, they count in the row above",
+            "store.etcd.evaluation:VISITED_BYTES_MAX",
+            "an error",
+        ),
         ("history if no client compacts, in revisions", "etcd.history_revisions", "it is compacted"),
         ("history if no client compacts, in time", "etcd.history_minutes", "it is compacted"),
         ("the TTL of a lease, at least", "service.etcd.leases:TTL_S_MIN", "a shorter one is raised"),

@@ -48,7 +48,7 @@ def promise_before_the_sync(patch: pytest.MonkeyPatch) -> None:
 def execute_every_time(patch: pytest.MonkeyPatch) -> None:
     """Apply retried writes again instead of deduplicating them."""
 
-    def run(batch: WriteBatch, command: list[Any]) -> CommandResult:
-        return CommandResult(False, apply_ops(batch, command[1:]))
+    def run(batch: WriteBatch, command: list[Any]) -> Any:
+        return CommandResult(False, (yield from apply_ops(batch, command[1:])))
 
     patch.setattr("kvstore.store.machine.apply_once", run)

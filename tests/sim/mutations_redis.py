@@ -20,6 +20,7 @@ from kvstore.service.redis.snapshot import Snapshot
 from kvstore.service.redis.subscriptions import Subscriptions
 from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
+from kvstore.store.slices import steps_of
 from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
@@ -33,7 +34,7 @@ TESTS = "tests/sim/test_through_redis.py::"
     sign="^wrong",
 )
 def redis_guards_ignored() -> Iterator[None]:
-    with patch.object(apply, "_is_void", lambda batch, op: op.term != batch.term):
+    with patch.object(apply, "_is_void", lambda batch, op: steps_of(op.term != batch.term)):
         yield
 
 

@@ -27,9 +27,8 @@ def command_behind_seal_applied() -> Iterator[None]:
 
     def unsealed(self: Machine, batch: Any, *arguments: Any, **options: Any) -> Any:
         seal, batch.seal = batch.seal, None
-        answers = apply_commands(self, batch, *arguments, **options)
+        yield from apply_commands(self, batch, *arguments, **options)
         batch.seal = seal or batch.seal
-        return answers
 
     with patch.object(Machine, "_apply_commands", unsealed):
         yield

@@ -190,8 +190,8 @@ def applies_unsynced() -> Iterator[None]:
 
 @planted(23, "a repeated request is executed again")
 def sessions_ignored() -> Iterator[None]:
-    def run(batch: Any, command: list[Any]) -> CommandResult:
-        return CommandResult(False, apply.apply_ops(batch, command[1:]))
+    def run(batch: Any, command: list[Any]) -> Any:
+        return CommandResult(False, (yield from apply.apply_ops(batch, command[1:])))
 
     with patch("kvstore.store.machine.apply_once", run):
         yield
@@ -263,18 +263,18 @@ def answer_of_another_entry() -> Iterator[None]:
 
 @planted(25, "a replica's own clock flows into the state")
 def own_clock_in_state() -> Iterator[None]:
-    execute = apply.apply_ops
+    execute = apply.run_ops
 
-    def stamped(batch: Any, ops: Any) -> Any:
+    def stamped(batch: Any, ops: Any, results: Any) -> Any:
         directory = batch.engine.directory.encode()
         for op in ops:
             if op[0] == 1 and len(op[2]) > 3 and directory[-1:] in b"01":
                 op[2] = op[2] + directory[-1:]
-        return execute(batch, ops)
+        return execute(batch, ops, results)
 
     with (
-        patch("kvstore.store.machine.apply_ops", stamped),
-        patch("kvstore.store.apply.apply_ops", stamped),
+        patch("kvstore.store.machine.run_ops", stamped),
+        patch("kvstore.store.apply.run_ops", stamped),
     ):
         yield
 

@@ -28,10 +28,10 @@ FOLLOWING = "tests/sim/test_following.py"
 def expires_early() -> Iterator[None]:
     carry_out = expiry.apply_expire
 
-    def early(batch: Any, op: Expire) -> Result:
+    def early(batch: Any, op: Expire) -> Any:
         batch.clock_ms += AHEAD_MS
         try:
-            return carry_out(batch, op)
+            return (yield from carry_out(batch, op))
         finally:
             batch.clock_ms -= AHEAD_MS
 

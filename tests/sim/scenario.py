@@ -46,6 +46,7 @@ from tests.sim.pace import DRIFT_MAX
 from tests.sim.promises import watch_promises
 from tests.sim.real_tablets import put_on_rocksdb
 from tests.sim.rolling_upgrade import ReleaseWatch, RollingUpgrade
+from tests.sim.slices import slices_of_seed
 from tests.sim.world import World
 from tests.support.sim_files import Crashed
 
@@ -216,7 +217,10 @@ class Scenario:
 
     def run(self) -> Outcome:
         try:
-            with nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")):
+            with (
+                nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")),
+                slices_of_seed(self.seed),
+            ):
                 self._run()
         except Exception as error:
             self.errors.append(f"{type(error).__name__}: {error}")

@@ -15,7 +15,7 @@ from kvstore.node.txn import coordinator
 from kvstore.node.txn import resolver as recovery
 from kvstore.store import apply, commands, deadlines, expiry
 from kvstore.store.ops import OPS
-from kvstore.store.results import LOCKED, CommandResult
+from kvstore.store.results import LOCKED
 from kvstore.store.txn import apply as transactions
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.intents import Intents
@@ -346,8 +346,8 @@ def put_meets_a_held_key() -> None:
 
 
 def _keep_conflicts_as_results(patch: pytest.MonkeyPatch) -> None:
-    def run_and_keep(batch: WriteBatch, command: list[Any]) -> CommandResult:
-        answer = apply.apply_once(batch, command)
+    def run_and_keep(batch: WriteBatch, command: list[Any]) -> Any:
+        answer = yield from apply.apply_once(batch, command)
         if answer.results and answer.results[0][0] == LOCKED:
             whose = commands.RequestIdentity(*command[0][:2])
             session = batch.sessions.find(whose)

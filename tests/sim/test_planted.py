@@ -61,7 +61,7 @@ def bug_that_patches(owner: type, method: str, replacement: object, sign: str = 
 
 @pytest.mark.parametrize(
     ("owner", "method"),
-    [(Machine, "apply"), (Wal, "append"), (Transactions, "_resend"), (Host, "no_such_method")],
+    [(Machine, "apply_slice"), (Wal, "append"), (Transactions, "_resend"), (Host, "no_such_method")],
     ids=["on the loop", "in a thread", "in a coroutine", "when it is planted"],
 )
 def test_a_patch_that_merely_raises_is_not_found(owner: type, method: str) -> None:
@@ -74,7 +74,7 @@ def test_a_patch_that_merely_raises_is_not_found(owner: type, method: str) -> No
 def test_an_assert_of_the_node_is_no_verdict() -> None:
     names: dict[str, object] = {}
     exec(compile("def apply(*_, **__): assert False", inspect.getfile(Machine), "exec"), names)
-    result = try_staged(bug_that_patches(Machine, "apply", names["apply"]))
+    result = try_staged(bug_that_patches(Machine, "apply_slice", names["apply"]))
     assert isinstance(result, Accident)
     assert result.text.startswith("AssertionError")
 

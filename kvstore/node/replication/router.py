@@ -350,6 +350,7 @@ class Router:
         except InvalidArgument as error:
             call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
             return None
+        call.copies = commands.copies(ops)
         replica = self._host.replicas.get(call.shard)
         try:
             if replica is not None and replica.led_term is not None:

@@ -14,7 +14,7 @@ from kvstore.service.etcd import checks
 from kvstore.service.etcd.ranges import Found, Ranges
 from kvstore.service.etcd.space import Space
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdShrink, EtcdTxn, TreeResult
+from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
 from kvstore.store.etcd.space import PREFIX, TO_THE_END, lease_id
 from kvstore.store.etcd.tree import (
     Delete,
@@ -65,11 +65,11 @@ class Keys:
             await space.open(deadline)
         if context.caller is not UNRESTRICTED and Put in kinds:
             await self._authorize_attachments(context, root)
-        if isinstance(root, Put) and not root.prev_kv and len(root.value) <= SMALL_VALUE_BYTES:
+        if isinstance(root, Put) and _is_small(root):
             result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
             return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
-            result = await self._write(EtcdTxn(root) if Put in kinds else EtcdShrink(root), deadline)
+            result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
         else:
             result = await self._read(("etcd", tree.packed(root)), deadline, is_serializable)
         [response] = result.boxed
@@ -90,6 +90,11 @@ class Keys:
         await self._space.open(context.deadline)
         result = await self._space.write(EtcdCompact(revision), context.deadline)
         return RevisionResult(*require_ok(result)).revision
+
+    def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
+        if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:
+            return EtcdLargeTxn(root) if has_put else EtcdLargeShrink(root)
+        return EtcdTxn(root) if has_put else EtcdShrink(root)
 
     def _authorize(self, caller: Caller, request: Tree) -> None:
         if isinstance(request, Txn):
@@ -137,3 +142,8 @@ class Keys:
         ran = TxnResponse(*response)
         pairs = zip(request.success if ran.succeeded else request.failure, ran.responses, strict=True)
         return TxnResponse(ran.succeeded, [await self._complete(*pair, held, deadline) for pair in pairs])
+
+
+def _is_small(put: Put) -> bool:
+    """Whether the put neither brings a large value nor copies a stored one."""
+    return not (put.prev_kv or put.ignore_value) and len(put.value) <= SMALL_VALUE_BYTES

@@ -4,6 +4,7 @@ A head is the record of a key's newest version. A tablet is the database of one 
 
 Between write batches every cached record equals the engine's, because all writes to a tablet pass through its
 one machine. A write batch updates the young generation directly, so call `clear` after a batch fails.
+While a batch is paused between two slices, the cache is ahead of the engine, and readers bypass it.
 
 Two generations approximate LRU. A record that a batch uses moves to the young generation. When the young
 generations that share a budget are full, each cache drops its old generation and the young one becomes old.
@@ -11,7 +12,7 @@ generations that share a budget are full, each cache drops its old generation an
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 from weakref import WeakSet
 
@@ -55,6 +56,8 @@ class HeadCache:
         """The number of records in `young` that have been reported to the budget."""
         self._missed = 0
         self._large: list[bytes] = []
+        self.is_ahead = False
+        """Set from the first pause of a write batch to its end. No record that it wrote may be dropped."""
         self.is_cold = True
         """The last write batch had many cache misses, so the next batch should load its keys with `fetch`
         first. A bulk look-up costs a third less per key, but collecting the keys pays off only if many of
@@ -62,7 +65,9 @@ class HeadCache:
         budget.join(self)
 
     def get(self, record_key: bytes) -> bytes | None:
-        """Reads a record between write batches, without promoting it."""
+        """Reads a record as of the last write batch that has ended, without promoting it."""
+        if self.is_ahead:
+            return self._engine.get(record_key)
         for generation in (self.young, self._old):
             record = generation.get(record_key, _UNKNOWN)
             if record is not _UNKNOWN:
@@ -70,6 +75,8 @@ class HeadCache:
         return self._engine.get(record_key)
 
     def get_all(self, record_keys: list[bytes]) -> list[bytes | None]:
+        if self.is_ahead:
+            return list(self._engine.get_many(record_keys))
         found: dict[bytes, bytes | None] = {}
         missing: list[bytes] = []
         for key in record_keys:
@@ -94,8 +101,9 @@ class HeadCache:
         self.young[record_key] = record  # type: ignore[assignment]
         return record  # type: ignore[return-value]
 
-    def fetch(self, record_keys: Iterable[bytes]) -> None:
-        """Like `find` for many keys, with a single engine look-up for all misses."""
+    def fetch(self, record_keys: Iterable[bytes]) -> int:
+        """Like `find` for many keys, with a single engine look-up for all misses. Returns the bytes of the
+        large records that it has loaded."""
         young, old = self.young, self._old
         missing = []
         for key in record_keys:
@@ -104,20 +112,31 @@ class HeadCache:
                     young[key] = old.pop(key)
                 else:
                     missing.append(key)
-        if len(missing) == 1:
-            self.find(missing[0])
-        elif missing:
+        large_bytes = 0
+        if missing:
             self._missed += len(missing)
-            for key, record in zip(missing, self._engine.get_many(missing), strict=True):
+            found = self._engine.get_many(missing) if len(missing) > 1 else [self._engine.get(missing[0])]
+            for key, record in zip(missing, found, strict=True):
                 young[key] = record
                 if record is not None and len(record) > RECORD_BYTES_MAX:
                     self._large.append(key)
+                    large_bytes += len(record)
+        return large_bytes
+
+    def pause(self, is_written: Callable[[bytes], bool]) -> None:
+        """Call when a write batch pauses. Drops the large records that the batch has only read."""
+        self.is_ahead = True
+        for key in self._large:
+            if not is_written(key):
+                self.young.pop(key, None)
+        self._large.clear()
 
     def settle(self, looked_up: int, large: list[bytes]) -> None:
         """Call after a write batch is written, to drop large records and update the budget. `looked_up`
         estimates how many heads the batch used. `large` names its new records above `RECORD_BYTES_MAX`."""
         self.is_cold = self._missed * _COLD_SHARE > looked_up
         self._missed = 0
+        self.is_ahead = False
         for key in (*large, *self._large):
             self.young.pop(key, None)
             self._old.pop(key, None)
@@ -128,6 +147,7 @@ class HeadCache:
             self._budget.grow(grown)
 
     def clear(self) -> None:
+        self.is_ahead = False
         self._old = {}
         self.young = {}
         self._missed = 0
@@ -136,6 +156,8 @@ class HeadCache:
         self._counted = 0
 
     def age(self) -> None:
-        self._old = self.young
-        self.young = {}
+        if self.is_ahead:
+            self._old = {}
+        else:
+            self._old, self.young = self.young, {}
         self._counted = 0

@@ -6,7 +6,7 @@ import msgspec
 
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation
-from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import (
@@ -21,6 +21,7 @@ from kvstore.store.format.records import (
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.ops import applies
 from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 
@@ -35,20 +36,28 @@ def _apply_open(batch: WriteBatch, op: EtcdOpen) -> Result:
     return [OK, batch.revision]
 
 
+@applies(EtcdLargeShrink)
+@applies(EtcdLargeTxn)
 @applies(EtcdShrink)
 @applies(EtcdTxn)
-def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result:
+def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result | Steps[Result]:
     if op.root[0] == tree.PUT and len(op.root) > 2 and not any(op.root[3:]):
         # A fast path for a put without options.
         key = PREFIX + op.root[1]
         revision, _ = mvcc.write_head(batch, key, batch.head(keys.HEAD + key), op.root[2], NO_ATTRIBUTES)
         return [OK, revision, True, [[revision, None]]]
-    evaluation = Evaluation(batch)
-    result = evaluation.result_of(op.root)
+    return _apply_tree(batch, op)
+
+
+def _apply_tree(batch: WriteBatch, op: EtcdTxn) -> Steps[Result]:
+    evaluation = Evaluation(batch, is_large=isinstance(op, EtcdLargeTxn | EtcdLargeShrink))
+    result = yield from evaluation.steps(op.root)
     if result[0] != OK:
         return result
     batch.share_revision(True)
     for key, head in evaluation.writes.items():
+        if batch.spend():
+            yield
         if head is None:
             mvcc.remove(batch, key, CHANGE_DELETE, evaluation.deleted[key])
             continue

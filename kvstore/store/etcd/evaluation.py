@@ -30,11 +30,17 @@ from kvstore.store.results import (
     WRITTEN_TWICE,
     Result,
 )
+from kvstore.store.slices import Steps, at_once
 
 DELETED_KEYS_MAX: Final = 10_000
 READ_KEYS_MAX: Final = 50_000
 READ_BYTES_MAX: Final = 8 << 20
 """Keys that are deleted or replaced count as read."""
+VISITED_BYTES_MAX: Final = 1 << 30
+"""In a *large* tree, the values that are only compared, replaced or deleted count against this limit instead
+of `READ_BYTES_MAX`. They take time and disk space, but do not stay in memory."""
+KEPT_BYTES_MAX: Final = 2048
+"""The head of a deleted key is read again if it is larger."""
 SCAN_COST: Final = 32
 """Beginning to read a range counts as reading this many keys."""
 
@@ -57,7 +63,10 @@ class Tablet(Protocol):
 
     def head(self, record_key: bytes) -> bytes | None: ...
 
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
+    def long_scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def spend(self) -> bool:
+        """Counts the work for one key, and returns whether the evaluation should pause."""
 
 
 class Refusal(Exception):
@@ -78,32 +87,43 @@ class Evaluation:
     """Runs one tree. `read_page` reads the beginning of a range at a revision; without it, ranges at the
     newest revision are read whole, and earlier ones are left for the caller to read."""
 
-    def __init__(self, tablet: Tablet, read_page: Callable[[Range, int], Packed] | None = None) -> None:
+    def __init__(
+        self,
+        tablet: Tablet,
+        read_page: Callable[[Range, int], Packed] | None = None,
+        *,
+        is_large: bool = False,
+    ) -> None:
+        self._is_large = is_large
         self._tablet = tablet
         self._read_page = read_page
         self.writes: dict[bytes, bytes | None] = {}
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
-        self.deleted: dict[bytes, bytes] = {}
-        """The last head of each deleted key."""
+        self.deleted: dict[bytes, bytes | None] = {}
+        """The last head of each deleted key, or None if that is large."""
         self._put_keys: list[bytes] = []
         """The keys that the tree has put, sorted."""
-        self._read_keys = self._read_bytes = 0
+        self._read_keys = self._read_bytes = self._visited_bytes = 0
 
     def result_of(self, packed: Packed | Tree) -> Result:
         """Returns a `TreeResult`, or a failed result, after which `writes` must be ignored."""
+        return at_once(self.steps(packed))
+
+    def steps(self, packed: Packed | Tree) -> Steps[Result]:
+        """Like `result_of`, with pauses."""
         root = tree.unpack(packed)
         try:
             if isinstance(root, Txn):
                 leaves: list[Range | Put | Delete] = []
-                chosen = self._choose(root, leaves)
-                self._check(leaves)
-                response = self._run(chosen)
+                chosen = yield from self._choose(root, leaves)
+                yield from self._check(leaves)
+                response = yield from self._run(chosen)
             else:
                 if isinstance(root, Put) and root.lease:
                     self._lease(root.lease)
                 elif isinstance(root, Range) and root.revision > 0:
                     self._check_revision(root.revision)
-                response = self._run(root)
+                response = yield from self._run(root)
         except Refusal as refusal:
             return refusal.result
         return [OK, self._revision, bool(self.writes), [response]]
@@ -114,30 +134,41 @@ class Evaluation:
 
     # ---- before any write ------------------------------------------------------------------------
 
-    def _choose(self, txn: Txn, leaves: list[Range | Put | Delete]) -> _Chosen:
-        chosen = _Chosen(all(self._holds(Compare(*each[1:])) for each in txn.compares), [])
+    def _choose(self, txn: Txn, leaves: list[Range | Put | Delete]) -> Steps[_Chosen]:
+        chosen = _Chosen((yield from self._all_hold(txn.compares)), [])
         for request in map(tree.unpack, txn.success if chosen.succeeded else txn.failure):
             if isinstance(request, Txn):
-                chosen.branch.append(self._choose(request, leaves))
+                chosen.branch.append((yield from self._choose(request, leaves)))
             else:
                 chosen.branch.append(request)
                 leaves.append(request)
         return chosen
 
-    def _holds(self, compare: Compare) -> bool:
+    def _all_hold(self, compares: list[Packed]) -> Steps[bool]:
+        for each in compares:
+            if not (yield from self._holds(Compare(*each[1:]))):
+                return False
+        return True
+
+    def _holds(self, compare: Compare) -> Steps[bool]:
         relation, target = _RELATIONS[compare.relation], _TARGETS[compare.target]
         is_empty = True
-        for found in self._heads(compare.key, compare.range_end):
+        for found in self._heads(compare.key, compare.range_end, is_copied=False):
             is_empty = False
+            if self._tablet.spend():
+                yield
             if not relation(target(KeyValue(*row_of(*found))), compare.operand):
                 return False
         return not is_empty or (compare.target != tree.VALUE and relation(target(_ABSENT), compare.operand))
 
-    def _check(self, leaves: list[Range | Put | Delete]) -> None:
+    def _check(self, leaves: list[Range | Put | Delete]) -> Steps[None]:
         """The order of the checks decides which of several errors is reported, and is etcd's."""
         for put in leaves:
             if isinstance(put, Put):
-                if (put.ignore_value or put.ignore_lease) and self._head(PREFIX + put.key) is None:
+                if self._tablet.spend():
+                    yield
+                needs_key = put.ignore_value or put.ignore_lease
+                if needs_key and self._head(PREFIX + put.key, is_copied=False) is None:
                     raise Refusal(KEY_NOT_FOUND)
                 if put.lease:
                     self._lease(put.lease)
@@ -163,20 +194,26 @@ class Evaluation:
 
     # ---- the requests ----------------------------------------------------------------------------
 
-    def _run(self, request: Range | Put | Delete | _Chosen) -> Packed:
+    def _run(self, request: Range | Put | Delete | _Chosen) -> Steps[Packed]:
+        if self._tablet.spend():
+            yield
         if isinstance(request, Put):
             return self._put(request)
         if isinstance(request, Range):
-            return self._range(request)
+            return (yield from self._range(request))
         if isinstance(request, Delete):
-            return self._delete(request)
-        return [request.succeeded, [self._run(each) for each in request.branch]]
+            return (yield from self._delete(request))
+        responses = []
+        for each in request.branch:
+            response = yield from self._run(each)
+            responses.append(response)
+        return [request.succeeded, responses]
 
     def _put(self, put: Put) -> Packed:
         key = PREFIX + put.key
         if key in self.writes:
             raise Refusal(WRITTEN_TWICE)
-        old = self._head(key)
+        old = self._head(key, is_copied=put.prev_kv or put.ignore_value)
         value = put.value
         attributes = Attributes(lease=self._lease(put.lease)) if put.lease else NO_ATTRIBUTES
         if put.ignore_value or put.ignore_lease:
@@ -191,62 +228,85 @@ class Evaluation:
         insort(self._put_keys, key)
         return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
 
-    def _delete(self, delete: Delete) -> Packed:
-        found: list[tuple[bytes, bytes]] = []
-        for key, head in self._heads(delete.key, delete.range_end):
+    def _delete(self, delete: Delete) -> Steps[Packed]:
+        found: dict[bytes, bytes | None] = {}
+        prevs: list[Packed] = []
+        for key, head in self._heads(delete.key, delete.range_end, is_copied=delete.prev_kv):
             if len(self.deleted) + len(found) == DELETED_KEYS_MAX:
                 raise Refusal(TOO_MUCH, "deleted keys", DELETED_KEYS_MAX)
             if key in self.writes:
                 raise Refusal(WRITTEN_TWICE)
-            found.append((key, head))
+            found[key] = head if len(head) <= KEPT_BYTES_MAX else None
+            if delete.prev_kv:
+                prevs.append(row_of(key, head))
+            if self._tablet.spend():
+                yield
         self.deleted.update(found)
-        self.writes.update((key, None) for key, _ in found)
-        return [self._revision, len(found), [row_of(*each) for each in found] if delete.prev_kv else []]
+        self.writes.update(dict.fromkeys(found))
+        return [self._revision, len(found), prevs]
 
-    def _range(self, request: Range) -> Packed:
+    def _range(self, request: Range) -> Steps[Packed]:
         if self._read_page is not None:
             return self._read_page(request, request.revision if request.revision > 0 else self._revision)
         if request.revision > 0:
             # The cost of reading history depends on its layout, which must not decide a result.
             return [self._revision, [], 0, request.key]
-        rows = [row_of(*each) for each in self._heads(request.key, request.range_end)]
+        rows = []
+        for key, head in self._heads(request.key, request.range_end, is_copied=True):
+            rows.append(row_of(key, head))
+            if self._tablet.spend():
+                yield
         wanted = [] if request.count_only else selection.candidates(request, rows)
         return [self._revision, wanted, len(rows), None]
 
     # ---- the keys, with the writes so far --------------------------------------------------------
 
-    def _head(self, key: bytes) -> bytes | None:
+    def _head(self, key: bytes, *, is_copied: bool) -> bytes | None:
+        """`is_copied` says that the value stays in memory, in the response or in a new head."""
         head = self.writes[key] if key in self.writes else self._tablet.head(keys.HEAD + key)
         if head is not None:
-            self._count(1, len(key) + len(head))
+            self._count_head(key, head, is_copied)
         return head
 
-    def _heads(self, key: bytes, range_end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _heads(self, key: bytes, range_end: bytes, *, is_copied: bool) -> Iterator[tuple[bytes, bytes]]:
         start, end = stored_range(key, range_end)
         if not range_end:
-            head = self._head(start)
+            head = self._head(start, is_copied=is_copied)
             return iter(() if head is None else ((start, head),))
         self._count(SCAN_COST, 0)
-        return self._scan(start, end) if start < end else iter(())
+        return self._scan(start, end, is_copied) if start < end else iter(())
 
-    def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _scan(self, start: bytes, end: bytes, is_copied: bool) -> Iterator[tuple[bytes, bytes]]:
         writes = self.writes
-        stored = ((key[1:], head) for key, head in self._tablet.scan(keys.HEAD + start, keys.HEAD + end))
+        stored = ((key[1:], head) for key, head in self._tablet.long_scan(keys.HEAD + start, keys.HEAD + end))
         put_keys = self._put_keys[bisect_left(self._put_keys, start) : bisect_left(self._put_keys, end)]
         written = [(key, head) for key in put_keys if (head := writes[key])]
         last = None
         # Of two equal keys, `merge` yields the written one first.
         for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
-            self._count(1, len(key) + len(head))
-            if key != last and writes.get(key, head) is not None:
+            is_current = key != last and writes.get(key, head) is not None
+            # The caller cannot pause among skipped keys, so those count against the lower limit.
+            self._count_head(key, head, is_copied or not is_current)
+            if is_current:
                 yield key, head
             last = key
 
+    def _count_head(self, key: bytes, head: bytes, is_copied: bool) -> None:
+        key_bytes, value_bytes = len(key) - len(PREFIX), len(head) - records.HEAD_BYTES
+        if is_copied or not self._is_large:
+            self._count(1, key_bytes + value_bytes)
+            return
+        self._count(1, key_bytes)
+        self._visited_bytes += value_bytes
+        if self._visited_bytes > VISITED_BYTES_MAX:
+            raise Refusal(TOO_MUCH, "bytes that are compared, replaced or deleted", VISITED_BYTES_MAX)
+
     def _count(self, key_count: int, byte_count: int) -> None:
         self._read_keys += key_count
-        self._read_bytes += byte_count - (records.HEAD_BYTES + len(PREFIX) if byte_count else 0)
+        self._read_bytes += byte_count
         if self._read_bytes > READ_BYTES_MAX:
-            raise Refusal(TOO_MUCH, "bytes that are read, replaced or deleted", READ_BYTES_MAX)
+            things = "bytes that are read" if self._is_large else "bytes that are read, replaced or deleted"
+            raise Refusal(TOO_MUCH, things, READ_BYTES_MAX)
         if self._read_keys > READ_KEYS_MAX:
             raise Refusal(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
 

@@ -26,6 +26,7 @@ from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases.apply import EXPIRED, REVOKED, end, find_generation
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 KEYS_MAX: Final = 10_000
@@ -55,56 +56,60 @@ def _apply_renew_generation(batch: WriteBatch, op: EtcdRenewGeneration) -> Resul
 
 
 @applies(EtcdRevoke)
-def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Result:
+def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Steps[Result]:
     stored_id = lease_id(op.lease)
     lease = find_lease(batch, stored_id)
     if lease is None:
         return [LEASE_NOT_FOUND]
-    found, has_more = _keys_of(batch, stored_id, lease)
-    _end(batch, stored_id, lease, REVOKED, found, has_more)
+    found, has_more = yield from _keys_of(batch, stored_id, lease)
+    yield from _end(batch, stored_id, lease, REVOKED, found, has_more)
     return RevokedResult(OK, batch.revision, lease.generation, has_more).as_list()
 
 
 @applies(EtcdRevokeGeneration)
-def _apply_revoke_generation(batch: WriteBatch, op: EtcdRevokeGeneration) -> Result:
+def _apply_revoke_generation(batch: WriteBatch, op: EtcdRevokeGeneration) -> Result | Steps[Result]:
     if find_generation(batch, lease_id(op.lease), op.generation) is None:
         return [LEASE_NOT_FOUND]
     return _apply_revoke(batch, op)
 
 
-def expire(batch: WriteBatch, stored_id: bytes) -> bool:
+def expire(batch: WriteBatch, stored_id: bytes) -> Steps[bool]:
     """Returns False, and leaves the lease for a later entry, if this one has changed many keys already or a
     transaction holds one of the lease's keys."""
     if len(batch.changes) >= KEYS_MAX * CHANGE_FIELDS:
         return False
     lease = find_lease(batch, stored_id)
     assert lease is not None, "deadline of a lease that does not exist"
-    found, has_more = _keys_of(batch, stored_id, lease)
+    found, has_more = yield from _keys_of(batch, stored_id, lease)
     if any(key in batch.intents.locks for key in found):
         return False
-    _end(batch, stored_id, lease, EXPIRED, found, has_more)
+    yield from _end(batch, stored_id, lease, EXPIRED, found, has_more)
     return True
 
 
-def _keys_of(batch: WriteBatch, stored_id: bytes, lease: LeaseRecord) -> tuple[list[bytes], bool]:
+def _keys_of(batch: WriteBatch, stored_id: bytes, lease: LeaseRecord) -> Steps[tuple[list[bytes], bool]]:
     """Returns the keys to delete at once, and whether the lease has more."""
     found: list[bytes] = []
     byte_count = 0
     prefix = keys.leased_keys_of(stored_id, lease.generation)
-    for record_key, _ in batch.scan(prefix, keys.leased_keys_of(stored_id, lease.generation + 1)):
+    for record_key, _ in batch.long_scan(prefix, keys.leased_keys_of(stored_id, lease.generation + 1)):
         if len(found) == KEYS_MAX or byte_count >= BYTES_MAX:
             return found, True
         found.append(record_key[len(prefix) :])
         byte_count += len(found[-1]) + len(batch.head(keys.HEAD + found[-1]) or b"")
+        if batch.spend():
+            yield
     return found, False
 
 
 def _end(
     batch: WriteBatch, stored_id: bytes, lease: LeaseRecord, kind: int, found: list[bytes], has_more: bool
-) -> None:
+) -> Steps[None]:
     batch.share_revision(True)
     for key in found:
         mvcc.remove(batch, key, CHANGE_EXPIRE if kind == EXPIRED else CHANGE_DELETE)
+        if batch.spend():
+            yield
     batch.share_revision(False)
     if not has_more and (lease.is_home_used or lease.shard_count):
         # No shard needs to be told of the end. After a split, the registration names an ancestor.

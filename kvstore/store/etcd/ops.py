@@ -22,6 +22,8 @@ ETCD_RENEW: Final = 48
 ETCD_REVOKE: Final = 49
 ETCD_RENEW_GENERATION: Final = 37
 ETCD_REVOKE_GENERATION: Final = 38
+ETCD_LARGE_TXN: Final = 53
+ETCD_LARGE_SHRINK: Final = 54
 
 
 class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
@@ -43,7 +45,7 @@ class TreeResult(RevisionResult):
 class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
     """Runs a tree of requests (`tree.py`). All that it changes has one revision."""
 
-    SPEC = Spec(level=2, result=TreeResult)
+    SPEC = Spec(level=2, result=TreeResult, copies=True)
     root: Any
 
     def problem(self) -> str | None:
@@ -69,10 +71,22 @@ class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
 class EtcdShrink(EtcdTxn, frozen=True, tag=ETCD_SHRINK):
     """A tree without a put, which a full disk accepts."""
 
-    SPEC = Spec(level=2, result=TreeResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=2, result=TreeResult, runs=Runs.ON_FULL_DISK, copies=True)
 
     def problem(self) -> str | None:
         return tree.problem_of(self.root, (tree.Delete, tree.Range, tree.Txn))
+
+
+class EtcdLargeTxn(EtcdTxn, frozen=True, tag=ETCD_LARGE_TXN):
+    """An `EtcdTxn` with a higher limit for the values that it only compares, replaces or deletes."""
+
+    SPEC = Spec(level=3, result=TreeResult, copies=True)
+
+
+class EtcdLargeShrink(EtcdShrink, frozen=True, tag=ETCD_LARGE_SHRINK):
+    """The same for an `EtcdShrink`."""
+
+    SPEC = Spec(level=3, result=TreeResult, runs=Runs.ON_FULL_DISK, copies=True)
 
 
 class EtcdCompact(BaseOp, frozen=True, tag=ETCD_COMPACT):
@@ -111,7 +125,7 @@ class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
     """Ends a lease and deletes its keys at one revision. It needs an identity, or else a late copy could end
     a later lease with the same number."""
 
-    SPEC = Spec(level=2, result=RevokedResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=2, result=RevokedResult, runs=Runs.ON_FULL_DISK, copies=True)
     lease: Int64
 
     def is_blocked(self, intents: Intents) -> bool:
@@ -122,5 +136,5 @@ class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
 class EtcdRevokeGeneration(EtcdRevoke, frozen=True, tag=ETCD_REVOKE_GENERATION):
     """A lease of another generation counts as absent."""
 
-    SPEC = Spec(level=3, result=RevokedResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=3, result=RevokedResult, runs=Runs.ON_FULL_DISK, copies=True)
     generation: Positive

@@ -75,4 +75,7 @@ class _Applied:
     def __init__(self, engine: Engine, meta: Meta) -> None:
         self.revision, self.compacted = meta.revision, meta.compacted
         self.get = self.head = engine.get
-        self.scan = engine.scan
+        self.long_scan = engine.scan
+
+    def spend(self) -> bool:
+        return False

@@ -13,6 +13,7 @@ from kvstore.store.leases.ops import LeaseId
 from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
 from kvstore.store.restore.ops import RestoreId
 from kvstore.store.results import CLOSED, IN_FUTURE, OK, Ok, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 ETCD_RESTORE: Final = 52
@@ -48,7 +49,7 @@ class EtcdRestore(BaseOp, frozen=True, tag=ETCD_RESTORE):
 
 
 @applies(EtcdRestore)
-def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Result:
+def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Result]:
     if not batch.restoring.is_filled_by(op.restore_id):
         return [CLOSED]
     # The fields of an applied op are plain lists.
@@ -56,6 +57,8 @@ def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Result:
     if any(row.revision > batch.compacted for row in rows):
         return [IN_FUTURE, batch.compacted]
     for row in rows:
+        if batch.spend():
+            yield
         if batch.head(keys.HEAD + row.key) is not None:
             continue
         packed = None

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -34,11 +33,14 @@ from kvstore.store.kv import attachments
 from kvstore.store.kv.ops import Delete, DeleteRange, DeleteRangeResult, Incr, Put, SetLimits
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KEY_CODES, Packed, applies
 from kvstore.store.results import NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 RANGE_KEYS_MAX: Final = 10_000
 RANGE_BYTES_MAX: Final = 8 << 20
 """One range delete stops at these bounds, so that a single entry cannot stall the node."""
+PUTS_AT_ONCE: Final = 256
+"""The most plain puts between two chances to pause."""
 
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _UNKNOWN: Final = object()
@@ -59,13 +61,15 @@ def heads_of(payloads: list[list[Any] | None]) -> list[bytes]:
 def apply_plain_puts(
     batch: WriteBatch, ops: list[Packed], position: int, results: list[Result] | deque[Result]
 ) -> int:
-    """Applies consecutive puts without options, starting at `ops[position]`. Returns the position after them.
-    This is the hot loop. It has the same effect as `_apply_put`, which a test verifies."""
+    """Applies consecutive puts without options, starting at `ops[position]`. Returns the position of the
+    first op that it has left. This is the hot loop. It has the same effect as `_apply_put`, which a test
+    verifies."""
     writes, heads = batch.writes, batch.heads
     changed, answer, known = batch.changes.extend, results.append, heads.get
     revision, created = batch.revision, 0
-    for op in islice(ops, position, None):
-        if len(op) != 3 or op[0] != 1:
+    is_used_up = False
+    for op in ops[position : position + PUTS_AT_ONCE] if len(ops) > 1 else ops:
+        if is_used_up or len(op) != 3 or op[0] != 1:
             break
         _, key, value = op
         revision += 1
@@ -88,11 +92,13 @@ def apply_plain_puts(
             writes[record_key] = heads[record_key] = record
             if version % MARK_EVERY == 0 or len(old) > INLINE_BYTES_MAX:
                 old = batch.keep_old(key, old, revision, version % MARK_EVERY == 0)
+                is_used_up = batch.work >= batch.pause_at
             changed((key, replaced, 0, old))
             answer([0, revision, version, False, None])
         if len(record) > RECORD_BYTES_MAX:
             batch.large_heads.append(record_key)
     position += revision - batch.revision
+    batch.work += revision - batch.revision
     batch.revision = revision
     batch.key_count += created
     return position
@@ -255,24 +261,28 @@ def decimal(value: bytes) -> int | None:
 
 
 @applies(DeleteRange)
-def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Result:
+def _apply_delete_range(batch: WriteBatch, op: DeleteRange) -> Steps[Result]:
     end = keys.HEAD_END if op.end is None else b"h" + op.end
     options = op.options or _NO_OPTIONS
     limit = min(options.get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
     found: list[tuple[bytes, bytes]] = []
     byte_count, has_more = 0, False
-    for record_key, record in batch.scan(b"h" + op.start, end):
+    for record_key, record in batch.long_scan(b"h" + op.start, end):
         if len(found) >= limit or byte_count >= RANGE_BYTES_MAX:
             has_more = True
             break
         found.append((record_key[1:], record))
         byte_count += len(record)
+        if batch.spend(1):
+            yield
     kind = CHANGE_DELETE
     if found:
         batch.revision += 1
     for key, record in found:
         _remove(batch, key, record, kind)
         kind = CHANGE_DELETE | SAME_REVISION
+        if batch.spend():
+            yield
     result = DeleteRangeResult(OK, batch.revision, len(found), has_more, options.get("shard")).as_list()
     return result if "shard" in options else result[:-1]
 

@@ -144,7 +144,7 @@ class DeleteRangeResult(RevisionResult):
 class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
     """Deletes the keys in [start, end). An `end` of None means no upper bound."""
 
-    SPEC = Spec(level=0, result=DeleteRangeResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=0, result=DeleteRangeResult, runs=Runs.ON_FULL_DISK, copies=True)
     start: bytes
     end: bytes | None
     options: RangeOptions | None = None

@@ -22,6 +22,7 @@ from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ops import Ended, EndedResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 TOMBSTONE_MS: Final = 600_000
@@ -35,13 +36,13 @@ Written = dict[bytes, bytes | None]
 
 
 @applies(Ended)
-def apply_ended(batch: WriteBatch, op: Ended) -> Result:
+def apply_ended(batch: WriteBatch, op: Ended) -> Steps[Result]:
     limit = room = min(op.limit, KEYS_MAX)
     written = _written_since(batch)
     finished = []
     for lease_id, generation, kind in op.generations:
         _write_tombstone(batch, lease_id, generation)
-        deleted, is_finished = _delete(batch, written, lease_id, generation, kind, room)
+        deleted, is_finished = yield from _delete(batch, written, lease_id, generation, kind, room)
         room -= deleted
         finished.append(is_finished)
     return EndedResult(OK, batch.revision, limit - room, finished).as_list()
@@ -49,7 +50,7 @@ def apply_ended(batch: WriteBatch, op: Ended) -> Result:
 
 def _delete(
     batch: WriteBatch, written: Written, lease_id: bytes, generation: int, kind: int, room: int
-) -> tuple[int, bool]:
+) -> Steps[tuple[int, bool]]:
     """Deletes up to `room` unlocked keys of one generation. Returns their number, and whether no key is
     left."""
     change = CHANGE_EXPIRE if kind == EXPIRED else CHANGE_DELETE
@@ -62,6 +63,8 @@ def _delete(
         else:
             mvcc.remove(batch, key, change)
             deleted += 1
+        if batch.spend():
+            yield
     return deleted, held == 0
 
 
@@ -95,7 +98,7 @@ def _keys_of(batch: WriteBatch, written: Written, lease_id: bytes, generation: i
     added = sorted(key for key, value in written.items() if value is not None and key.startswith(prefix))
     stored = (
         key
-        for key, _ in batch.engine.scan(prefix, keys.leased_keys_of(lease_id, generation + 1))
+        for key, _ in batch.stored_in_pages(prefix, keys.leased_keys_of(lease_id, generation + 1))
         if key not in written
     )
     for record_key in heapq.merge(stored, added):

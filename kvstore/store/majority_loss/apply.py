@@ -17,6 +17,7 @@ from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
 from kvstore.store.restore.ops import StateResult
 from kvstore.store.results import CLOSED, OK, Result
+from kvstore.store.slices import Steps
 from kvstore.store.txn.ops import TxnStatus
 from kvstore.store.write_batch import WriteBatch
 
@@ -38,10 +39,14 @@ def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
 
 
 @applies(Settle)
-def _apply_settle(batch: WriteBatch, op: Settle) -> Result:
+def _apply_settle(batch: WriteBatch, op: Settle) -> Steps[Result]:
     if not batch.restoring.is_settled_by(op.recovery_id):
         return [CLOSED]
-    return SettleResult(OK, [TxnStatus(*apply_op(batch, each)).state for each in op.ops]).as_list()
+    states = []
+    for each in op.ops:
+        status = yield from apply_op(batch, each)
+        states.append(TxnStatus(*status).state)
+    return SettleResult(OK, states).as_list()
 
 
 @applies(EndRecovery)

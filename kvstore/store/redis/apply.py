@@ -10,22 +10,24 @@ from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.space import dropped_key, is_named_key
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 
 @applies(WriteShrink)
 @applies(Write)
-def _apply_write(batch: WriteBatch, op: Write) -> Result:
+def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
     # An op's nested structs are still lists.
     replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
-    if _is_void(batch, op) or not all(batch.sessions.is_new(identity) for identity, _ in replies):
+    is_void = yield from _is_void(batch, op)
+    if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
         return [OK, batch.revision, True]
     batch.share_revision(True)
     keeps = set(op.keeps)
     record_keys = [keys.HEAD + key for key in op.writes]
-    batch.fetch_heads(record_keys)
+    yield from batch.fetch_heads(record_keys)
     for (key, record), record_key in zip(op.writes.items(), record_keys, strict=True):
-        old = batch.heads[record_key]
+        old = batch.head(record_key)
         if record is not None:
             value, deadline_ms = record
             attributes = NO_ATTRIBUTES if deadline_ms is None else Attributes(None, None, deadline_ms)
@@ -37,13 +39,15 @@ def _apply_write(batch: WriteBatch, op: Write) -> Result:
         elif is_named_key(key):
             # It came and went within one group, and WATCH must see that.
             mvcc.log_deletion(batch, key)
+        if batch.spend():
+            yield
     batch.share_revision(False)
     for identity, packed in replies:
         batch.sessions.keep_decided(batch, identity, [OK, packed])
     return [OK, batch.revision, False]
 
 
-def _is_void(batch: WriteBatch, op: Write) -> bool:
+def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
     if op.term != batch.term or (batch.intents.locks and batch.intents.is_blocked(op.guards, op.writes)):
         return True
     if op.revision != batch.revision:
@@ -51,6 +55,8 @@ def _is_void(batch: WriteBatch, op: Write) -> bool:
             head = batch.head(keys.HEAD + key)
             if revision != (0 if head is None else unpack_head(head)[1]):
                 return True
+            if batch.spend(1):
+                yield
     return False
 
 

@@ -13,6 +13,7 @@ from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
 from kvstore.store.redis.space import PREFIXES, dropped_key
 from kvstore.store.restore.ops import RestoreId
 from kvstore.store.results import CLOSED, OK, Ok, Result
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 REDIS_RESTORE: Final = 59
@@ -42,10 +43,12 @@ class RedisRestore(BaseOp, frozen=True, tag=REDIS_RESTORE):
 
 
 @applies(RedisRestore)
-def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Result:
+def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Steps[Result]:
     if not batch.restoring.is_filled_by(op.restore_id):
         return [CLOSED]
     for key, value, ttl_ms in op.rows:
+        if batch.spend():
+            yield
         dropped = dropped_key(key, value)
         if batch.head(keys.HEAD + key) is None and not (dropped and batch.head(keys.HEAD + dropped)):
             deadline_ms = None if ttl_ms is None else min(batch.clock_ms + ttl_ms, INT64_MAX)

@@ -32,6 +32,7 @@ from kvstore.store.restore.ops import (
     StateResult,
 )
 from kvstore.store.results import CLOSED, OK, Result, require_ok
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 OPEN: Final = 0
@@ -123,25 +124,27 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
 
 
 @applies(Restore)
-def _apply_restore(batch: WriteBatch, op: Restore) -> Result:
+def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[Result]:
     if not batch.restoring.is_filled_by(op.restore_id):
         return [CLOSED]
     results: list[Result | None] = []
     for packed in op.ops:
         if packed[0] == PUT and batch.head(b"h" + packed[1]) is not None:
             results.append(None)
+            if batch.spend():
+                yield
         else:
-            results.append(apply_op(batch, packed))
+            results.append((yield from apply_op(batch, packed)))
     return RestoreResult(OK, results).as_list()
 
 
 @applies(EndRestore)
-def _apply_end(batch: WriteBatch, op: EndRestore) -> Result:
+def _apply_end(batch: WriteBatch, op: EndRestore) -> Steps[Result]:
     restoring = batch.restoring
     if op.is_complete:
         if restoring.is_filled_by(op.restore_id):
             restoring.write(batch, op.restore_id, COMPLETE)
     elif restoring.is_closed and restoring.current.restore_id == op.restore_id:
-        has_more = DeleteRangeResult(*apply_op(batch, [DELETE_RANGE, b"", None])).has_more
-        restoring.write(batch, op.restore_id, EMPTYING if has_more else OPEN)
+        deleted = yield from apply_op(batch, [DELETE_RANGE, b"", None])
+        restoring.write(batch, op.restore_id, EMPTYING if DeleteRangeResult(*deleted).has_more else OPEN)
     return StateResult(OK, restoring.current.state).as_list()

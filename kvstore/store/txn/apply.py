@@ -23,7 +23,7 @@ from kvstore.store import deadlines
 from kvstore.store.format import records
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Item, Put
-from kvstore.store.ops import OPS, Packed, applies
+from kvstore.store.ops import Packed, applies, apply_op
 from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
@@ -37,10 +37,12 @@ from kvstore.store.results import (
     is_txn_result,
 )
 from kvstore.store.sessions import EarlierResults
+from kvstore.store.slices import Steps
 from kvstore.store.txn import compares
 from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
 from kvstore.store.txn.ops import (
     AHEAD_MS_MAX,
+    GET,
     Ask,
     BranchFailure,
     Decide,
@@ -97,13 +99,13 @@ def decision_of(packed_votes: Sequence[Packed]) -> Decision:
 
 
 @applies(Txn)
-def _apply_txn(batch: WriteBatch, op: Txn) -> Result:
-    branch = compares.hold(batch, op.compares)
+def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[Result]:
+    branch = yield from compares.hold(batch, op.compares)
     ops = op.then if branch else op.otherwise
     failure = _failure_of(batch, ops)
     if failure is not None:
         return [REFUSED] if _is_late(failure) else [TXN_FAILED, *failure, branch]
-    return _run_branch(batch, ops, branch)
+    return (yield from _run_branch(batch, ops, branch))
 
 
 def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
@@ -130,17 +132,16 @@ def _is_late(failure: list[Any] | None) -> bool:
     return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
-def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Result:
+def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps[Result]:
     """Runs the ops of a branch. All their changes get one revision."""
     results: list[Result] = []
     batch.share_revision(True)
     for packed in ops:
-        op = branch_op(packed)
-        if isinstance(op, Get):
-            head = batch.head(b"h" + op.key)
+        if packed[0] == GET:
+            head = batch.head(b"h" + Get(*packed[1:]).key)
             results.append([OK, None if head is None else records.item(head)])
         else:
-            results.append(OPS[packed[0]].apply(batch, op))
+            results.append((yield from apply_op(batch, packed)))
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed after passing its check"
     return TxnResult(OK, batch.revision, results, branch).as_list()
@@ -159,7 +160,7 @@ def _state(record: Record | None) -> Result:
 
 
 @applies(Prepare)
-def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
+def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
     txid, not_after_ms, intents = op.txid, op.not_after_ms, batch.intents
     identity = op.identity and msgspec.convert(op.identity, TxnIdentity, builtin_types=(bytes,))
     known = intents.record(batch, txid)
@@ -190,7 +191,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Result:
     if any(map(_is_late, failures)):
         _refuse(batch, txid, not_after_ms)
         return [REFUSED]
-    vote = [compares.hold(batch, op.compares), *failures]
+    vote = [(yield from compares.hold(batch, op.compares)), *failures]
     # A branch with a failure never runs, so it reserves nothing.
     then, otherwise = (
         branch if failure is not None else _with_leases_reserved(batch, branch)
@@ -250,7 +251,7 @@ def _on_grid(until_ms: int) -> int:
 
 
 @applies(Decide)
-def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
+def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[Result]:
     txid, branch = op.txid, op.branch
     record = batch.intents.record(batch, txid)
     if not isinstance(record, Prepared):
@@ -263,7 +264,7 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Result:
     if not op.commit:
         _refuse(batch, txid, record.not_after_ms)
         return [OK, NO]
-    result = _run_branch(batch, record.then if branch else record.otherwise, branch)
+    result = yield from _run_branch(batch, record.then if branch else record.otherwise, branch)
     if record.identity is not None:
         batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))
@@ -290,19 +291,21 @@ def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
 
 
 @applies(Finish)
-def _apply_finish(batch: WriteBatch, op: Finish) -> Result:
+def _apply_finish(batch: WriteBatch, op: Finish) -> Steps[Result]:
     over = [txid for txid in dict.fromkeys(op.txids) if batch.intents.is_committed(txid)]
     for first in range(0, len(over), GROUP_MAX):
-        _finish(batch, over[first : first + GROUP_MAX])
+        yield from _finish(batch, over[first : first + GROUP_MAX])
     return [OK, batch.revision]
 
 
-def _finish(batch: WriteBatch, txids: list[bytes]) -> None:
+def _finish(batch: WriteBatch, txids: list[bytes]) -> Steps[None]:
     until_ms = batch.clock_ms + FINISHED_KEPT_MS
     for txid in txids:
         record = batch.intents.record(batch, txid)
         assert isinstance(record, Committed), "a committed transaction has no such record"
         until_ms = max(until_ms, record.not_after_ms + 1)
+        if batch.spend():
+            yield
     batch.intents.finish(batch, txids)
     batch.set_deadline(_on_grid(until_ms), deadlines.TXN_GROUP, txids[0])
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvstore.store.format import records
 from kvstore.store.kv.ops import Item
+from kvstore.store.slices import Steps
 from kvstore.store.txn.ops import FIELDS, OPERATORS, Compare
 from kvstore.store.write_batch import WriteBatch
 
@@ -21,8 +22,13 @@ _FIELD_NAMES: Final = {code: name for name, code in FIELDS.items()}
 _ABSENT: Final = Item(None, 0, 0, 0, None, None, None)
 
 
-def hold(batch: WriteBatch, compares: Iterable[Compare]) -> bool:
-    return all(_holds(batch, *compare) for compare in compares)
+def hold(batch: WriteBatch, compares: Iterable[Compare]) -> Steps[bool]:
+    for compare in compares:
+        if not _holds(batch, *compare):
+            return False
+        if batch.spend():
+            yield
+    return True
 
 
 def _holds(batch: WriteBatch, key: bytes, field: int, comparison: int, operand: Any) -> bool:

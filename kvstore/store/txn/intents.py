@@ -15,6 +15,7 @@ each key that it writes. A command that conflicts with a lock applies as LOCKED,
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -26,6 +27,7 @@ from kvstore.store.format import keys
 from kvstore.store.ops import KEY_CODES, Packed, unpack
 from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import LOCKED, CommandResult
+from kvstore.store.slices import BYTES_PER_WORK
 from kvstore.store.txn.ops import TxnResult
 
 if TYPE_CHECKING:
@@ -120,6 +122,7 @@ class Intents:
     def reset(self) -> None:
         """Rebuilds the cache from the tablet."""
         self.releases += 1
+        self._before: Intents | None = None
         self.locks: dict[bytes, KeyLock] = {}
         self.exclusive_count = 0
         self.prepared_count = 0
@@ -140,15 +143,34 @@ class Intents:
         paused = self._engine.get(keys.PAUSE)
         self.pause = PauseRecord() if paused is None else _decode_pause(paused)
 
+    @property
+    def applied(self) -> Intents:
+        """The locks and pending transactions without the changes of the current write batch. A reader between
+        two slices must still wait for a transaction whose writes it cannot see yet."""
+        return self._before or self
+
+    def settle(self) -> None:
+        """Call after a write batch is written."""
+        self._before = None
+
+    def _remember(self) -> None:
+        """Call before any change."""
+        if self._before is None:
+            before = copy.copy(self)
+            before.locks, before.pending = self.locks.copy(), self.pending.copy()
+            self._before = before
+
     def record(self, batch: WriteBatch, txid: bytes) -> Record | None:
         record = self._known.get(txid)
         if record is None and txid in self._known:
             packed = batch.get(keys.TXN + txid)
             assert packed is not None, "a cached transaction has no record"
             record = decode_record(packed)
+            batch.spend(len(packed) // BYTES_PER_WORK)
         return record
 
     def write(self, batch: WriteBatch, txid: bytes, record: Record | None) -> None:
+        self._remember()
         packed = batch.writes[keys.TXN + txid] = None if record is None else _encode(record)
         self._cache(txid, record, 0 if packed is None else len(packed))
 
@@ -174,6 +196,7 @@ class Intents:
 
     def finish(self, batch: WriteBatch, txids: list[bytes]) -> None:
         """Records that all participants have committed these transactions, so they are no longer pending."""
+        self._remember()
         batch.writes[keys.FINISHED + txids[0]] = _encode(txids)
         self._settle(txids)
 
@@ -203,6 +226,7 @@ class Intents:
         return clock_ms < self.pause.until_ms
 
     def set_pause(self, batch: WriteBatch, pause_id: bytes, until_ms: int) -> None:
+        self._remember()
         self.pause = PauseRecord(pause_id, until_ms)
         batch.writes[keys.PAUSE] = _encode(self.pause)
 
@@ -214,6 +238,7 @@ class Intents:
 
     def hold(self, batch: WriteBatch, txid: bytes, record: Prepared) -> None:
         """Locks the transaction's keys and stores its record. The caller must have checked `is_blocked`."""
+        self._remember()
         self._lock(txid, record)
         self.write(batch, txid, record)
 
@@ -226,6 +251,7 @@ class Intents:
 
     def unlock(self, txid: bytes, record: Prepared) -> None:
         """Releases the transaction's locks. The caller must replace its record."""
+        self._remember()
         for key in (*record.shared, *record.exclusive):
             lock = self.locks[key]
             left = tuple(holder for holder in lock.holders if holder != txid)

@@ -89,7 +89,7 @@ class TxnResult(RevisionResult):
 class Txn(BaseOp, frozen=True, tag=TXN):
     """A transaction whose keys are all in one shard."""
 
-    SPEC = Spec(level=0, result=TxnResult)
+    SPEC = Spec(level=0, result=TxnResult, copies=True)
     compares: list[Compare]
     then: list[Any]
     otherwise: list[Any]
@@ -132,7 +132,7 @@ class TxnStatus(Ok):
 class Prepare(BaseOp, frozen=True, tag=PREPARE):
     """Locks the keys of one shard's part of a transaction, and votes."""
 
-    SPEC = Spec(level=0, result=TxnStatus)
+    SPEC = Spec(level=0, result=TxnStatus, copies=True)
     txid: Txid
     not_after_ms: Count
     participants: list[Participant]
@@ -161,7 +161,7 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
 class Decide(BaseOp, frozen=True, tag=DECIDE):
     """Commits or aborts a prepared transaction."""
 
-    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
+    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE, copies=True)
     txid: Txid
     commit: bool
     branch: bool
@@ -171,7 +171,7 @@ class Decide(BaseOp, frozen=True, tag=DECIDE):
 class Ask(BaseOp, frozen=True, tag=ASK):
     """Asks for the state of a transaction in this shard."""
 
-    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
+    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE, copies=True)
     txid: Txid
     not_after_ms: Count
     force: bool

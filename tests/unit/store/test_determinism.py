@@ -8,6 +8,7 @@ import pytest
 from kvstore.raft.messages import Configuration, Entry
 from kvstore.store import Machine, StoreLimits, commands, sessions
 from kvstore.store.commands import Op, RequestIdentity
+from kvstore.store.engine.head_cache import HeadCacheBudget
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.txn import ops as txn_commands
@@ -206,6 +207,30 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
     assert steady.machine.compacted > 100, "the log must have made compaction work"
     for index, given in answers.items():
         assert given[0] == given[1] == given[2], f"answers to entry {index}"
+
+
+@pytest.mark.parametrize("work", [1, 25])
+def test_slices_change_nothing_and_readers_between_them_see_whole_entries(
+    make_tablet: MakeTablet, work: int
+) -> None:
+    whole, sliced = make_tablet(limits=LIMITS), make_tablet(limits=LIMITS)
+    budget = HeadCacheBudget(20)
+    machine = sliced.machine = Machine(sliced.machine.engine, budget=budget)
+    log, names = random_log(work, 300, make_tablet(limits=LIMITS)), [b"k%d" % number for number in range(40)]
+
+    def view(of: Machine) -> object:
+        return of.query(["gets", names]), of.head(b"hn1"), of.intents.locks, of.intents.pending, of.revision
+
+    while log:
+        results = machine.apply_slice(log[:3], work=work)
+        assert results == whole.machine.apply(log[: len(results)])
+        assert view(machine) == view(whole.machine)
+        del log[: len(results)]
+        # Between two slices, other shards use the cache and an idle node empties it.
+        budget.grow(7)
+        if len(log) % 5 == 0:
+            machine.clear_head_cache()
+    assert_alike([whole, sliced])
 
 
 def test_pitfall_25_a_replica_that_compacts_by_limits_of_its_own_is_found_out(

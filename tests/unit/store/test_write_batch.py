@@ -10,6 +10,7 @@ from kvstore.store.format.records import Meta
 from kvstore.store.leases.apply import EndedCount
 from kvstore.store.restore.apply import Restoring
 from kvstore.store.sessions import Sessions
+from kvstore.store.slices import at_once
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 
@@ -72,7 +73,7 @@ def test_the_hash_depends_on_what_is_written_not_on_how_entries_are_grouped(batc
     for one in (batch, twin):
         for index in (1, 2):
             one.writes[b"k%d" % index] = None if index == 2 else b"v"
-            one.finish_entry(index, 1)
+            at_once(one.finish_entry(index, 1))
             if one is twin:
                 one.pending = {}
     assert batch.state_hash == twin.state_hash != 0

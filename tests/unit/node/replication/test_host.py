@@ -93,7 +93,7 @@ class TestFeatureLevel:
 def watch_steps(node: HostedNode) -> list[str]:
     """Record, in order, the node's steps that other nodes wait for."""
     steps: list[str] = []
-    send, append, apply = node.transport.send, node.log.append, node.replica().machine.apply
+    send, append, apply = node.transport.send, node.log.append, node.replica().machine.apply_slice
 
     def sent(to: NodeId, lane: Lane, frame: bytes) -> bool:
         steps.append(f"{lane.name.lower()} to {to}")
@@ -109,7 +109,7 @@ def watch_steps(node: HostedNode) -> list[str]:
 
     node.transport.send = sent  # type: ignore[method-assign]
     node.log.append = synced  # type: ignore[method-assign]
-    node.replica().machine.apply = applied  # type: ignore[method-assign]
+    node.replica().machine.apply_slice = applied  # type: ignore[method-assign]
     return steps
 
 
@@ -280,13 +280,13 @@ class TestPass:
         group = HostGroup(limits=ReplicaLimits(apply_bytes_max=1000, entry_commands_max=1))
         node = group.lead(N1)
         sizes: list[int] = []
-        apply = node.replica().machine.apply
+        apply = node.replica().machine.apply_slice
 
-        def apply_and_count(entries: Sequence[Entry], *, wants_results: bool) -> Any:
+        def apply_and_count(entries: Sequence[Entry], **more: Any) -> Any:
             sizes.append(sum(len(entry.payload) for entry in entries))
-            return apply(entries, wants_results=wants_results)
+            return apply(entries, **more)
 
-        node.replica().machine.apply = apply_and_count  # type: ignore[method-assign]
+        node.replica().machine.apply_slice = apply_and_count  # type: ignore[method-assign]
         writes = [group.write(N1, commands.put(b"k%d" % number, bytes(400))) for number in range(20)]
         for write in writes:
             write.wait()
@@ -385,10 +385,10 @@ class TestFailures:
         node.host.hooks.on_halt = lambda replica, reason, *more: halted.append((replica, reason))
         broken = node.replica(0)
 
-        def fail(entries: Sequence[Entry], *, wants_results: bool) -> Any:
+        def fail(entries: Sequence[Entry], **more: Any) -> Any:
             raise Fatal("bad block")
 
-        broken.machine.apply = fail  # type: ignore[method-assign]
+        broken.machine.apply_slice = fail  # type: ignore[method-assign]
         write = group.write(N1, commands.put(b"a", b"1"), shard=0, timeout_s=3.0)
         with pytest.raises(OutcomeUnknown):
             write.wait()
@@ -425,16 +425,16 @@ class TestFailures:
 
     def test_pitfall_13_a_full_disk_under_a_tablet_is_waited_for(self, group: HostGroup) -> None:
         machine = group[N1].replica().machine
-        apply, tries = machine.apply, 0
+        apply, tries = machine.apply_slice, 0
 
-        def full_twice(entries: Sequence[Entry], *, wants_results: bool) -> Any:
+        def full_twice(entries: Sequence[Entry], **more: Any) -> Any:
             nonlocal tries
             tries += 1
             if tries < 3:
                 raise DiskFull("no space")
-            return apply(entries, wants_results=wants_results)
+            return apply(entries, **more)
 
-        machine.apply = full_twice  # type: ignore[method-assign]
+        machine.apply_slice = full_twice  # type: ignore[method-assign]
         assert result_of(group.write(N1, commands.put(b"a", b"1")).wait())[0] == 0
         assert tries == 3
         assert not group[N1].host.damaged

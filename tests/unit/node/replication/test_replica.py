@@ -272,13 +272,11 @@ class TestApplying:
         callers = [desk.write(put(key=b"%d" % number))[1] for number in range(3)]
         desk.replica.propose_queue(0.0)
 
-        def full(
-            machine: Machine, entries: Sequence[Entry], *, wants_results: bool
-        ) -> list[list[CommandResult]]:
+        def full(machine: Machine, entries: Sequence[Entry], **more: Any) -> list[list[CommandResult]]:
             raise DiskFull("no space")
 
         with monkeypatch.context() as patch:
-            patch.setattr(Machine, "apply", full)
+            patch.setattr(Machine, "apply_slice", full)
             with pytest.raises(DiskFull):
                 desk.take()
         assert not any(caller.is_done for caller in callers)
@@ -287,13 +285,13 @@ class TestApplying:
 
     def test_only_a_replica_that_has_callers_asks_for_results(self, monkeypatch: pytest.MonkeyPatch) -> None:
         desk, asked = Desk(), []
-        apply = Machine.apply
+        apply = Machine.apply_slice
 
-        def watch(machine: Machine, entries: Sequence[Entry], *, wants_results: bool) -> Any:
+        def watch(machine: Machine, entries: Sequence[Entry], *, wants_results: bool, work: int) -> Any:
             asked.append(wants_results)
-            return apply(machine, entries, wants_results=wants_results)
+            return apply(machine, entries, wants_results=wants_results, work=work)
 
-        monkeypatch.setattr(Machine, "apply", watch)
+        monkeypatch.setattr(Machine, "apply_slice", watch)
         desk.write(put())
         desk.replica.propose_queue(0.0)
         desk.take()

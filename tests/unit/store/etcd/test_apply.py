@@ -1,12 +1,14 @@
 """What etcd's ops do that a comparison with etcd cannot show: limits, locks, history and splits."""
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.errors import Compacted, InvalidArgument
 from kvstore.ports.etcd import kv
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import evaluation, tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn
 from kvstore.store.etcd.queries import State
 from kvstore.store.etcd.space import PREFIX, lease_id, lease_number
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Txn
@@ -102,6 +104,28 @@ def test_beyond_a_limit_nothing_happens(tablet, monkeypatch, limit, fitting, las
     assert (tablet.machine.revision, tablet.machine.key_count) == (2, 3)
     monkeypatch.setattr(evaluation, limit, fitting)
     assert run(tablet, all_of(Put(b"z"), last))[:2] == [OK, 3]
+
+
+@pytest.mark.parametrize(
+    ("last", "limit"),
+    [
+        (Delete(b"a", b"b"), "VISITED_BYTES_MAX"),
+        (Put(b"a1"), "VISITED_BYTES_MAX"),
+        (Put(b"a1", ignore_lease=True), "VISITED_BYTES_MAX"),
+        (Txn([Compare(b"a", b"b", 0, tree.GREATER, 0)], [], []), "VISITED_BYTES_MAX"),
+        (Delete(b"a", b"b", prev_kv=True), "READ_BYTES_MAX"),
+        (Put(b"a1", prev_kv=True), "READ_BYTES_MAX"),
+        (Put(b"a1", ignore_value=True), "READ_BYTES_MAX"),
+        (Range(b"a1"), "READ_BYTES_MAX"),
+    ],
+)
+def test_a_large_tree_counts_the_values_that_it_does_not_copy_against_another_limit(tablet, last, limit):
+    tablet.run(OPEN, EtcdTxn(all_of(*(Put(b"a%d" % number, bytes(100)) for number in range(3)))))
+    op = EtcdLargeTxn(all_of(Put(b"z"), last))
+    with patch.object(evaluation, limit, 99):
+        assert tablet.run(op)[0][::2] == [TOO_MUCH, 99]
+    with patch.object(evaluation, "READ_BYTES_MAX", 99):
+        assert tablet.run(op)[0][0] == (OK if limit == "VISITED_BYTES_MAX" else TOO_MUCH)
 
 
 def test_writes_wait_for_a_prepared_transaction_that_has_read_their_key(tablet):

@@ -109,7 +109,7 @@ def test_commands_before_the_seal_in_its_entry_are_applied_and_those_behind_it_a
     ]
     entry = tablet.entry(commands.encode(*each) for each in packed)
     [answers] = tablet.machine.apply([entry], wants_results=wants_results)
-    assert [answer.results for answer in answers[-2:]] == [[[SEALED]], [[SEALED]] * 2]
+    assert [answer.results for answer in answers[-2:]] == [[[SEALED]], [[SEALED]] * 2] * wants_results
     assert [key for key, _ in tablet.pairs() if key[:1] != b"m"] == [keys.change(1), b"ha"]
 
 

@@ -1,0 +1,40 @@
+"""Lets long work pause, so that an entry of any size is applied in slices of bounded time and memory.
+
+A function that may take long is a generator. It reports its work to the write batch, and yields when the
+slice is used up: `if batch.spend(): yield`. Work is counted and not timed, and where an entry pauses has no
+effect on what it writes. `docs/internals/slices.md` explains the whole mechanism.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from types import GeneratorType
+from typing import Final, TypeVar, cast
+
+SLICE_WORK: Final = 8192
+"""The work of one slice. The unit is a put of a small value without options, which takes about 3 us."""
+RECORD_WORK: Final = 4
+"""The work of any other op, and of each key that an op compares or changes."""
+SLICE_BYTES: Final = 4 << 20
+"""Reading or replacing this much of stored values is the work of a slice too."""
+BYTES_PER_WORK: Final = SLICE_BYTES // SLICE_WORK
+
+_T = TypeVar("_T")
+Steps = Generator[None, None, _T]
+"""Work that yields wherever it may pause, and returns its result."""
+
+
+def steps_of(outcome: _T | Steps[_T]) -> Steps[_T]:
+    """Takes what a function has returned that may or may not be a generator."""
+    if type(outcome) is GeneratorType:
+        return cast("_T", (yield from outcome))
+    return cast("_T", outcome)
+
+
+def at_once(steps: Steps[_T]) -> _T:
+    """Runs the work to its end without pausing."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return cast("_T", end.value)

@@ -1,0 +1,58 @@
+"""Makes replicas apply entries in tiny slices, and lets time pass between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from random import Random
+from unittest.mock import patch
+
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.store import write_batch
+from kvstore.store.format.records import HEAD_BYTES
+from kvstore.store.kv import mvcc
+
+WAIT_S_MAX = 0.02
+WAITS = 0.05
+"""The share of pauses that last long enough for messages, flushes and faults to fall into them."""
+
+
+@contextmanager
+def slices(work: int, wait_s: Callable[[Replica], float]) -> Iterator[None]:
+    """Slices have this much work, and `wait_s` says how long each pause lasts. Nearly every replaced version
+    counts as large, so that pauses write it ahead."""
+    apply_slice, waiting = Host._apply_slice, set()
+
+    def apply_and_wait(host: Host, replica: Replica) -> bool:
+        def go_on() -> None:
+            waiting.discard(replica)
+            host.mark_dirty(replica)
+
+        if replica in waiting:
+            return False
+        replica.limits = replica.limits._replace(apply_work=work)
+        has_more = apply_slice(host, replica)
+        if replica.machine.is_paused and (seconds := wait_s(replica)):
+            waiting.add(replica)
+            host.runtime.call_later(seconds, go_on)
+            return False
+        return has_more
+
+    with (
+        patch.object(Host, "_apply_slice", apply_and_wait),
+        patch.object(write_batch, "INLINE_BYTES_MAX", HEAD_BYTES),
+        patch.object(mvcc, "INLINE_BYTES_MAX", HEAD_BYTES),
+    ):
+        yield
+
+
+@contextmanager
+def slices_of_seed(seed: int) -> Iterator[None]:
+    """One seed in three has tiny slices."""
+    if seed % 3:
+        yield
+        return
+    rng = Random(f"{seed}/tiny slices")
+    with slices(rng.choice((1, 6, 30)), lambda _: rng.uniform(0, WAIT_S_MAX) if rng.random() < WAITS else 0):
+        yield
