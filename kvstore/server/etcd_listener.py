@@ -15,7 +15,6 @@ from kvstore.ports.etcd import http2
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.frame_meter import PREFACE
 from kvstore.ports.etcd.grpc import GrpcConnection
-from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.json_api import JsonApi
 from kvstore.server.side_port import SideConnection, export_connections
 from kvstore.service.service import Service
@@ -29,10 +28,8 @@ class EtcdListener(HttpServer):
         api = JsonApi(self.port)
         super().__init__(api.handle, replace(beside.limits, idle_s=math.inf), api.body_limit, api.refusal)
         self.share_caps_with(beside)
-        config, metrics = service.backend.config, service.backend.metrics
-        self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self.grpc_connections: dict[http2.Http2, None] = {}
-        export_connections(self, metrics, "etcd")
+        export_connections(self, service.backend.metrics, "etcd")
 
     def _new_connection(self) -> Connection:
         return _EtcdConnection(self)
@@ -41,7 +38,7 @@ class EtcdListener(HttpServer):
         super()._sweep()
         for connection in tuple(self.grpc_connections):
             connection.sweep()
-        self.port.end_overdue_calls()
+        self.port.sweep()
 
 
 class _EtcdConnection(SideConnection):
@@ -75,7 +72,7 @@ class _EtcdConnection(SideConnection):
         limits = http2.Limits(
             own.header_bytes_max, own.header_s, own.body_s, own.write_s, own.write_bytes_min
         )
-        grpc = GrpcConnection(listener.port, self, limits, listener.held, self.address, self.client_name)
+        grpc = GrpcConnection(listener.port, self, limits, self.address, self.client_name)
         self._http2 = grpc.http2
         listener.grpc_connections[grpc.http2] = None
         if self._is_stopping:

@@ -12,6 +12,7 @@ Numbers like 413 are [statuses of HTTP](errors.md). A request that is refused fo
 
 TOO_LARGE, INVALID, OVERLOADED = "413 `too-large`", "400 `invalid-argument`", "429 `overloaded`"
 CROWDED = "a slow or idle one is dropped, or else the new one gets 503"
+ENDED = "the call ends with status 14"
 REFUSED = "an error that names the limit"
 
 # What is limited; a setting, or `module:CONSTANT` below `kvstore`; and what happens beyond it. Two sources
@@ -124,7 +125,25 @@ GROUPS = {
         ("a request; `limits.value_bytes_max` does not apply", "etcd.request_bytes_max", "an error"),
         ("compares, or operations of one branch", "etcd.txn_ops_max", "an error"),
         ("all compares and operations of nested transactions", "store.etcd.tree:PARTS_MAX", "an error"),
+        ("the nesting of transactions", "store.etcd.tree:DEPTH_MAX", "an error"),
+        ("objects, lists and their items in a JSON body", "ports.etcd.json_messages:VALUES_MAX", "an error"),
+        ("the nesting of a JSON body", "ports.etcd.json_messages:DEPTH_MAX", "an error"),
+        ("the metadata of a gRPC call", "limits.header_bytes_max", "the connection is closed"),
+        ("the time to send a gRPC message", "timeouts.body_s", ENDED),
+        ("the time of a write, and of each wait of a read for its shard", "timeouts.request_s", ENDED),
+        ("the time of a read, if its client allows so much", "service.etcd.reading:READ_S_MAX", ENDED),
+        ("large reads that a node runs at once", "service.etcd.reading:RUNNING_MAX", "the others wait"),
         ("the answer to a Range", "etcd.answer_bytes_max", "an error"),
+        (
+            "requests and unread answers of a node; at least twice `etcd.answer_bytes_max`",
+            "limits.answers_bytes_max",
+            "reads and watches wait; then the largest calls end with status 14",
+        ),
+        (
+            "the time that a watch or an answer stays unread while memory is short",
+            "ports.etcd.http2:CROWDED_WRITE_S",
+            ENDED,
+        ),
         ("keys that one request deletes", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
         (
             "keys that a request that writes, or the compares of any, may read, replace or delete",
@@ -147,7 +166,27 @@ GROUPS = {
         ("the TTL of a lease, at least", "service.etcd.leases:TTL_S_MIN", "a shorter one is raised"),
         ("the TTL of a lease, at most", "limits.ttl_ms_max", "an error"),
         ("keys that a lease's end deletes at once", "store.etcd.leases:KEYS_MAX", "the rest go later"),
-        ("open calls and streams of a connection", "ports.etcd.http2:STREAMS_MAX", "the client waits"),
+        (
+            "calls of a connection, beside its streams, Locks and Campaigns",
+            "ports.etcd.http2:STREAMS_MAX",
+            "the client waits for one to end",
+        ),
+        (
+            "frames that lead to no answer, at once",
+            "ports.etcd.frame_meter:CREDIT_MAX",
+            "the connection is closed",
+        ),
+        ("keepalives of a stream that are under way", "ports.etcd.leases:RENEWALS_MAX", "the others wait"),
+        (
+            "unanswered progress requests of a stream",
+            "service.etcd.watches:PROGRESS_REQUESTS_MAX",
+            "the oldest get no answer of their own",
+        ),
+        (
+            "the time without a leader, for a stream that requires one",
+            "service.etcd.leader_probe:LEADERLESS_S",
+            ENDED,
+        ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
     ),
     "The Redis port": (

@@ -33,6 +33,7 @@ class LocalCall:
         self.failure = None
         self.is_ended = False
         self.is_backed_up = False
+        self.has_room = True
         self._requests = deque()
         self._is_half_closed = False
         self._on_message, self._on_end, self._turn = on_message, on_end, turn

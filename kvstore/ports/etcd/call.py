@@ -8,9 +8,10 @@ from typing import Final, Protocol
 from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.etcd.header import Headers
+from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Method
-from kvstore.ports.etcd.status import OK, Status, status_of
+from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
 from kvstore.runtime.promises import Promise
 from kvstore.service.service import Service
 from kvstore.types import ShardId
@@ -30,6 +31,10 @@ class Channel(Protocol):
     def is_backed_up(self) -> bool:
         """The client reads more slowly than the handler sends."""
 
+    @property
+    def has_room(self) -> bool:
+        """So little waits to be sent that a large answer may be added."""
+
     def take(self) -> Message | None:
         """Return the client's next message if it is complete. Raises: Status, if it is malformed."""
 
@@ -44,26 +49,29 @@ class Port(Protocol):
 
     service: Service
     headers: Headers
+    held: HeldBytes
     request_s: float
 
     def now(self) -> float: ...
 
-    def start(self, call: Call, request: Message | None) -> None: ...
+    def start(self, call: Call, request: Message | None = None) -> None: ...
 
     def on_ended(self, call: Call, code: int) -> None: ...
 
 
 class Call:
-    """Implements `service.context.Context`. After the call has ended, all that is sent is dropped."""
+    """Implements `service.context.Context` and `reading.Client`. What is sent after the end is dropped."""
 
     __slots__ = (
         "_channel",
         "_on_close",
         "_on_wake",
         "_received_count",
+        "answer_bytes",
         "caller",
         "credentials",
         "is_open",
+        "is_waiting_for_node",
         "method",
         "port",
         "requires_leader",
@@ -97,6 +105,10 @@ class Call:
         self.started_s = port.now()
         self.shard: ShardId | None = None
         self.is_open = True
+        self.is_waiting_for_node = False
+        """The stream has paused because of other streams, so its channel may never wake it."""
+        self.answer_bytes = 0
+        """About the size of the answer. A handler whose answer may be large sets it."""
         self._channel = channel
         self._received_count = 0
         self._on_close: list[Callable[[], None]] = []
@@ -104,12 +116,23 @@ class Call:
 
     @property
     def deadline(self) -> float:
-        """As in etcd, a longer timeout of the client does not extend it. Each step of a stream has its
-        own."""
+        """For the wait for the shard. As in etcd, a longer timeout of the client does not extend it. Each
+        step of a stream has its own."""
         port = self.port
         if self.method.streams_responses:
             return port.now() + port.request_s
         return self.started_s + min(port.request_s, self.timeout_s or port.request_s)
+
+    @property
+    def has_room(self) -> bool:
+        return self._channel.has_room
+
+    def take_request(self) -> Message:
+        """Build the only message of a method that does not stream its requests. Raises: Status."""
+        request = self._channel.take()
+        if request is None:
+            raise Status(CANCELLED, "context canceled")
+        return request
 
     def header(self, revision: int) -> Message:
         return self.port.headers.at(revision)
@@ -160,7 +183,8 @@ class Call:
 
     @property
     def is_backed_up(self) -> bool:
-        return self.is_open and self._channel.is_backed_up
+        """For a stream that sends unasked. It also pauses while all such streams together hold too much."""
+        return self.is_open and (self._channel.is_backed_up or self.port.held.is_crowded)
 
     def end_without_leader(self) -> None:
         """If the client has asked for it, end the stream when the shard has had no leader for a while."""
@@ -170,6 +194,7 @@ class Call:
     def on_drain(self, callback: Callable[[], None]) -> None:
         """Call back once, when sending may resume or the call has ended."""
         if self.is_backed_up:
+            self.is_waiting_for_node |= self.port.held.is_crowded
             self._on_wake.append(lambda: self.on_drain(callback))
         else:
             callback()
@@ -199,6 +224,7 @@ class Call:
 
     def wake(self) -> None:
         """Input has arrived or ended, or the channel is no longer backed up."""
+        self.is_waiting_for_node = False
         callbacks, self._on_wake = self._on_wake, []
         for callback in callbacks:
             callback()

@@ -6,13 +6,19 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED
-from kvstore.errors import Overloaded
 from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
+from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Handler
-from kvstore.ports.etcd.status import DEADLINE_EXCEEDED, UNAVAILABLE, UNIMPLEMENTED, Status
+from kvstore.ports.etcd.status import (
+    DEADLINE_EXCEEDED,
+    RESOURCE_EXHAUSTED,
+    UNAVAILABLE,
+    UNIMPLEMENTED,
+    Status,
+)
 from kvstore.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.runtime.promises import then
 from kvstore.service.service import Service
@@ -30,6 +36,8 @@ class EtcdPort:
         self.now: Any = backend.runtime.now
         self.request_s = backend.config.timeouts.request_s
         self.request_bytes_max = backend.config.etcd.request_bytes_max
+        config = backend.config
+        self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
         self._open_ended: dict[Call, None] = {}
         self._is_stopping = False
@@ -41,9 +49,9 @@ class EtcdPort:
         )
         self._handlers = {name: each for subject in _SUBJECTS for name, each in subject.handlers.items()}
 
-    def start(self, call: Call, request: Message | None) -> None:
-        """Run a call to its end, now or later. `request` is None if the method streams its requests. This
-        never raises."""
+    def start(self, call: Call, request: Message | None = None) -> None:
+        """Run a call to its end, now or later. Without `request`, the call's channel builds it once the
+        caller is admitted. This never raises."""
         try:
             self._admit(call)
             handler = self._handlers.get(call.method.name)
@@ -69,19 +77,23 @@ class EtcdPort:
             if self._is_stopping:
                 raise _stopped()
             if len(self._open_ended) >= OPEN_ENDED_MAX:
-                raise Overloaded
+                detail = f"{OPEN_ENDED_MAX} streams, Locks and Campaigns are open on this node"
+                raise Status(RESOURCE_EXHAUSTED, f"etcdserver: too many requests: {detail}")
             self._open_ended[call] = None
 
     def on_ended(self, call: Call, code: int) -> None:
         self._open_ended.pop(call, None)
         self._durations.of(call.method.name, str(code)).observe(self.now() - call.started_s)
 
-    def end_overdue_calls(self) -> None:
-        """Enforce the timeouts of streams and waits. Other calls end by their `deadline`."""
+    def sweep(self) -> None:
+        """Enforce the timeouts of streams and waits, and resume the streams that have paused for the node's
+        memory. Other calls end by their `deadline`. Call this about once a second."""
         now_s = self.now()
         for call in tuple(self._open_ended):
             if call.timeout_s is not None and now_s > call.started_s + call.timeout_s:
                 call.fail(Status(DEADLINE_EXCEEDED, "context deadline exceeded"))
+            elif call.is_waiting_for_node:
+                call.wake()
 
     def stop(self) -> None:
         """End all streams and waits, so that their clients go to another node."""
@@ -97,7 +109,10 @@ class EtcdPort:
     def _run(self, call: Call, handler: Handler, request: Message | None) -> None:
         if call.caller is not UNRESTRICTED and not handler.is_public:
             self._backend.guard.admit(call.caller)
-        work = handler.run(call) if request is None else handler.run(call, request)
+        if call.method.streams_requests:
+            work = handler.run(call)
+        else:
+            work = handler.run(call, call.take_request() if request is None else request)
         if work is not None:
             then(work, call.reply)
 

@@ -17,6 +17,8 @@ CREDIT_MAX: Final = 16_384
 CREDIT_PER_S: Final = 1000
 CREDIT_PER_ANSWER: Final = 8
 """For a call's own frames, and for the ping and the window updates by which clients react to an answer."""
+CREDIT_PER_STREAM: Final = 4
+"""For the frames that open and end a stream that waits, and so has no answer yet."""
 COST_PER_TURN: Final = 256
 _DATA: Final = 0
 _HEADER_BLOCKS: Final = (1, 5, 9)
@@ -34,6 +36,7 @@ class Misuse(Exception):
 class FrameMeter:
     def __init__(self, header_bytes_max: int, now_s: float) -> None:
         self._header_bytes_max = header_bytes_max
+        self._credit_max = CREDIT_MAX
         self._credit: float = CREDIT_MAX
         self._credited_s = now_s
         self._input = bytearray()
@@ -48,7 +51,7 @@ class FrameMeter:
         buffer = self._input
         buffer += content
         at, self._preface_bytes = self._preface_bytes, 0
-        cost = 0
+        cost = metadata_cost = 0
         while at + _HEAD_BYTES <= len(buffer) and cost < COST_PER_TURN:
             word, flags = _read_head(buffer, at)
             length, kind = word >> 8, word & 0xFF
@@ -64,9 +67,11 @@ class FrameMeter:
                 cost += (64 if kind == _SETTINGS else 1) + length // 64
                 if kind in _HEADER_BLOCKS:
                     self._count_headers(length, flags)
+                    metadata_cost += length // 64
             if not self._block_bytes:
                 self._waits_since_s = None
-        self._charge(cost, now_s)
+        # Large headers take their share of the turn, but no credit: any valid call may have them.
+        self._charge(cost - metadata_cost, now_s)
         frames = bytes(buffer[:at])
         del buffer[:at]
         if self._waits_since_s is None and (buffer or self._block_bytes):
@@ -81,6 +86,11 @@ class FrameMeter:
         """Give credit for answers that were sent, and for the bytes of messages in either direction."""
         self._credit += answer_count * CREDIT_PER_ANSWER + byte_count / 1024
 
+    def allow_streams(self, count: int) -> None:
+        """The peer may keep so many more streams open."""
+        self._credit_max += count * CREDIT_PER_STREAM
+        self._credit += count * CREDIT_PER_STREAM
+
     def _count_headers(self, length: int, flags: int) -> None:
         self._block_bytes += _HEAD_BYTES + length
         if self._block_bytes > self._header_bytes_max:
@@ -89,7 +99,8 @@ class FrameMeter:
             self._block_bytes = 0
 
     def _charge(self, cost: int, now_s: float) -> None:
-        self._credit = min(self._credit + (now_s - self._credited_s) * CREDIT_PER_S, CREDIT_MAX) - cost
+        earned = (now_s - self._credited_s) * CREDIT_PER_S
+        self._credit = min(self._credit + earned, self._credit_max) - cost
         self._credited_s = now_s
         if self._credit < 0:
             raise Misuse("too many frames that lead to no answer")

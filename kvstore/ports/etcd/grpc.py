@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from struct import Struct
 from typing import Final
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
+from kvstore.errors import ReadTimeout
 from kvstore.ports.etcd import not_built
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.http2 import BACKLOG_BYTES, Fields, Http2, Limits, Socket, Stream
+from kvstore.ports.etcd.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS
@@ -20,10 +23,13 @@ from kvstore.ports.etcd.status import (
     CANCELLED,
     INTERNAL,
     INVALID_ARGUMENT,
+    UNAVAILABLE,
     UNIMPLEMENTED,
     Status,
+    over_limit,
     request_too_large,
 )
+from kvstore.runtime.turns import Slices, detach
 
 TEXT_CHARS_MAX: Final = 1000
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
@@ -41,12 +47,13 @@ class GrpcConnection:
     """`client_name` is the common name of the client's certificate, or empty."""
 
     def __init__(
-        self, port: EtcdPort, socket: Socket, limits: Limits, held: HeldBytes, address: str, client_name: str
+        self, port: EtcdPort, socket: Socket, limits: Limits, address: str, client_name: str
     ) -> None:
         self.port = port
+        self.runtime = port.service.backend.runtime
         self.address = address
         self.client_name = client_name
-        self.http2 = Http2(socket, port.service.backend.runtime, limits, held, self._on_stream)
+        self.http2 = Http2(socket, self.runtime, limits, port.held, self._on_stream)
 
     def _on_stream(self, stream: Stream, fields: Fields) -> None:
         channel = stream.receiver = _Channel(self, stream)
@@ -87,17 +94,19 @@ class _Channel:
         )
         requires_leader = headers.get(b"hasleader") == b"true"
         call = self._call = Call(connection.port, method, self, credentials, timeout_s, requires_leader)
+        if method.is_open_ended:
+            self._stream.make_lasting()
         if method.streams_requests:
-            self._start(call, None)
+            self._start(call)
         else:
             self._stream.waits_since_s = call.started_s
 
-    def _start(self, call: Call, request: Message | None) -> None:
+    def _start(self, call: Call) -> None:
         self._is_started = True
         if call.method.streams_responses:
             # Some clients wait for the headers before they use a stream.
-            self._send(b"")
-        call.port.start(call, request)
+            self._send(())
+        call.port.start(call)
 
     # ---- from the stream -------------------------------------------------------------------------
 
@@ -119,7 +128,8 @@ class _Channel:
         if len(stream.inbox) > size or (stream.is_input_ended and len(stream.inbox) < size):
             raise Status(INTERNAL, f"grpc: {call.method.name} takes exactly one whole message")
         if stream.is_input_ended:
-            self._start(call, self._parse(call, size))
+            stream.waits_since_s = None
+            self._start(call)
         else:
             stream.ask_for_more()
 
@@ -132,19 +142,36 @@ class _Channel:
         if call is not None:
             call.abandon(CANCELLED)
 
+    def on_limit(self, reason: str) -> None:
+        """The call learns of it in the next turn, because this may run inside any other call."""
+        call, self._call = self._call, None
+        self._fail(over_limit(reason))
+        if call is not None:
+            self._connection.runtime.call_soon(call.abandon, UNAVAILABLE)
+
     # ---- from the call ---------------------------------------------------------------------------
 
     @property
     def has_more_requests(self) -> bool:
-        return not self._stream.is_input_ended or self._stream.receiver is None
+        return not self._stream.is_input_ended or self._is_over
 
     @property
     def is_backed_up(self) -> bool:
-        return len(self._stream.outbox) > BACKLOG_BYTES
+        return self._stream.outbox.size > BACKLOG_BYTES
+
+    @property
+    def has_room(self) -> bool:
+        return self._connection.http2.has_room
+
+    @property
+    def _is_over(self) -> bool:
+        """Nothing more can be sent. The call may not have been told yet."""
+        return self._stream.receiver is None or self._stream.tail is not None
 
     def take(self) -> Message | None:
         call, stream = self._call, self._stream
-        assert call is not None, "an ended call receives nothing"
+        if call is None or self._is_over:
+            return None
         size = self._next_size(call)
         if len(stream.inbox) >= size:
             return self._parse(call, size)
@@ -156,23 +183,47 @@ class _Channel:
         return None
 
     def send(self, message: Message) -> None:
-        self._send(_framed(message))
+        self._send((_framed(message),))
 
     def finish(self, last: Message | None, failure: Status | None) -> None:
-        self._call = self._stream.waits_since_s = None
-        tail: Fields = _OK
+        call, self._call = self._call, None
         if failure is not None:
-            text = quote(failure.text[:TEXT_CHARS_MAX], _UNESCAPED, errors="replace")
-            tail = ((b"grpc-status", b"%d" % failure.code), (b"grpc-message", text.encode()))
-        if last is None and self._head is not None:
-            tail, self._head = (*self._head, *tail), None
-        self._send(b"" if last is None else _framed(last), tail)
+            self._fail(failure)
+        elif last is None:
+            self._end(_OK)
+        elif call is not None and call.answer_bytes > LARGE_BYTES and isinstance(last, CONTAINERS):
+            self._stream.promise(call.answer_bytes)
+            detach(self._send_large(last))
+        else:
+            self._send((_framed(last),), _OK)
 
-    def _send(self, content: bytes, tail: Fields | None = None) -> None:
-        if self._is_started and (content or tail):
+    async def _send_large(self, message: Message) -> None:
+        slices = Slices(self._connection.port.service.backend.turns)
+
+        async def pause() -> None:
+            await slices.pause()
+            if self._is_over:
+                raise ReadTimeout("the stream has ended")
+
+        with suppress(ReadTimeout):
+            pieces = await protobuf_pieces(message, pause)
+            self._send((_PREFIX.pack(0, sum(map(len, pieces))), *pieces), _OK)
+
+    def _fail(self, failure: Status) -> None:
+        text = quote(failure.text[:TEXT_CHARS_MAX], _UNESCAPED, errors="replace")
+        self._end(((b"grpc-status", b"%d" % failure.code), (b"grpc-message", text.encode())))
+
+    def _end(self, tail: Fields) -> None:
+        self._stream.waits_since_s = None
+        if self._head is not None:
+            tail, self._head = (*self._head, *tail), None
+        self._send((), tail)
+
+    def _send(self, pieces: Sequence[bytes], tail: Fields | None = None) -> None:
+        if self._is_started and (pieces or tail):
             self._stream.answer_count += 1
         head, self._head = self._head, None
-        self._stream.send(head, content, tail)
+        self._stream.send(head, pieces, tail)
 
     # ---- messages --------------------------------------------------------------------------------
 
@@ -191,7 +242,7 @@ class _Channel:
     def _parse(self, call: Call, size: int) -> Message:
         self._stream.waits_since_s = None
         try:
-            return call.method.request.FromString(bytes(self._stream.take(size))[_PREFIX_BYTES:])
+            return call.method.request.FromString(memoryview(self._stream.take(size))[_PREFIX_BYTES:])
         except (DecodeError, UnicodeDecodeError) as error:
             raise Status(INTERNAL, f"grpc: error unmarshalling request: {error}") from None
 

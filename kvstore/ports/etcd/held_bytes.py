@@ -1,4 +1,8 @@
-"""Bounds the memory of all gRPC connections together: their partial requests and their unsent answers."""
+"""Bounds the memory of all connections of the port together: their open calls, requests and unsent answers.
+
+Back-pressure comes first: large reads wait for `has_room`, and watches pause while `is_crowded`. What cannot
+wait, such as a request that is arriving, may pass `bytes_max`. Then single calls are ended.
+"""
 
 from __future__ import annotations
 
@@ -8,27 +12,48 @@ from typing import Protocol
 class Holder(Protocol):
     held_bytes: int
 
-    def drop(self, reason: str) -> None:
-        """Close the connection, and call `HeldBytes.remove`."""
+    def shed(self, byte_count: int, reason: str) -> None:
+        """End calls to free about so many bytes. This must free some, or call `HeldBytes.remove`."""
 
 
 class HeldBytes:
-    """Above `bytes_max`, the connection that holds most is dropped."""
-
     def __init__(self, bytes_max: int) -> None:
         self.total = 0
+        self.unsent = 0
+        """The part of `total` that is answers."""
+        self.streamed = 0
+        """The part of `unsent` that belongs to streams, such as watches."""
         self._bytes_max = bytes_max
         self._holders: dict[Holder, None] = {}
+        self._is_shedding = False
+
+    @property
+    def is_crowded(self) -> bool:
+        return self.streamed >= self._bytes_max // 2
+
+    def has_room(self, own_bytes: int) -> bool:
+        """For a large answer, on a connection with so many unsent bytes. One connection gets only a part of
+        what is left, so that a client that does not read leaves room for the others."""
+        return 4 * own_bytes + self.unsent < self._bytes_max * 3 // 4
 
     def add(self, holder: Holder) -> None:
         self._holders[holder] = None
 
     def remove(self, holder: Holder) -> None:
+        """The holder must release its bytes itself."""
         del self._holders[holder]
-        self.total -= holder.held_bytes
 
     def change(self, count: int) -> None:
         self.total += count
-        while count > 0 and self.total > self._bytes_max:
-            largest = max(self._holders, key=lambda each: each.held_bytes)
-            largest.drop(f"partial requests and unread answers take more than {self._bytes_max} bytes")
+        if count > 0 and self.total > self._bytes_max:
+            self.enforce()
+
+    def enforce(self) -> None:
+        """Above the limit, the connection that holds most ends calls. It frees more than is needed, so that
+        the search for it is rare."""
+        if self.total > self._bytes_max and not self._is_shedding:
+            self._is_shedding = True
+            reason = f"requests and unread answers take over {self._bytes_max} bytes (answers_bytes_max)"
+            while self.total > self._bytes_max:
+                max(self._holders, key=lambda each: each.held_bytes).shed(self._bytes_max // 32, reason)
+            self._is_shedding = False

@@ -1,7 +1,8 @@
 """The server side of one HTTP/2 connection, without a socket. No other module imports `h2`.
 
 `h2` parses frames and tracks the state of streams. This module adds flow control, and the bounds on what a
-peer can cost: a peer that breaks one loses its connection.
+peer can cost. A peer that breaks the protocol or floods the node loses its connection. Any other limit ends
+only the stream that has met it, because the others may keep leases alive.
 
 All output waits for `_flush`, which runs in a later turn of the loop. So the answers of one turn share a
 write, and nothing is sent on a stream whose reset `h2` has seen but not yet reported.
@@ -13,6 +14,7 @@ stream is ever refused, and every GOAWAY covers all streams that have been opene
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from struct import Struct
@@ -29,12 +31,18 @@ from hyperframe.frame import GoAwayFrame
 
 from kvstore.ports.etcd.frame_meter import FrameMeter, Misuse
 from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.outbox import Outbox
 from kvstore.runtime.protocols import Runtime
 
 log = logging.getLogger(__name__)
 
 STREAMS_MAX: Final = 1024
-"""Open streams of one connection. Clients are told, and make further calls wait."""
+"""Open streams of one connection that end by themselves. Clients are told, and make further calls wait. The
+number grows with the lasting streams, for whose end a call might wait for ever."""
+STREAM_BYTES: Final = 2048
+"""About the memory of an open stream and its call."""
+CROWDED_WRITE_S: Final = 5.0
+"""Replaces `Limits.write_s` while others wait for the memory that a stream holds."""
 STREAM_WINDOW_BYTES: Final = 1 << 20
 CONNECTION_WINDOW_BYTES: Final = 1 << 23
 BACKLOG_BYTES: Final = 1 << 16
@@ -92,6 +100,9 @@ class Receiver(Protocol):
 
     def on_gone(self) -> None: ...
 
+    def on_limit(self, reason: str) -> None:
+        """The stream's buffers have been dropped. Send a tail at once, and nothing else."""
+
 
 class Stream:
     __slots__ = (
@@ -101,10 +112,15 @@ class Stream:
         "id",
         "inbox",
         "is_input_ended",
+        "is_lasting",
+        "kept_bytes",
         "outbox",
         "owed_bytes",
+        "promised_bytes",
         "receiver",
+        "sent_bytes",
         "tail",
+        "unread_since_s",
         "waits_since_s",
     )
 
@@ -122,30 +138,58 @@ class Stream:
         self.answer_count = 0
         """Answers that earn the peer credit once they are sent. The receiver counts them."""
         self.head: Fields | None = None
-        self.outbox = bytearray()
+        self.outbox = Outbox()
         self.tail: Fields | None = None
         """`head`, `outbox` and `tail` are still to be sent, in this order. `tail` ends the stream."""
+        self.is_lasting = False
+        """It may stay open for as long as the peer likes."""
+        self.kept_bytes = 0
+        """The size of the message that was taken last. The receiver is assumed to hold it."""
+        self.promised_bytes = 0
+        """The size of an answer that the receiver is still encoding."""
+        self.unread_since_s: float | None = None
+        self.sent_bytes = 0
+        """Since `unread_since_s`, which is when a sweep first saw the present backlog."""
+
+    @property
+    def held_bytes(self) -> int:
+        return len(self.inbox) + self.kept_bytes + self.outbox.size + self.promised_bytes
 
     def take(self, count: int) -> bytearray:
         taken = self.inbox[:count]
         del self.inbox[:count]
-        self._connection.hold(-count)
-        self._connection.meter.reward(0, count)
+        self._connection.hold(-self.kept_bytes)
+        self.kept_bytes = count
         return taken
+
+    def make_lasting(self) -> None:
+        """Call this before anything is sent."""
+        if self.receiver is not None:
+            self.is_lasting = True
+            self._connection.count_lasting()
+
+    def promise(self, count: int) -> None:
+        """Count an answer that `send` will get later."""
+        if self.receiver is not None:
+            self.promised_bytes += count
+            self._connection.hold_unsent(self, count)
 
     def ask_for_more(self) -> None:
         """Let the peer go on sending. A receiver that does not ask stops it after one window."""
         if self.owed_bytes >= STREAM_WINDOW_BYTES // 2:
             self._connection.schedule(self)
 
-    def send(self, head: Fields | None, content: bytes, tail: Fields | None = None) -> None:
-        if self.receiver is None:
+    def send(self, head: Fields | None, pieces: Sequence[bytes], tail: Fields | None = None) -> None:
+        if self.receiver is None or self.tail is not None:
             return
         if head is not None:
             self.head = head
-        self.outbox += content
+        counted, self.promised_bytes = self.outbox.size + self.promised_bytes, 0
+        for piece in pieces:
+            self.outbox.add(piece)
         self.tail = tail
-        self._connection.schedule(self, len(content))
+        self._connection.schedule(self)
+        self._connection.hold_unsent(self, self.outbox.size - counted)
 
 
 @lru_cache(16)
@@ -159,12 +203,13 @@ class _H2(H2Connection):
 
     _count_at = 0
 
-    def send_whole(self, number: int, head: Fields, content: bytearray, tail: Fields) -> bool:
+    def send_whole(self, number: int, head: Fields, outbox: Outbox, tail: Fields) -> bool:
         """Send a whole answer as three frames, which takes a fifth of the time of `h2`'s methods. Return
         False and send nothing if the content does not fit, or the peer must be told of a new table size."""
         room = min(self.local_flow_control_window(number), self.max_outbound_frame_size)
-        if len(content) > room or self.encoder.header_table.resized:
+        if outbox.size > room or self.encoder.header_table.resized:
             return False
+        content = outbox.take(outbox.size)
         states = self.streams[number].state_machine
         states.process_input(StreamInputs.SEND_HEADERS)
         states.process_input(StreamInputs.SEND_END_STREAM)
@@ -204,7 +249,7 @@ class Http2:
     ) -> None:
         """`on_stream` must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
-        self.held_bytes = 0
+        self.held_bytes = self._unsent_bytes = 0
         self.meter = FrameMeter(limits.header_bytes_max, runtime.now())
         self._socket = socket
         self._runtime = runtime
@@ -212,11 +257,15 @@ class Http2:
         self._held = held
         self._on_stream = on_stream
         self._due: dict[Stream, None] = {}
-        """Streams that have something to send."""
+        """Streams that have content to send."""
+        self._bare: dict[Stream, None] = {}
+        """Streams that have only headers or a window update to send, which need no window."""
         self._blocked: dict[Stream, None] = {}
         """Streams that wait for their own window. Those that wait for the connection's stay due."""
         self._is_flush_scheduled = self._is_paused = self._is_input_held = False
-        self._ends_when_idle = self._is_closed = False
+        self._ends_when_idle = self._is_closed = self._has_new_limit = False
+        self._streams_max = STREAMS_MAX
+        self._lasting_count = 0
         self._written_bytes = 0
         self._unread_since_s = runtime.now()
         self._h2 = h2 = _H2(_CONFIGURATION)
@@ -256,11 +305,15 @@ class Http2:
     def _on_event(self, event: Any) -> None:
         kind = type(event)
         if kind is events.RequestReceived:
-            if len(self.streams) >= STREAMS_MAX:
-                self.drop(f"more than {STREAMS_MAX} streams")
+            if len(self.streams) >= self._streams_max:
+                self.drop(f"more than {self._streams_max} streams")
                 return
             opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
+            # Counted before it can end. The limit is enforced only once it has a receiver.
+            self.held_bytes += STREAM_BYTES
+            self._held.total += STREAM_BYTES
             self._on_stream(opened, event.headers)
+            self._held.enforce()
         elif kind is events.RemoteSettingsChanged:
             self._due |= self._blocked
             self._blocked.clear()
@@ -269,8 +322,11 @@ class Http2:
         elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is None:
             return
         elif kind is events.DataReceived:
+            if stream.tail is not None:
+                return
             stream.owed_bytes += event.flow_controlled_length
             stream.inbox += event.data
+            self.meter.reward(0, len(event.data))
             self.hold(len(event.data))
             if event.stream_ended is None and stream.receiver is not None:
                 stream.receiver.on_input()
@@ -283,18 +339,67 @@ class Http2:
         elif kind is events.StreamReset:
             self._cut(stream)
 
-    # ---- output ----------------------------------------------------------------------------------
+    def count_lasting(self) -> None:
+        self._lasting_count += 1
+        self._has_new_limit |= self._lasting_count > self._streams_max - STREAMS_MAX // 2
 
-    def schedule(self, stream: Stream, added_bytes: int = 0) -> None:
-        self._due[stream] = None
-        self._schedule_flush()
-        self.hold(added_bytes)
+    def _raise_limit(self) -> None:
+        self._has_new_limit = False
+        added = max(self._lasting_count + STREAMS_MAX - self._streams_max, 0)
+        self._streams_max += added
+        self.meter.allow_streams(added)
+        self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: self._streams_max})
+
+    # ---- memory ----------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        return self._held.has_room(self._unsent_bytes)
 
     def hold(self, count: int) -> None:
-        """Account for bytes that enter or leave the buffers of streams. This may close the connection."""
-        if not self._is_closed:
-            self.held_bytes += count
-            self._held.change(count)
+        """Account for bytes that streams take or free. Taking them may end any stream or connection."""
+        self.held_bytes += count
+        self._held.change(count)
+
+    def hold_unsent(self, stream: Stream, count: int) -> None:
+        self._unsent_bytes += count
+        self._held.unsent += count
+        if stream.is_lasting:
+            self._held.streamed += count
+        self.hold(count)
+
+    def shed(self, byte_count: int, reason: str) -> None:
+        """End the streams that hold most, and spare those that hold much less. If none holds anything, there
+        are too many of them."""
+        before, streams = self.held_bytes, sorted(self.streams.values(), key=lambda each: -each.held_bytes)
+        spared_bytes = streams[0].held_bytes // 2
+        for stream in streams:
+            if stream.held_bytes > spared_bytes and before - self.held_bytes < byte_count:
+                self._end_for_limit(stream, reason)
+        if self.held_bytes == before:
+            self.drop(reason)
+
+    def _end_for_limit(self, stream: Stream, reason: str) -> None:
+        assert stream.receiver is not None, "a listed stream has a receiver"
+        self._empty(stream)
+        stream.tail = None
+        stream.receiver.on_limit(reason)
+
+    def _empty(self, stream: Stream) -> None:
+        self._due.pop(stream, None)
+        self._blocked.pop(stream, None)
+        if unsent_bytes := stream.outbox.size + stream.promised_bytes:
+            self.hold_unsent(stream, -unsent_bytes)
+            stream.outbox.clear()
+        self.hold(-len(stream.inbox) - stream.kept_bytes)
+        stream.inbox.clear()
+        stream.kept_bytes = stream.promised_bytes = 0
+
+    # ---- output ----------------------------------------------------------------------------------
+
+    def schedule(self, stream: Stream) -> None:
+        (self._due if stream.outbox.size else self._bare)[stream] = None
+        self._schedule_flush()
 
     def set_paused(self, is_paused: bool) -> None:
         """Tell whether the socket's buffer is full."""
@@ -310,15 +415,17 @@ class Http2:
         self._is_flush_scheduled = False
         if self._is_closed:
             return
-        h2, due, room = self._h2, self._due, FLUSH_BYTES_MAX
+        h2, room = self._h2, FLUSH_BYTES_MAX
         drained: list[Stream] = []
         try:
-            while due and room > 0 and self._may_send():
-                stream = next(iter(due))
-                del due[stream]
-                was_backed_up = len(stream.outbox) > BACKLOG_BYTES
+            if self._has_new_limit:
+                self._raise_limit()
+            while room > 0 and (queue := self._next_queue()):
+                stream = next(iter(queue))
+                del queue[stream]
+                was_backed_up = stream.outbox.size > BACKLOG_BYTES
                 room -= self._send_some(stream)
-                if was_backed_up and len(stream.outbox) <= BACKLOG_BYTES:
+                if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
                     drained.append(stream)
             if (window := h2.inbound_flow_control_window) < CONNECTION_WINDOW_BYTES // 2:
                 h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES - window)
@@ -330,38 +437,42 @@ class Http2:
         for stream in drained:
             if stream.receiver is not None:
                 stream.receiver.on_drain()
-        if due and self._may_send():
+        if self._next_queue():
             self._schedule_flush()
         elif self._ends_when_idle and not self.streams:
             self._close()
 
-    def _may_send(self) -> bool:
-        return not self._is_paused and self._h2.outbound_flow_control_window > 0
+    def _next_queue(self) -> dict[Stream, None] | None:
+        if self._is_paused:
+            return None
+        return self._bare or (self._due if self._h2.outbound_flow_control_window > 0 else None)
 
     def _send_some(self, stream: Stream) -> int:
         """Give a stream its turn, and return the number of bytes of content that it has sent."""
         h2, number, outbox = self._h2, stream.id, stream.outbox
-        head, tail = stream.head, stream.tail
+        head, tail, size = stream.head, stream.tail, outbox.size
         if head and tail and stream.is_input_ended and h2.send_whole(number, head, outbox, tail):
-            sent = len(outbox)
-            self.meter.reward(stream.answer_count, sent)
+            self.meter.reward(stream.answer_count, size)
+            self.hold_unsent(stream, -size)
             self._forget(stream)
-            return sent
+            return size
         if stream.head is not None:
             h2.send_headers(number, stream.head)
             stream.head = None
-        sent = allowed = min(len(outbox), BACKLOG_BYTES, max(h2.local_flow_control_window(number), 0))
+        sent = allowed = min(size, BACKLOG_BYTES, max(h2.local_flow_control_window(number), 0))
         while allowed:
             count = min(allowed, h2.max_outbound_frame_size)
-            h2.send_data(number, bytes(outbox[:count]))
-            del outbox[:count]
+            h2.send_data(number, outbox.take(count))
             allowed -= count
-        if sent or not outbox:
+        if sent or not size:
             self.meter.reward(stream.answer_count, sent)
             stream.answer_count = 0
-            self.hold(-sent)
-        if outbox:
-            (self._due if sent else self._blocked)[stream] = None
+            self.hold_unsent(stream, -sent)
+        stream.sent_bytes += sent
+        if not outbox.size or stream.sent_bytes >= self._limits.write_bytes_min:
+            stream.unread_since_s = None
+        if outbox.size:
+            (self._due if sent or h2.outbound_flow_control_window <= 0 else self._blocked)[stream] = None
         elif stream.tail is not None:
             h2.send_headers(number, stream.tail, end_stream=True)
             if not stream.is_input_ended:
@@ -388,11 +499,10 @@ class Http2:
 
     def _forget(self, stream: Stream) -> None:
         del self.streams[stream.id]
-        self._due.pop(stream, None)
-        self._blocked.pop(stream, None)
-        self.hold(-len(stream.inbox) - len(stream.outbox))
-        stream.inbox.clear()
-        stream.outbox.clear()
+        self._bare.pop(stream, None)
+        self._lasting_count -= stream.is_lasting
+        self._empty(stream)
+        self.hold(-STREAM_BYTES)
         stream.receiver = None
 
     # ---- the end ---------------------------------------------------------------------------------
@@ -400,16 +510,32 @@ class Http2:
     def sweep(self) -> None:
         """Enforce the deadlines. Call this about once a second."""
         now_s, limits = self._runtime.now(), self._limits
-        has_unread = self._is_paused or any(each.outbox or each.tail for each in self.streams.values())
-        if not has_unread or self._written_bytes >= limits.write_bytes_min:
-            self._unread_since_s, self._written_bytes = now_s, 0
-        waits = [each.waits_since_s for each in self.streams.values() if each.waits_since_s is not None]
+        is_moving = self._written_bytes >= limits.write_bytes_min
+        if is_moving or not self._is_paused:
+            self._unread_since_s = now_s
+        if is_moving:
+            self._written_bytes = 0
         if now_s - self._unread_since_s > limits.write_s:
             self.drop("the answers are not read")
         elif self.meter.waited_s(now_s) > limits.header_s:
             self.drop(f"a frame did not arrive whole within {limits.header_s:g} s")
-        elif waits and now_s - min(waits) > limits.body_s:
-            self.drop(f"a message did not arrive whole within {limits.body_s:g} s")
+        for stream in self.streams.values():
+            if stream.waits_since_s is not None and now_s - stream.waits_since_s > limits.body_s:
+                self._end_for_limit(stream, f"a message did not arrive whole within {limits.body_s:g} s")
+            elif not stream.outbox.size:
+                continue
+            elif stream.unread_since_s is None or (is_moving and stream not in self._blocked):
+                stream.unread_since_s, stream.sent_bytes = now_s, 0
+            elif now_s - stream.unread_since_s > (limit_s := self._write_s_of(stream)):
+                self._end_for_limit(stream, f"the answers were not read for {limit_s:g} s")
+
+    def _write_s_of(self, stream: Stream) -> float:
+        """A lasting stream may stay unread for as long as its memory is not needed."""
+        if self._held.is_crowded or not self._held.has_room(0):
+            return CROWDED_WRITE_S
+        if stream.is_lasting:
+            return math.inf if self.has_room else CROWDED_WRITE_S
+        return self._limits.write_s
 
     def announce_end(self) -> None:
         """Ask the peer to open no more streams. Those that are on their way are still served. `h2` would

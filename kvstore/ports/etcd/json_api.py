@@ -1,14 +1,12 @@
 """etcd's API as JSON over HTTP/1.1: `POST /v3/...`, `GET /version` and `GET /health`.
 
 The body of a streaming method holds all its requests, one object after the other. Each response is one chunk,
-with `{"result": ...}` and a newline.
+with `{"result": ...}` and a newline. A large answer of any other method is sent in chunks too.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
-from itertools import islice
 from typing import Final
 
 from kvstore.errors import Denied, KvError, TooLarge
@@ -18,13 +16,16 @@ from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.health import problems_of
 from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
+from kvstore.ports.etcd.large_messages import LARGE_BYTES, PIECE_BYTES
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS, VERSION, Method
-from kvstore.ports.etcd.status import Status, request_too_large
+from kvstore.ports.etcd.status import Status, over_limit, request_too_large
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
+from kvstore.runtime.promises import Promise
+from kvstore.runtime.turns import Slices, detach
 
-PIECES_PER_TURN: Final = 1000
+SMALL_BODY_BYTES: Final = 4096
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}
 _HTTP_STATUS: Final = {
     status.CANCELLED: 408,
@@ -86,14 +87,9 @@ class JsonApi:
                 refuse_rebinding(headers, ())
         except Denied as error:
             raise Status(status.PERMISSION_DENIED, f"kvstore: {error}") from None
-        messages = from_json(method.request, request.body)
-        if any(each.ByteSize() > port.request_bytes_max for each in messages):
-            raise request_too_large()
-        if len(messages) > 1 and not method.streams_requests:
-            raise Status(status.INVALID_ARGUMENT, f"kvstore: {method.name} takes one JSON object")
         token = headers.get("Authorization") or headers.get("Grpc-Metadata-Token")
         timeout = headers.get("Grpc-Timeout")
-        channel = _Channel(request, messages)
+        channel = _Channel(port, request)
         call = channel.call = Call(
             port,
             method,
@@ -103,10 +99,10 @@ class JsonApi:
             headers.get("Grpc-Metadata-Hasleader") == "true",
         )
         request.on_gone = lambda: call.abandon(status.CANCELLED)
-        if method.is_open_ended:
-            # A client that has closed its connection looks the same as one that has closed only its half.
-            request.on_end_of_input = lambda: call.fail(Status(status.CANCELLED, "context canceled"))
-        port.start(call, None if method.streams_requests else channel.take() or method.request())
+        request.on_end_of_input = channel.on_end_of_input
+        if len(request.body) > SMALL_BODY_BYTES:
+            channel.hold_body()
+        port.start(call)
 
     def _health(self) -> Response:
         if problems := problems_of(self._port.service.backend):
@@ -115,19 +111,67 @@ class JsonApi:
 
 
 class _Channel:
-    """Implements `call.Channel`."""
+    """Implements `call.Channel`, and `held_bytes.Holder` for a large body."""
 
     call: Call
     has_more_requests = False
 
-    def __init__(self, request: Request, messages: list[Message]) -> None:
+    def __init__(self, port: EtcdPort, request: Request) -> None:
         self.is_backed_up = False
+        self.held_bytes = 0
+        self._port = port
         self._request = request
-        self._messages = deque(messages)
+        self._messages: deque[Message] | None = None
+        self._is_malformed = False
         self._stream: BodyStream | None = None
 
+    @property
+    def has_room(self) -> bool:
+        return self._port.held.has_room(0)
+
+    def hold_body(self) -> None:
+        self.held_bytes = len(self._request.body)
+        self.call.on_close(self._release)
+        self._port.held.add(self)
+        self._port.held.change(self.held_bytes)
+
+    def shed(self, byte_count: int, reason: str) -> None:
+        self._release()
+        self._port.service.backend.runtime.call_soon(self.call.fail, over_limit(reason))
+
+    def _release(self) -> None:
+        if self.held_bytes:
+            self._port.held.remove(self)
+            self._port.held.change(-self.held_bytes)
+            self.held_bytes = 0
+
+    def on_end_of_input(self) -> None:
+        """A client that has closed its connection looks the same as one that has closed only its half. The
+        latter still gets an answer that takes no longer than an ordinary call may."""
+        call, request_s = self.call, self._port.request_s
+        if call.method.is_open_ended:
+            call.fail(Status(status.CANCELLED, "context canceled"))
+        else:
+            call.timeout_s = min(call.timeout_s or request_s, request_s)
+
     def take(self) -> Message | None:
+        if self._messages is None:
+            try:
+                self._messages = deque(self._parse(self.call.method))
+            except Status:
+                self._is_malformed = True
+                raise
         return self._messages.popleft() if self._messages else None
+
+    def _parse(self, method: Method) -> list[Message]:
+        messages = from_json(method.request, self._request.body)
+        if any(each.ByteSize() > self._port.request_bytes_max for each in messages):
+            raise request_too_large()
+        if method.streams_requests:
+            return messages
+        if len(messages) > 1:
+            raise Status(status.INVALID_ARGUMENT, f"kvstore: {method.name} takes one JSON object")
+        return messages or [method.request()]
 
     def send(self, message: Message) -> None:
         if self._stream is None:
@@ -148,19 +192,75 @@ class _Channel:
             if failure is not None:
                 self._stream.write(_stream_failure(failure).body)
             self._stream.end()
-        elif failure is None:
-            self._respond(iter(()) if last is None else json_pieces(last), bytearray())
+        elif failure is not None:
+            is_of_stream = self.call.method.streams_responses and not self._is_malformed
+            request.respond((_stream_failure if is_of_stream else _failure)(failure))
+        elif last is None:
+            request.respond(Response(200, JSON))
+        elif (size := self.call.answer_bytes or last.ByteSize()) <= PIECE_BYTES:
+            request.respond(Response(200, JSON, encode(to_json(last))))
         else:
-            request.respond((_stream_failure if self.call.method.streams_responses else _failure)(failure))
+            detach(_LargeAnswer(self._port, request, size).send(last))
 
-    def _respond(self, pieces: Iterator[bytes], body: bytearray) -> None:
-        """A large answer is encoded over several turns of the loop."""
-        step = list(islice(pieces, PIECES_PER_TURN))
-        body += b"".join(step)
-        if len(step) == PIECES_PER_TURN:
-            self.call.service.backend.runtime.call_soon(self._respond, pieces, body)
-        else:
+
+class _LargeAnswer:
+    """Encodes an answer over several turns of the loop, no faster than the client reads. A `Holder`."""
+
+    def __init__(self, port: EtcdPort, request: Request, byte_count: int) -> None:
+        self.held_bytes = byte_count
+        self._held = port.held
+        self._slices = Slices(port.service.backend.turns)
+        self._request = request
+        self._stream: BodyStream | None = None
+        self._drained: Promise[None] = Promise()
+        self._call_soon = port.service.backend.runtime.call_soon
+
+    async def send(self, message: Message) -> None:
+        self._request.on_gone = self._release
+        self._held.add(self)
+        self._held.unsent += self.held_bytes
+        self._held.change(self.held_bytes)
+        body, paused_at = bytearray(), 0
+        for piece in json_pieces(message):
+            if len(body) >= LARGE_BYTES:
+                await self._write(bytes(body))
+                body, paused_at = bytearray(), 0
+            elif len(body) - paused_at >= PIECE_BYTES:
+                paused_at = len(body)
+                await self._slices.pause()
+            if not self.held_bytes:
+                return
+            body += piece
+        self._release()
+        if self._stream is None:
             self._request.respond(Response(200, JSON, bytes(body)))
+        else:
+            self._stream.write(bytes(body))
+            self._stream.end()
+
+    def shed(self, byte_count: int, reason: str) -> None:
+        self._release()
+        if self._stream is None:
+            self._call_soon(self._request.respond, _failure(over_limit(reason)))
+        else:
+            self._stream.cut()
+
+    async def _write(self, content: bytes) -> None:
+        if self._stream is None:
+            self._stream = self._request.respond_stream(Response(200, JSON))
+        self._stream.write(content)
+        self._drained = drained = Promise[None]()
+        self._stream.on_drain(lambda: drained.resolve(None))
+        await drained
+
+    def _release(self) -> None:
+        if self.held_bytes:
+            self._request.on_gone = None
+            self._held.remove(self)
+            self._held.unsent -= self.held_bytes
+            self._held.change(-self.held_bytes)
+            self.held_bytes = 0
+            self._call_soon(self._drained.resolve, None)
 
 
 def _version() -> Response:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.ports.etcd.large_messages import CONTAINERS
 from kvstore.ports.etcd.messages import BOOL, BYTES, INT, STRING, TABLE, UINT, Field, Message, pb
 from kvstore.ports.etcd.status import INVALID_ARGUMENT, Status
 
@@ -38,12 +39,13 @@ def to_json(message: Message) -> dict[str, Any]:
 
 def json_pieces(message: Message) -> Iterator[bytes]:
     """Encode a message in pieces, each of which takes little time."""
-    if message.ByteSize() <= PIECE_BYTES:
+    if not isinstance(message, CONTAINERS) and message.ByteSize() <= PIECE_BYTES:
         yield encode(to_json(message))
         return
+    yield b"{"
     for count, (field, value) in enumerate(message.ListFields()):
         name, write = _WRITERS[field]
-        yield b'%b"%b":' % (b"," if count else b"{", name.encode())
+        yield b'%b"%b":' % (b"," if count else b"", name.encode())
         if field.message_type is None:
             yield encode(write(value))
         elif write is to_json:

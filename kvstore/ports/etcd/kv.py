@@ -9,7 +9,9 @@ from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
 from kvstore.service.etcd import checks
+from kvstore.service.etcd.keys import STEP_OPS
 from kvstore.service.etcd.ranges import Found
+from kvstore.service.etcd.reading import Reading
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed
@@ -17,6 +19,9 @@ from kvstore.store.ops import Packed
 handlers = Handlers()
 
 ROWS_PER_STEP: Final = 1000
+BYTES_PER_STEP: Final = 1 << 21
+_ROW_BYTES: Final = 24
+"""About what the numbers of a row add to a message."""
 _OPERANDS: Final = dict(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))
 """The field of a compare's operand, by its target."""
 _RESPONSE_FIELDS: Final[dict[type, str]] = {
@@ -29,28 +34,32 @@ _RESPONSE_FIELDS: Final[dict[type, str]] = {
 
 @handlers.add("Range")
 async def range_(call: Call, request: Message) -> Message:
-    ran = await call.service.etcd.keys.run(call, _range(request), is_serializable=request.serializable)
-    return await _fill(call, pb.RangeResponse(header=call.header(ran.revision)), ran.response)
+    with _reading(call) as reading:
+        return await _run(call, _range(request), reading, is_serializable=request.serializable)
 
 
 @handlers.add("Put")
 async def put(call: Call, request: Message) -> Message:
     ran = await call.service.etcd.keys.run(call, _put(request))
-    return await _fill(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
+    return _fill_put(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
 
 
 @handlers.add("DeleteRange")
 async def delete_range(call: Call, request: Message) -> Message:
-    ran = await call.service.etcd.keys.run(call, _delete(request))
-    return await _fill(call, pb.DeleteRangeResponse(header=call.header(ran.revision)), ran.response)
+    with _reading(call) as reading:
+        return await _run(call, _delete(request), reading)
 
 
 @handlers.add("Txn")
 async def txn(call: Call, request: Message) -> Message:
-    ops = (*request.success, *request.failure)
-    is_serializable = bool(ops) and all(op.request_range.serializable for op in ops)
-    ran = await call.service.etcd.keys.run(call, _txn(request, [0]), is_serializable=is_serializable)
-    return await _fill(call, pb.TxnResponse(header=call.header(ran.revision)), ran.response)
+    op_count = max(len(request.compare), len(request.success), len(request.failure))
+    if op_count > call.service.backend.config.etcd.txn_ops_max:
+        raise checks.too_many_ops()
+    with _reading(call) as reading:
+        root = _txn(request, [0])
+        ops = (*request.success, *request.failure)
+        is_serializable = bool(ops) and all(op.request_range.serializable for op in ops)
+        return await _run(call, root, reading, is_serializable=is_serializable)
 
 
 @handlers.add("Compact")
@@ -59,6 +68,15 @@ async def compact(call: Call, request: Message) -> Message:
     return pb.CompactionResponse(
         header=call.header(await call.service.etcd.keys.compact(call, request.revision))
     )
+
+
+def _reading(call: Call) -> Reading:
+    return Reading(call.service.etcd.keys.line, call, call)
+
+
+async def _run(call: Call, root: tree.Tree, reading: Reading, *, is_serializable: bool = False) -> Message:
+    ran = await call.service.etcd.keys.run(call, root, is_serializable=is_serializable, reading=reading)
+    return await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
 
 
 # ---- requests ------------------------------------------------------------------------------------
@@ -125,34 +143,49 @@ def _op(op: Message, part_count: list[int]) -> tree.Tree:
 # ---- responses -----------------------------------------------------------------------------------
 
 
-async def _fill(call: Call, message: Message, response: Any) -> Message:
+async def _fill(call: Call, message: Message, response: Any, reading: Reading) -> Message:
     """Copies a response of the service into its message, except for the header."""
     if isinstance(response, PutResponse):
-        if response.prev is not None:
-            message.prev_kv.CopyFrom(key_value(*response.prev))
+        _fill_put(call, message, response)
     elif isinstance(response, Found):
         message.count, message.more = response.count, response.has_more
-        await _add_rows(call, message.kvs, response.rows)
+        await _add_rows(call, message.kvs, response.rows, reading)
     elif isinstance(response, DeleteResponse):
         message.deleted = response.deleted
-        await _add_rows(call, message.prev_kvs, response.prevs)
+        await _add_rows(call, message.prev_kvs, list(response.prevs), reading)
     else:
         message.succeeded = response.succeeded
+        call.answer_bytes += len(response.responses) * _ROW_BYTES
+        if len(response.responses) >= STEP_OPS:
+            await reading.pause()
         for each in response.responses:
             inner = getattr(message.responses.add(), _RESPONSE_FIELDS[type(each)])
             # As in etcd, an inner header has only the revision, and that of a Txn is empty.
             inner.header.revision = 0 if isinstance(each, TxnResponse) else each.revision
-            await _fill(call, inner, each)
+            await _fill(call, inner, each, reading)
     return message
 
 
-async def _add_rows(call: Call, field: Any, rows: list[Packed]) -> None:
+def _fill_put(call: Call, message: Message, response: PutResponse) -> Message:
+    if response.prev is not None:
+        message.prev_kv.CopyFrom(key_value(*response.prev))
+        call.answer_bytes += len(message.prev_kv.value)
+    return message
+
+
+async def _add_rows(call: Call, field: Any, rows: list[Packed], reading: Reading) -> None:
+    """Empties `rows` on the way, so that the answer is not held twice."""
     add = field.add
-    for start in range(0, len(rows), ROWS_PER_STEP):
-        if start:
-            await call.service.backend.turns.next()
-        for key, value, create, mod, version, lease in rows[start : start + ROWS_PER_STEP]:
+    rows.reverse()
+    while rows:
+        count = byte_count = 0
+        while rows and count < ROWS_PER_STEP and byte_count < BYTES_PER_STEP:
+            key, value, create, mod, version, lease = rows.pop()
             add(key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease)
+            count, byte_count = count + 1, byte_count + len(key) + len(value)
+        call.answer_bytes += byte_count + count * _ROW_BYTES
+        if call.answer_bytes > BYTES_PER_STEP or rows:
+            await reading.pause()
 
 
 def key_value(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> Message:

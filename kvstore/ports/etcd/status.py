@@ -76,3 +76,9 @@ def status_of(error: BaseException | None, *, has_token: bool = True) -> Status:
 
 def request_too_large() -> Status:
     return Status(INVALID_ARGUMENT, "etcdserver: request is too large")
+
+
+def over_limit(reason: str) -> Status:
+    """Ends a call at any stage. The code is that of a lost connection: a write may have happened, and clients
+    resume a watch."""
+    return Status(UNAVAILABLE, f"kvstore: {reason}")

@@ -28,8 +28,8 @@ _CODE_NAMES: Final = {
 @handlers.add("Watch")
 async def watch(call: Call) -> None:
     call.end_without_leader()
-    sink, closed = _Sink(call), call.closed()
-    stream = call.service.etcd.watches.open(call, sink, closed)
+    sink = _Sink(call)
+    stream = call.service.etcd.watches.open(call, sink, call.closed())
     while (request := await call.receive()) is not None:
         match request.WhichOneof("request_union"):
             case "create_request":
@@ -38,7 +38,8 @@ async def watch(call: Call) -> None:
                 stream.cancel(request.cancel_request.watch_id)
             case "progress_request":
                 await stream.request_progress()
-    await closed
+    # jetcd closes a watcher by a cancel request and the end of its half, and leaves the stream to the server.
+    await stream.finished()
 
 
 async def _create(stream: WatchStream, sink: _Sink, request: Message) -> None:

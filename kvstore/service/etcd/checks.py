@@ -19,6 +19,10 @@ def check(root: Tree, txn_ops_max: int) -> None:
         _writes_of(root.failure)
 
 
+def too_many_ops() -> InvalidArgument:
+    return InvalidArgument("too many operations in txn request")
+
+
 def too_many_parts() -> TooLarge:
     return TooLarge(f"a txn request may have at most {tree.PARTS_MAX} operations and compares in all")
 
@@ -28,7 +32,7 @@ def _count_parts(request: Tree, ops_max: int, depth: int) -> int:
     if isinstance(request, Txn):
         op_count = max(len(request.compares), len(request.success), len(request.failure))
         if op_count > ops_max:
-            raise InvalidArgument("too many operations in txn request")
+            raise too_many_ops()
         if depth > tree.DEPTH_MAX:
             raise TooLarge(f"txn requests may be nested at most {tree.DEPTH_MAX} deep")
         for compare in request.compares:

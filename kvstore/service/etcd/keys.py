@@ -7,11 +7,11 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
-from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.etcd import checks
 from kvstore.service.etcd.ranges import Found, Ranges
+from kvstore.service.etcd.reading import Line, MustWait, Reading
 from kvstore.service.etcd.space import Space
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
@@ -31,6 +31,8 @@ from kvstore.store.ops import Packed
 from kvstore.store.results import RevisionResult, require_ok
 
 SMALL_VALUE_BYTES: Final = 4096
+STEP_OPS: Final = 16
+"""Work on a Txn may pause after so many operations. Smaller ones never wait for a turn of the loop."""
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
 
@@ -48,13 +50,22 @@ class Keys:
         self._guard = backend.guard
         self._space = space
         self._ranges = Ranges(backend, space)
+        self.line = Line(backend)
         self._txn_ops_max = backend.config.etcd.txn_ops_max
 
-    async def run(self, context: Context, root: Tree, *, is_serializable: bool = False) -> Ran:
-        """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads."""
+    async def run(
+        self, context: Context, root: Tree, *, is_serializable: bool = False, reading: Reading | None = None
+    ) -> Ran:
+        """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads. A
+        caller that goes on to build a large answer passes its own `reading`."""
+        if reading is None and not _is_small_put(root):
+            with Reading(self.line, context) as own:
+                return await self.run(context, root, is_serializable=is_serializable, reading=own)
         checks.check(root, self._txn_ops_max)
         kinds = set()
-        for request in tree.walk(root) if isinstance(root, Txn) else (root,):
+        for count, request in enumerate(tree.walk(root) if isinstance(root, Txn) else (root,), 1):
+            if reading is not None and count % STEP_OPS == 0:
+                await reading.pause()
             kinds.add(type(request))
             if isinstance(request, Put):
                 self._guard.check_key(request.key)
@@ -65,24 +76,18 @@ class Keys:
             await space.open(deadline)
         if context.caller is not UNRESTRICTED and Put in kinds:
             await self._authorize_attachments(context, root)
-        if isinstance(root, Put) and _is_small(root):
+        if reading is None:
             result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
             return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
+            reading.may_wait = False
             result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
-        else:
-            result = await self._read(("etcd", tree.packed(root)), deadline, is_serializable)
-        [response] = result.boxed
-        assert response is not None, "only a replayed result lacks its response"
-        held = AnswerBytes(self._backend.answers)
-        try:
-            return Ran(result.revision, await self._complete(root, response, held, deadline))
-        except KvError as error:
-            if result.has_written:
-                raise OutcomeUnknown(f"the txn was applied, but its ranges were not read: {error}") from error
-            raise
-        finally:
-            held.hold(0)
+            return await self._answer(root, result, reading)
+        query = ("etcd", tree.packed(root))
+        with suppress(MustWait):
+            return await self._answer(root, await self._read(query, deadline, is_serializable), reading)
+        await reading.wait()
+        return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
 
     async def compact(self, context: Context, revision: int) -> int:
         """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
@@ -130,20 +135,34 @@ class Keys:
             if result.has_written:
                 raise OutcomeUnknown("the request was applied, but its answer was lost with a leader")
 
-    async def _complete(
-        self, request: Tree, response: Packed, held: AnswerBytes, deadline: float
-    ) -> Response:
+    async def _answer(self, root: Tree, result: TreeResult, reading: Reading) -> Ran:
+        [response] = result.boxed
+        assert response is not None, "only a replayed result lacks its response"
+        try:
+            return Ran(result.revision, await self._complete(root, response, reading))
+        except KvError as error:
+            if result.has_written:
+                raise OutcomeUnknown(f"the txn was applied, but its ranges were not read: {error}") from error
+            raise
+
+    async def _complete(self, request: Tree, response: Packed, reading: Reading) -> Response:
         if isinstance(request, Put):
             return PutResponse(*response)
         if isinstance(request, Range):
-            return await self._ranges.complete(request, RangeResponse(*response), held, deadline)
+            return await self._ranges.complete(request, RangeResponse(*response), reading)
         if isinstance(request, Delete):
             return DeleteResponse(*response)
         ran = TxnResponse(*response)
         pairs = zip(request.success if ran.succeeded else request.failure, ran.responses, strict=True)
-        return TxnResponse(ran.succeeded, [await self._complete(*pair, held, deadline) for pair in pairs])
+        if len(ran.responses) >= STEP_OPS:
+            await reading.pause()
+        return TxnResponse(ran.succeeded, [await self._complete(*pair, reading) for pair in pairs])
 
 
-def _is_small(put: Put) -> bool:
-    """Whether the put neither brings a large value nor copies a stored one."""
-    return not (put.prev_kv or put.ignore_value) and len(put.value) <= SMALL_VALUE_BYTES
+def _is_small_put(root: Tree) -> bool:
+    """Whether it is a put that neither brings a large value nor copies a stored one."""
+    return (
+        isinstance(root, Put)
+        and not (root.prev_kv or root.ignore_value)
+        and len(root.value) <= SMALL_VALUE_BYTES
+    )

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import heapq
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.errors import Overloaded, ReadTimeout, RevisionInFuture, TooLarge
-from kvstore.service.answer_budget import SMALL_BYTES, AnswerBytes
+from kvstore.errors import Overloaded, RevisionInFuture, TooLarge
+from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Backend
+from kvstore.service.etcd.reading import Reading
 from kvstore.service.etcd.space import Space
 from kvstore.store.etcd import selection
 from kvstore.store.etcd.tree import Range, RangeResponse, packed
 from kvstore.store.ops import Packed
 
 COUNTS_MAX: Final = 256
+ROW_BYTES: Final = 200
+"""About the memory of a row beside its key and value."""
+SORTED_AT_ONCE: Final = 10_000
 
 
 class Found(Struct, frozen=True):
@@ -38,31 +44,27 @@ class Ranges:
         Every answer has the count of its whole range. Without these, a client that pages through a range
         would have the rest of it counted for each page."""
 
-    async def complete(
-        self, request: Range, first: RangeResponse, held: AnswerBytes, deadline: float
-    ) -> Found:
-        """Adds the size of the rows to `held`. Raises: TooLarge, Overloaded, or the error of a read."""
+    async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
+        """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
+        read."""
         revision = request.revision if request.revision > 0 else first.revision
         known = self._counts.get((revision, request.key, request.range_end))
-        rows, count, rest = first.rows, first.count, first.rest
-        others_bytes = held.count
-        self._hold(held, others_bytes + _bytes_of(rows))
+        rows, count, rest = list(first.rows), first.count, first.rest
+        self._hold(reading, _bytes_of(rows), len(rows))
         while rest is not None:
             is_complete = selection.is_complete(request, rows)
             if is_complete and known is not None:
                 count = known
                 break
-            # A local replica answers at once, which would never let the loop go on.
-            await self._backend.turns.next()
-            page = await self._page(replace(request, key=rest, count_only=is_complete), revision, deadline)
+            await reading.before_page()
+            wanted = replace(request, key=rest, count_only=is_complete)
+            page = await self._page(wanted, revision, reading.deadline)
             count, rest = count + page.count, page.rest
             rows += page.rows
-            kept = selection.within_limit(request, rows)
-            if kept is rows:
-                self._hold(held, held.count + _bytes_of(page.rows))
-            else:
-                self._hold(held, others_bytes + _bytes_of(kept))
-            rows = kept
+            left_out = selection.trim(request, rows)
+            self._hold(reading, _bytes_of(page.rows) - _bytes_of(left_out), len(page.rows) - len(left_out))
+        if len(rows) > SORTED_AT_ONCE and not selection.is_in_key_order(request):
+            rows = await _sorted_in_steps(request, rows, reading)
         rows, has_more = selection.finish(request, rows)
         if has_more and first.rest is not None:
             self._note_count(request, revision, rows[-1][0] + b"\x00", count - len(rows))
@@ -76,8 +78,6 @@ class Ranges:
                 del self._counts[next(iter(self._counts))]
 
     async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
-        if self._backend.runtime.now() >= deadline:
-            raise ReadTimeout("the range has more keys than can be read before the deadline")
         query = ("etcd_page", packed(request), revision)
         try:
             # Any replica that has the revision gives the same page.
@@ -85,19 +85,35 @@ class Ranges:
         except RevisionInFuture:
             return RangeResponse(*await self._space.read(query, deadline))
 
-    def _hold(self, held: AnswerBytes, byte_count: int) -> None:
-        held.hold(byte_count)
-        backend = self._backend
+    def _hold(self, reading: Reading, added_bytes: int, added_count: int) -> None:
+        backend, held = self._backend, reading.held
+        byte_count = reading.byte_count = reading.byte_count + added_bytes
+        held.add(added_bytes + added_count * ROW_BYTES)
         if byte_count > (allowed := backend.config.etcd.answer_bytes_max):
             detail = (
                 f"the answer is larger than etcd.answer_bytes_max, {allowed}: read the range with a limit"
             )
             raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
+        reading.after_page()
         if (
             byte_count > SMALL_BYTES
-            and backend.answers.held_bytes - byte_count >= backend.limits.answers_bytes_max
+            and backend.answers.held_bytes - held.count >= backend.limits.answers_bytes_max
         ):
             raise Overloaded("this node holds too many bytes of answers", limit="answers_bytes_max")
+
+
+async def _sorted_in_steps(request: Range, rows: list[Packed], reading: Reading) -> list[Packed]:
+    """Sorting the result again takes little time."""
+    key, is_reversed = selection.order_of(request)
+    runs = []
+    for start in range(0, len(rows), SORTED_AT_ONCE):
+        runs.append(sorted(rows[start : start + SORTED_AT_ONCE], key=key, reverse=is_reversed))
+        await reading.pause()
+    merged, rows = heapq.merge(*runs, key=key, reverse=is_reversed), []
+    while step := list(islice(merged, SORTED_AT_ONCE)):
+        rows += step
+        await reading.pause()
+    return rows
 
 
 def _bytes_of(rows: list[Packed]) -> int:

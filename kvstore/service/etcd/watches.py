@@ -103,6 +103,7 @@ class WatchStream:
         self._is_ticking = False
         self._awaited: deque[int] = deque(maxlen=PROGRESS_REQUESTS_MAX)
         """For each unanswered progress request, the revision that all watches must reach."""
+        self._finished: Promise[None] | None = None
         self.revision = 0
         """The newest revision that this stream has seen."""
 
@@ -136,6 +137,17 @@ class WatchStream:
             self._awaited.append(state.revision)
             self._answer_progress()
 
+    def finished(self) -> Promise[None]:
+        """Call this after the last request. It is done once nothing more can be sent."""
+        self._finished = finished = Promise[None]()
+        self._check_finished()
+        return finished
+
+    def _check_finished(self) -> None:
+        if self._finished is not None and not self._watches:
+            self._answer_progress()
+            self._finished.resolve(None)
+
     def authorize_again(self) -> None:
         """Cancels the watches whose grant is gone."""
         for watch in list(self._watches.values()):
@@ -149,6 +161,8 @@ class WatchStream:
         self._watches.pop(watch.id, None)
         if self._awaited:
             self._backend.runtime.call_soon(self._answer_progress)
+        if self._finished is not None:
+            self._backend.runtime.call_soon(self._check_finished)
 
     def close(self) -> None:
         self._is_open = False

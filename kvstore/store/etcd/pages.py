@@ -16,13 +16,16 @@ from kvstore.store.ops import Packed
 
 PAGE_COST_MAX: Final = 3000
 """In the unit of `history.Reader.cost`, which is about the time that it takes to read one small key."""
+FIRST_PAGE_COST_MAX: Final = 750
+"""For the first page of a single Range. A replica reads those of all waiting requests in one turn."""
 BYTES_PER_COST: Final = 1024
 
 
 class Pages:
     """Reads the pages of one query, which share one budget. A page may be empty once that is used up."""
 
-    def __init__(self, engine: Engine, meta: Meta) -> None:
+    def __init__(self, engine: Engine, meta: Meta, *, is_first: bool = False) -> None:
+        self._cost_max = min(FIRST_PAGE_COST_MAX, PAGE_COST_MAX) if is_first else PAGE_COST_MAX
         self._engine = engine
         self._meta = meta
         self._reader = history.Reader(engine)
@@ -30,7 +33,7 @@ class Pages:
     def read(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. `revision` must be readable."""
         reader, newest = self._reader, self._meta.revision
-        if reader.cost >= PAGE_COST_MAX:
+        if reader.cost >= self._cost_max:
             return [newest, [], 0, request.key]
         start, end = stored_range(request.key, request.range_end)
         found: Iterable[tuple[bytes, bytes | None]]
@@ -51,7 +54,7 @@ class Pages:
                 reader.cost += (len(key) + len(record)) // BYTES_PER_COST
                 if count <= needed:
                     rows.append(row_of(key, record))
-            if reader.cost >= PAGE_COST_MAX and request.range_end:
+            if reader.cost >= self._cost_max and request.range_end:
                 rest = key[len(PREFIX) :] + b"\x00"
                 break
         return [newest, selection.candidates(request, rows), count, rest]

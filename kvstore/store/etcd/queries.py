@@ -31,7 +31,8 @@ class EtcdRead(Query, frozen=True, tag="etcd"):
         return tree.problem_of(self.root, (tree.Range, tree.Txn))
 
     def answer(self, engine: Engine, meta: Meta) -> Result:
-        return Evaluation(_Applied(engine, meta), Pages(engine, meta).read).result_of(self.root)
+        pages = Pages(engine, meta, is_first=self.root[0] == tree.RANGE)
+        return Evaluation(_Applied(engine, meta), pages.read).result_of(self.root)
 
 
 @since_level(2)

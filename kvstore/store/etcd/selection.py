@@ -6,8 +6,9 @@ that may still be in the answer, and so is their concatenation. `finish` makes t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
 from kvstore.store.etcd.tree import BY_KEY, BY_VALUE, DESCENDING, UNSORTED, Range
 from kvstore.store.ops import INT64_MAX, Packed
@@ -28,17 +29,21 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
             if request.min_mod_revision <= row[_MOD] <= mod_max
             and request.min_create_revision <= row[_CREATE] <= create_max
         ]
-    rows = within_limit(request, rows)
+    trim(request, rows)
     if request.keys_only and request.sort_target != BY_VALUE:
         _drop_values(rows)
     return rows
 
 
-def within_limit(request: Range, rows: list[Packed]) -> list[Packed]:
-    """Keeps one row more than the limit, which tells whether there are more."""
-    if 0 < request.limit < len(rows) - 1:
-        return (rows if _takes_first_keys(request) else _sorted(request, rows))[: request.limit + 1]
-    return rows
+def trim(request: Range, rows: list[Packed]) -> list[Packed]:
+    """Keeps one row more than the limit in `rows`, which tells whether there are more. Returns the others."""
+    if not 0 < request.limit < len(rows) - 1:
+        return []
+    if not _takes_first_keys(request):
+        rows[:] = _sorted(request, rows)
+    left_out = rows[request.limit + 1 :]
+    del rows[request.limit + 1 :]
+    return left_out
 
 
 def rows_needed(request: Range) -> int:
@@ -78,6 +83,11 @@ def is_in_key_order(request: Range) -> bool:
     return request.sort_target == BY_KEY and request.sort_order != DESCENDING
 
 
+def order_of(request: Range) -> tuple[Callable[[Packed], Any], bool]:
+    """The key to sort rows by, and whether the order is reversed."""
+    return _SORT_KEYS[request.sort_target], request.sort_order == DESCENDING
+
+
 def _takes_first_keys(request: Range) -> bool:
     """Given a sort target but no order and no filter, etcd too sorts only the first keys of the range."""
     return is_in_key_order(request) or (request.sort_order == UNSORTED and not has_filters(request))
@@ -87,7 +97,8 @@ def _sorted(request: Range, rows: list[Packed]) -> list[Packed]:
     """Equal rows stay in the order of their keys."""
     if is_in_key_order(request):
         return rows
-    return sorted(rows, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == DESCENDING)
+    key, is_reversed = order_of(request)
+    return sorted(rows, key=key, reverse=is_reversed)
 
 
 def _drop_values(rows: list[Packed]) -> None:

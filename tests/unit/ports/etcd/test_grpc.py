@@ -2,11 +2,12 @@
 
 import logging
 import struct
+from collections import Counter
 from random import Random
 
 import pytest
 
-from kvstore.ports.etcd import frame_meter, http2
+from kvstore.ports.etcd import frame_meter, grpc, http2
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import pb
@@ -25,12 +26,12 @@ CALM = 11
 class Peer(wire.Received):
     """The client, and the socket of its connection."""
 
-    def __init__(self, node, window=wire.WINDOW_MAX, held=None, first=None):
+    def __init__(self, node, window=wire.WINDOW_MAX, first=None):
         super().__init__()
-        self.node, self.held = node, held or HeldBytes(1 << 28)
+        self.node, self.held = node, node.port.held
         self.is_closed = False
         self.holds = []
-        self.http2 = GrpcConnection(node.port, self, LIMITS, self.held, "10.9.9.9", "").http2
+        self.http2 = GrpcConnection(node.port, self, LIMITS, "10.9.9.9", "").http2
         self.send(first or opening(window))
 
     def send(self, content):
@@ -40,7 +41,7 @@ class Peer(wire.Received):
     def wait(self, seconds):
         self.node.runtime.run(seconds)
         self.http2.sweep()
-        self.node.port.end_overdue_calls()
+        self.node.port.sweep()
         self.node.runtime.turn()
 
     def write(self, content):
@@ -268,11 +269,8 @@ def test_bad_frames_end_the_connection(node, monkeypatch, sent, text):
     [
         (PING[:-1], 10, "a frame did not arrive"),
         (frame(wire.HEADERS, 0, 1), 10, "a frame did not arrive"),
-        (headers(1, "Put"), 30, "a message did not arrive"),
-        (headers(1, "LeaseKeepAlive") + data(1, renewal(5)[:-1]), 30, "a message did not arrive"),
-        (unary(1, "Put", PUT), 30, "the answers are not read"),
     ],
-    ids=["frame", "headers", "request", "message of a stream", "answer"],
+    ids=["frame", "headers"],
 )
 def test_a_slow_peer_loses_its_connection(node, sent, limit_s, text):
     peer = Peer(node, window=0)
@@ -284,14 +282,140 @@ def test_a_slow_peer_loses_its_connection(node, sent, limit_s, text):
     assert (peer.is_closed, peer.held.total) == (True, 0)
 
 
-def test_the_connection_that_holds_most_memory_is_dropped_at_once(node):
+def test_a_peer_that_does_not_read_its_socket_loses_its_connection(node):
+    peer = Peer(node)
+    peer.http2.set_paused(True)
+    peer.wait(29)
+    assert not peer.is_closed
+    peer.wait(2)
+    assert peer.goaways[-1][2] == "the answers are not read"
+
+
+def assert_usable(peer, stream=9999):
+    peer.send(unary(stream, "Put", pb.PutRequest()))
+    assert (peer.status(stream)[0], peer.goaways) == (3, [])
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (headers(1, "Put"), "a message did not arrive whole within 30 s"),
+        (
+            headers(1, "LeaseKeepAlive") + data(1, renewal(5)[:-1]),
+            "a message did not arrive whole within 30 s",
+        ),
+        (unary(1, "Put", PUT), "the answers were not read for 30 s"),
+    ],
+    ids=["request", "message of a stream", "answer"],
+)
+def test_a_slow_call_ends_alone(node, sent, text):
+    peer = Peer(node, window=0)
+    peer.send(sent)
+    peer.wait(0)
+    peer.wait(29)
+    assert peer.status(1) is None
+    peer.wait(2)
+    assert (peer.status(1), peer.held.total, node.port._open_ended) == ((14, f"kvstore: {text}"), 0, {})
+    assert_usable(peer)
+
+
+def watch(stream):
+    return headers(stream, "Watch") + data(stream, prefixed(pb.WatchRequest(create_request={"key": b"a"})))
+
+
+def values_of(peer, stream):
+    return [event.kv.value for each in peer.messages(stream, pb.WatchResponse) for event in each.events]
+
+
+@pytest.mark.parametrize("first", [opening(1000), frame_meter.PREFACE], ids=["own window", "shared window"])
+def test_a_watch_may_stay_unread_for_any_time(node, first):
+    peer, values = Peer(node, first=first), [bytes([each]) * 100_000 for each in range(5)]
+    peer.send(watch(1))
+    for value in values:
+        node.call("Put", key=b"a", value=value)
+        peer.wait(100)
+    assert peer.held.total < 250_000
+    assert_usable(peer)
+    peer.send(credit(1, 1 << 20) + (credit(0, 1 << 20) if first == frame_meter.PREFACE else b""))
+    assert (values_of(peer, 1), peer.status(1)) == (values, None)
+
+
+def test_watches_pause_when_together_they_hold_too_much_and_the_unread_ones_end(node):
+    node.port.held = HeldBytes(1_000_000)
+    idle, reader, streams = Peer(node, window=1000), Peer(node), range(1, 41, 2)
+    idle.send(b"".join(map(watch, streams[:6])))
+    reader.send(b"".join(map(watch, streams)))
     node.call("Put", key=b"a", value=bytes(100_000))
-    held = HeldBytes(450_000)
-    hoarder, reader = Peer(node, 0, held), Peer(node, held=held)
-    hoarder.send(b"".join(unary(stream, "Range", GET) for stream in (1, 3, 5, 7)))
-    assert not hoarder.is_closed
+    for _ in range(12):
+        reader.wait(1)
+        idle.wait(0)
+    assert {(len(values_of(reader, each)), reader.status(each)) for each in streams} == {(1, None)}
+    assert idle.status(1) == (14, "kvstore: the answers were not read for 5 s")
+    assert_usable(idle)
+
+
+def test_large_reads_wait_until_their_client_has_read_the_earlier_ones(node):
+    node.call("Put", key=b"a", value=bytes(100_000))
+    node.port.held = HeldBytes(2_000_000)
+    hoarder, reader, streams = Peer(node, window=0), Peer(node), range(1, 101, 2)
+    hoarder.send(b"".join(unary(stream, "Range", GET) for stream in streams))
+    assert node.port.held.unsent < 500_000
     reader.send(unary(1, "Range", GET))
-    assert (hoarder.is_closed, reader.status(1), held.total) == (True, (0, ""), 0)
+    assert reader.status(1) == (0, "")
+    hoarder.send(frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 20)))
+    hoarder.wait(1)
+    assert {hoarder.status(each) for each in streams} == {(0, "")}
+    assert (node.port.held.total, node.port.held.unsent) == (0, 0)
+
+
+def test_requests_beyond_the_nodes_memory_fail_one_by_one(node):
+    node.port.held = HeldBytes(450_000)
+    peer, streams = Peer(node), range(3, 23, 2)
+    content = prefixed(pb.PutRequest(key=b"a", value=bytes(100_000)))
+    peer.send(headers(1, "LeaseKeepAlive") + data(1, renewal(5)))
+    for stream in streams:
+        peer.send(headers(stream, "Put") + data(stream, content[:-1]))
+        assert peer.held.total <= 450_000
+    peer.send(b"".join(data(each, content[-1:], ends=True) for each in streams if not peer.status(each)))
+    refusal = (14, "kvstore: requests and unread answers take over 450000 bytes (answers_bytes_max)")
+    assert Counter(map(peer.status, (1, *streams))) == {None: 1, (0, ""): 4, refusal: 6}
+    assert_usable(peer)
+
+
+def test_open_streams_count_as_memory(node):
+    node.port.held = HeldBytes(20 * http2.STREAM_BYTES)
+    modest, greedy = Peer(node), Peer(node)
+    modest.send(headers(1, "Put"))
+    greedy.send(b"".join(headers(stream, "Put") for stream in range(1, 41, 2)))
+    assert (modest.is_closed, greedy.is_closed, modest.held.total) == (False, True, http2.STREAM_BYTES)
+
+
+def test_lasting_streams_leave_room_for_other_calls(node, monkeypatch, little_credit):
+    monkeypatch.setattr(http2, "STREAMS_MAX", 8)
+    peer = Peer(node)
+    for count in range(1, 400):
+        peer.send(headers(2 * count - 1, "LeaseKeepAlive"))
+        settings = [each for _, each in peer.of_kind(wire.SETTINGS) if each]
+        assert dict(struct.iter_unpack(">HI", settings[-1]))[3] >= count + 4
+    assert_usable(peer)
+
+
+def test_metadata_is_no_flood(node, little_credit):
+    peer = Peer(node)
+    for stream in range(1, 60, 2):
+        peer.send(unary(stream, "Range", GET, baggage="b" * 8000))
+        assert peer.status(stream) == (0, "")
+
+
+def test_an_answer_that_is_encoded_in_pieces_has_the_same_bytes(node, monkeypatch):
+    monkeypatch.setattr(grpc, "LARGE_BYTES", 0)
+    for key, size in ((b"a", 0), (b"b", 127), (b"c", 100_000), (b"d", 20_000)):
+        node.call("Put", key=key, value=bytes(size))
+    ranges = [{"request_range": {"key": key, "range_end": b"z", "limit": 3}} for key in (b"a", b"x")]
+    request = pb.TxnRequest(success=[*ranges, {"request_txn": {"success": ranges}}, {"request_txn": {}}])
+    peer = Peer(node)
+    peer.send(unary(1, "Txn", request))
+    assert (peer.content[1], peer.held.total) == (prefixed(node.call("Txn", request)), 0)
 
 
 @pytest.mark.parametrize("bad", [frame(wire.DATA), b"\xff" * 9, PING * 400], ids=["h2", "size", "flood"])

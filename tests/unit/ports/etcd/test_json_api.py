@@ -11,6 +11,7 @@ from kvstore import errors
 from kvstore.config.settings import EtcdSettings
 from kvstore.node.health import Check
 from kvstore.ports.etcd import dispatch
+from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.json_api import JsonApi
 from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
 from kvstore.ports.etcd.messages import TABLE, pb
@@ -90,6 +91,41 @@ def test_errors_say_what_is_wrong(path, body, http, code, text):
     assert text in message
 
 
+def large_answer():
+    node = EtcdNode()
+    for key in (b"a", b"b", b"c"):
+        node.call("Put", key=key, value=key * 900_000)
+    return node, ask(node, "/v3/kv/range", {"key": "AA==", "range_end": "AA=="})
+
+
+def test_a_large_answer_is_sent_no_faster_than_it_is_read():
+    node, reply = large_answer()
+    assert (len(reply.stream.pieces), node.port.held.unsent > 2_700_000) == (2, True)
+    while not reply.stream.is_ended:
+        reply.stream.waiting()
+    assert reply.lines == [json.loads(encode(to_json(node.call("Range", key=b"\0", range_end=b"\0"))))]
+    assert node.port.held.total == 0
+
+
+def test_the_encoding_of_an_answer_ends_when_its_client_has_left():
+    node, reply = large_answer()
+    reply.request.on_gone()
+    node.runtime.turn()
+    reply.stream.waiting()
+    assert (len(reply.stream.pieces), node.port.held.total) == (2, 0)
+
+
+def test_bodies_count_until_their_calls_end():
+    node = EtcdNode()
+    node.call("Put", key=b"a")
+    node.port.held, node.router.held = HeldBytes(50_000), []
+    replies = [ask(node, "/v3/kv/put", {"key": "YQ==", "value": "A" * size}) for size in (40_000, 20_000)]
+    assert (replies[0].status, replies[1].is_there) == (503, False)
+    assert "answers_bytes_max" in replies[0].content["message"]
+    node.router.held.pop()()
+    assert (replies[1].status, node.port.held.total) == (200, 0)
+
+
 def test_a_page_of_another_origin_and_a_get_write_nothing():
     node, put = EtcdNode(), {"key": "YQ=="}
     assert ask(node, "/v3/kv/put", put, origin="http://other", host="node").status == 403
@@ -126,7 +162,7 @@ def test_streams_of_a_node_are_bounded(monkeypatch):
     node = EtcdNode()
     node.port._handlers["Watch"] = Handler(lambda call: None, False)
     first = node.open("Watch")
-    assert node.open("Watch").failure.text == "etcdserver: too many requests"
+    assert node.open("Watch").failure.text.startswith("etcdserver: too many requests: 1 streams, Locks")
     first.cancel()
     assert not node.open("Watch").is_ended
 
@@ -161,6 +197,7 @@ def test_a_token_needs_no_scheme():
     assert put(authorization="junk") == put(authorization=token_of("eve")) == "etcdserver: invalid auth token"
     assert put(authorization=token_of("root")) is put(authorization=f"Bearer {token_of('root')}") is None
     assert node.call("Check").status == 1
+    assert ask(node, "/v3/kv/put", b"never parsed").content["message"] == "etcdserver: user name is empty"
 
 
 @pytest.mark.parametrize(

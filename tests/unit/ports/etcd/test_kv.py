@@ -3,12 +3,15 @@
 `tests/integration/test_etcd_comparison.py` compares their ordinary answers with etcd's.
 """
 
+from functools import partial
+
 import pytest
 
 from kvstore.config.settings import EtcdSettings, Limits, Sessions
 from kvstore.errors import NoLeader
 from kvstore.ports.etcd.messages import pb
 from kvstore.ports.etcd.status import Status
+from kvstore.service.etcd import ranges, reading
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import pages, tree
 from tests.support.etcd_calls import EtcdNode, LocalCall
@@ -86,10 +89,55 @@ def test_a_client_that_pages_has_the_range_counted_once(small_pages):
     assert node.call("Range", key=b"k0009\0", range_end=b"l", limit=10).count == 289
 
 
-def test_a_range_that_outlasts_its_deadline_ends(small_pages):
+def test_a_range_has_the_time_that_its_client_allows(small_pages, monkeypatch):
     node = filled(200)
     node.runtime.tick_s = 1.0
-    assert refusal(node, "Range", **ALL) == (14, "request timed out")
+    assert node.call("Range", **ALL).count == node.call("Range", **ALL, timeout_s=200).count == 200
+    assert refusal(node, "Range", **ALL, timeout_s=10) == (14, "request timed out")
+    monkeypatch.setattr(reading, "READ_S_MAX", 10)
+    assert refusal(node, "Range", **ALL, timeout_s=200) == (14, "request timed out")
+
+
+def test_long_ranges_end_in_their_order_and_hold_nothing_while_they_wait(small_pages):
+    node = filled(200)
+    budget, ends = node.api.service.backend.answers, []
+
+    def on_end(number, _):
+        ends.append((number, len(node.router.calls), budget.held_bytes))
+
+    calls = [
+        LocalCall(node.port, "Range", pb.RangeRequest(**ALL), on_end=partial(on_end, n)) for n in range(40)
+    ]
+    node.runtime.turn()
+    assert {len(each.result().kvs) for each in calls} == {200}
+    numbers, read_counts, held_bytes = zip(*ends, strict=True)
+    assert list(numbers) == list(range(40))
+    assert read_counts[0] < read_counts[-1] / 3
+    assert max(held_bytes) <= reading.RUNNING_MAX * 200 * (ranges.ROW_BYTES + 5)
+
+
+def test_the_reads_of_clients_that_have_left_end_whether_they_run_or_wait(small_pages):
+    node = filled(500)
+    calls = [started(node, "Range", **ALL) for _ in range(10)]
+    while len(node.router.calls) < 30:
+        node.runtime._turns.pop(0)()
+    for call in calls:
+        call.call.abandon(1)
+    node.runtime.run(1)
+    assert (len(node.router.calls), node.runtime._timers) == (30, [])
+    assert (node.api.service.etcd.keys.line.running, node.api.service.backend.answers.held_bytes) == (
+        set(),
+        0,
+    )
+
+
+@pytest.mark.parametrize("order", [tree.ASCENDING, tree.DESCENDING])
+@pytest.mark.parametrize("target", [tree.BY_KEY, tree.BY_MOD, tree.BY_VERSION])
+def test_sorting_in_steps_gives_the_same_order(monkeypatch, order, target):
+    node = filled(150)
+    whole = node.call("Range", **ALL, sort_order=order, sort_target=target)
+    monkeypatch.setattr(ranges, "SORTED_AT_ONCE", 7)
+    assert node.call("Range", **ALL, sort_order=order, sort_target=target) == whole
 
 
 def test_only_serializable_reads_are_stale():
@@ -143,6 +191,7 @@ def test_keys_are_limited_without_the_prefix_and_values_only_by_the_request():
         ({"compare": [{"key": b"a", "target": 5}]}, "the target of a compare must be from 0 to 4, got 5"),
         ({"compare": [{"key": b"a", "result": -1}]}, "the result of a compare must be from 0 to 3, got -1"),
         ({"failure": [{}]}, "key not found"),
+        ({"failure": [{}] * 129}, "too many operations in txn request"),
         (
             {
                 "success": [

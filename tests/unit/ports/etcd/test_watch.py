@@ -46,6 +46,20 @@ def test_watches_outlive_the_clients_half_and_leave_nothing_behind():
     assert (node.watches.open_count, node.watches.feeds, node.runtime._timers) == (0, {}, [])
 
 
+def test_a_stream_ends_when_its_client_can_add_no_watch_and_has_none():
+    node = EtcdNode()
+    closed, compacted = watching(node, {"key": b"a"}), watching(node, {"key": b"a"})
+    closed.write(cancel_request={})
+    assert not closed.is_ended
+    closed.half_close()
+    compacted.half_close()
+    assert (closed.result().canceled, compacted.is_ended) == (True, False)
+    [tail] = node.watches.tails
+    tail.compacted(None, 7)
+    node.runtime.turn()
+    assert (compacted.result().compact_revision, node.port._open_ended) == (7, {})
+
+
 @pytest.mark.parametrize(
     ("start", "end", "prefix"),
     [(b"a/", b"a0", b"a/"), (b"a/1", b"a0", b"a/"), (b"ab", b"ad", b"a"), (b"a", b"ab", b"a")],

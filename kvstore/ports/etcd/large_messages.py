@@ -1,0 +1,50 @@
+"""Encodes a large answer in pieces, each of which takes little time. Protobuf encodes only whole messages,
+also to tell their size."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from kvstore.ports.etcd.messages import Message, pb
+
+LARGE_BYTES: Final = 1 << 20
+"""A larger answer is encoded in pieces."""
+PIECE_BYTES: Final = 1 << 16
+CONTAINERS: Final = (pb.RangeResponse, pb.DeleteRangeResponse, pb.TxnResponse, pb.ResponseOp)
+"""The messages that may hold any number of keys."""
+_LENGTH_DELIMITED: Final = 2
+
+
+async def protobuf_pieces(message: Message, pause: Callable[[], Awaitable[None]]) -> list[bytes]:
+    """Joined, the pieces are `message.SerializeToString()`. `message` must be one of `CONTAINERS`."""
+    pieces: list[bytes] = []
+    piece = bytearray()
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            piece += type(message)(**{field.name: value}).SerializeToString()
+            continue
+        tag = _varint(field.number << 3 | _LENGTH_DELIMITED)
+        for each in (value,) if hasattr(value, "ListFields") else value:
+            if isinstance(each, CONTAINERS):
+                inner = await protobuf_pieces(each, pause)
+                pieces += (b"".join((piece, tag, _varint(sum(map(len, inner))))), *inner)
+                piece.clear()
+                await pause()
+                continue
+            content = each.SerializeToString()
+            piece += tag + _varint(len(content)) + content
+            if len(piece) >= PIECE_BYTES:
+                pieces.append(bytes(piece))
+                piece.clear()
+                await pause()
+    return [*pieces, bytes(piece)]
+
+
+def _varint(number: int) -> bytearray:
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return encoded

@@ -1,0 +1,37 @@
+"""The unsent bytes of one stream. They stay in the pieces in which they came, so that a large answer is never
+copied as a whole."""
+
+from __future__ import annotations
+
+from collections import deque
+
+
+class Outbox:
+    __slots__ = ("_pieces", "size")
+
+    def __init__(self) -> None:
+        self._pieces: deque[bytes | memoryview] = deque()
+        self.size = 0
+
+    def add(self, piece: bytes) -> None:
+        if piece:
+            self._pieces.append(piece)
+            self.size += len(piece)
+
+    def take(self, count: int) -> bytes:
+        """`count` must not exceed `size`."""
+        self.size -= count
+        taken = []
+        while count:
+            piece = self._pieces.popleft()
+            if len(piece) > count:
+                whole = memoryview(piece)
+                piece = whole[:count]
+                self._pieces.appendleft(whole[count:])
+            taken.append(piece)
+            count -= len(piece)
+        return b"".join(taken)
+
+    def clear(self) -> None:
+        self._pieces.clear()
+        self.size = 0
