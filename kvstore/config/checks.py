@@ -20,6 +20,10 @@ def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tupl
         yield "replication", f"expected at most the {len(config.nodes)} nodes there are"
     if config.shards & (config.shards - 1):
         yield "shards", f"expected a power of two, found {config.shards}"
+    for host in config.browser_hosts:
+        if not re.fullmatch(r"\*|(\*\.)?[\w-]+(\.[\w-]+)*\.?", host, re.ASCII):
+            expected = 'expected names like "kv.example.com" or "*.example.com", in ASCII and without a port'
+            yield "browser_hosts", f"{expected}, found {host!r:.100}"
     limits, timeouts = config.limits, config.timeouts
     if timeouts.election_ms_max <= timeouts.election_ms_min:
         yield "timeouts.election_ms_max", f"expected more than election_ms_min ({timeouts.election_ms_min})"

@@ -16,7 +16,7 @@ from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
 
 ENVIRONMENT_PREFIX = "KVSTORE_"
-_PATHS = (*SINGLE_VALUES, *(path for path, _, _ in describe_settings()))
+_PATHS = (*SINGLE_VALUES, "browser_hosts", *(path for path, _, _ in describe_settings()))
 SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
@@ -95,7 +95,9 @@ def _apply_environment(
             continue
         source = f"environment variable {variable}"
         section, _, key = name.partition("_")
-        if path := SETTABLE.get(name):
+        if name == "browser_hosts":
+            tree[name], variables[name] = text.replace(",", " ").split(), variable
+        elif path := SETTABLE.get(name):
             hints = get_type_hints(SECTIONS.get(section, Config), include_extras=True)
             wanted = str if path == "shards" and text.isalpha() else hints[path.rpartition(".")[2]]
             value = conversion.convert_scalar(text, wanted, source, "", is_text=True)

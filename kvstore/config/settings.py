@@ -308,6 +308,9 @@ class Config(SettingsGroup, frozen=True):
     etcd: EtcdSettings = EtcdSettings()
     redis: RedisSettings = RedisSettings()
     tls: Tls = Tls()
+    browser_hosts: tuple[str, ...] = ()
+    """Your own host names, like `kv.example.com` or `*.example.com`, through which web pages may write
+    without TLS and authentication. `*` allows every name, and so DNS rebinding."""
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
     file: str = "cluster.yaml"

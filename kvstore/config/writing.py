@@ -17,6 +17,8 @@ def as_tree(config: Config) -> dict[str, Any]:
         values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()
         if changed := {key: value for key, value in values.items() if value != getattr(defaults, key)}:
             tree[name] = changed
+    if config.browser_hosts:
+        tree["browser_hosts"] = list(config.browser_hosts)
     if config.tls != Tls():
         tree["tls"] = {key: value for key, value in msgspec.to_builtins(config.tls).items() if value}
     return tree

@@ -84,6 +84,7 @@ class _BadRequest(Exception):
     body=Evaluate,
     answers={200: ("The variant.", Evaluated), 400: ("", NotEvaluated), 404: ("", NotEvaluated)},
     errors=(501, 503, 504),
+    only_reads=lambda _: True,
 )
 async def evaluate(experiments: Experiments, exchange: Exchange, encoded_name: str) -> None:
     """Find the variant of an experiment that a user gets, by the OpenFeature Remote Evaluation Protocol."""

@@ -121,7 +121,13 @@ async def limit_check(limits: RateLimits, exchange: Exchange) -> None:
     exchange.reply({"results": results})
 
 
-@_post("/v1/limits/peek", body=Peek, answers={200: ("The verdict.", Checked)}, errors=(404, *_ERRORS))
+@_post(
+    "/v1/limits/peek",
+    body=Peek,
+    answers={200: ("The verdict.", Checked)},
+    errors=(404, *_ERRORS),
+    only_reads=lambda _: True,
+)
 async def limit_peek(limits: RateLimits, exchange: Exchange) -> None:
     """Evaluate a check without charging it, or read one subject's counter of one policy."""
     outcome = await limits.peek(exchange, _body(exchange, Peek, f'{_CHECK}, or with "policy" and "subject"'))

@@ -84,7 +84,7 @@ class JsonApi:
         try:
             refuse_cross_origin(headers)
             if "Origin" in headers and port.service.backend.access.is_open:
-                refuse_rebinding(headers, ())
+                refuse_rebinding(headers, (), port.service.backend.config.browser_hosts)
         except Denied as error:
             raise Status(status.PERMISSION_DENIED, f"kvstore: {error}") from None
         token = headers.get("Authorization") or headers.get("Grpc-Metadata-Token")

@@ -196,16 +196,15 @@ class Api:
         if is_anonymous and request.method not in ("GET", "HEAD", "OPTIONS"):
             addresses = (node.client for node in self.service.backend.view.routes().nodes)
             try:
-                refuse_rebinding(request.headers, addresses)
+                refuse_rebinding(request.headers, addresses, self.service.backend.config.browser_hosts)
             except Denied:
-                if not self._is_read_by_script(exchange):
+                if not self._only_reads(exchange):
                     raise
 
-    def _is_read_by_script(self, exchange: Exchange) -> bool:
-        """Whether a POST is as harmless as a GET. A page of another origin cannot send X-Requested-With,
-        which needs a CORS preflight. A request with an identity may leave a record."""
+    def _only_reads(self, exchange: Exchange) -> bool:
+        """Whether a POST is as harmless as a GET. A request with an identity may leave a record."""
         request = exchange.request
-        if "X-Requested-With" not in request.headers or any(name in request.headers for name in IDENTITY):
+        if any(name in request.headers for name in IDENTITY):
             return False
         found = self._match(api.origin_form(request.target).partition("?")[0])
         route = found and found[0].routes.get(request.method)
@@ -237,7 +236,7 @@ class Api:
             try:
                 refuse_cross_origin(request.headers)
             except Denied:
-                if not self._is_read_by_script(exchange):
+                if not self._only_reads(exchange):
                     raise
         if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
             self.service.backend.guard.admit(exchange.caller, route.grant)

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from fnmatch import fnmatchcase
 from typing import Final
 
 from kvstore.errors import Denied
 from kvstore.http.messages import Headers
 
-_NOT_FOR_SALE: Final = re.compile(r"[^.]*|[0-9.]+|\[.*\]|.*\.(localhost|local|internal|svc)")
-"""Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains."""
+_NOT_FOR_SALE: Final = re.compile(
+    r"[^.]*|[0-9.]+|\[.*\]"
+    r"|.*\.(localhost|localdomain|local|internal|intranet|private|corp|home|home\.arpa|lan|test|svc)\.?"
+)
+"""Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains (RFC
+6761, RFC 6762 G, RFC 8375)."""
 
 
 def refuse_cross_origin(headers: Headers) -> None:
@@ -27,18 +32,21 @@ def refuse_cross_origin(headers: Headers) -> None:
         raise Denied(f"a page of another origin must not write here{'' if site else remedy}")
 
 
-def refuse_rebinding(headers: Headers, addresses: Iterable[str]) -> None:
+def refuse_rebinding(headers: Headers, addresses: Iterable[str], listed: Iterable[str]) -> None:
     """Refuse a browser's write to a host name that another site may have pointed at this node (DNS
-    rebinding). To the browser that site's page is then of the same origin. `addresses` are the nodes' own.
+    rebinding). To the browser that site's page is then of the same origin. `addresses` are the nodes' own,
+    and `listed` is the setting `browser_hosts`.
 
     Only a request without a user and without TLS needs this: the site has no token, and the node has no
     certificate for the site's name. Sec-Fetch-Site shows that the browser uses TLS, also through a proxy."""
     host = _host_of(headers.get("Host", ""))
     if "Sec-Fetch-Site" in headers or _NOT_FOR_SALE.fullmatch(host) or host in map(_host_of, addresses):
         return
+    if any(fnmatchcase(host.removesuffix("."), each.lower().removesuffix(".")) for each in listed):
+        return
     raise Denied(
-        f"a browser must not write through the name {host!r:.100}, which may belong to another site: open "
-        "a node's own address, or use TLS or authentication"
+        f"a browser must not write through the name {host!r:.100}, which may belong to another site: if the "
+        "name is yours, add it to the nodes' setting browser_hosts; or use TLS or authentication"
     )
 
 

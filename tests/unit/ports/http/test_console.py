@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from msgspec.structs import force_setattr
 
 from kvstore.ports.http import console
 from tests.support.api_node import ApiNode
@@ -84,7 +85,10 @@ def page_at(host: str) -> dict[str, str]:
     return {"Origin": f"http://{host}", "Host": host}
 
 
-@pytest.mark.parametrize("host", ["10.9.9.9:1", "[::ffff:1.2.3.4]:1", "kv", "kv.ns.svc:1", "N2.example:80"])
+@pytest.mark.parametrize(
+    "host",
+    ["10.9.9.9:1", "[::ffff:1.2.3.4]:1", "kv", "kv.ns.svc:1", "kv.lan", "a.home.arpa.", "N2.example:80"],
+)
 def test_a_page_at_a_name_that_no_other_site_can_have_may_write(host: str) -> None:
     node = ApiNode()
     node.api.service.backend.view.addresses["n2"] = "n2.example:7401"
@@ -102,6 +106,22 @@ def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 403
 
 
+def test_a_setting_that_the_refusal_names_lists_further_names() -> None:
+    node = ApiNode()
+    assert b"browser_hosts" in node.ask("PUT", "/v1/kv/a", b"", page_at("kv.example")).body
+    force_setattr(node.api.service.backend.config, "browser_hosts", ("KV.example", "*.corp.example"))
+    for host, is_listed in (("kv.example.:1", True), ("a.corp.example", True), ("acorp.example", False)):
+        assert (node.ask("PUT", "/v1/kv/a", b"", page_at(host)).status != 403) == is_listed
+
+
+@pytest.mark.parametrize("target", ["/ofrep/v1/evaluate/flags", "/ofrep/v1/evaluate/flags/a"])
+def test_any_page_may_evaluate_flags(target: str) -> None:
+    node, body = ApiNode(), b'{"context": {"targetingKey": "ann"}}'
+    expected = node.ask("POST", target, body).status
+    for page in (page_at("kv.example"), {"Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"}):
+        assert node.ask("POST", target, body, page).status == expected != 403
+
+
 @pytest.mark.parametrize("host", ["kv.example", "upstream"])
 def test_a_script_may_read_by_a_batch_where_it_may_not_write(host: str) -> None:
     node, page = ApiNode(), {"Origin": "http://kv.example", "Host": host}
@@ -111,8 +131,8 @@ def test_a_script_may_read_by_a_batch_where_it_may_not_write(host: str) -> None:
     def ask(ops: str, headers: dict[str, str], target: str = "/v1/batch") -> int:
         return node.ask("POST", target, b'{"ops": [%b]}' % ops.encode(), headers).status
 
-    assert ask(get, script) == 200
-    assert ask(get, page) == ask(get, script | {"Idempotency-Key": '"1"'}) == 403
+    assert ask(get, script) == ask(get, page) == 200
+    assert ask(get, script | {"Idempotency-Key": '"1"'}) == 403
     assert ask(put, script) == ask(f"{get}, {put}", script) == ask(get, script, "/v1/txn") == 403
     assert ask('], "shards": [0', script) == 403
     assert ask('{"op": "get", "op": "put", "key": "a", "value": ""}', script) == 400
