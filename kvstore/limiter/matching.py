@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Final, NamedTuple
 
 from kvstore.errors import InvalidArgument
@@ -40,9 +41,10 @@ class Rule:
         self.limit = policy.limit(revision)
         self._patterns = [Pattern(each) for each in policy.endpoints]
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
-        by_rate = {rate: policy.limit(revision, rate) for rate in set(policy.rates.values())}
+        limit_of = cache(policy.limit)  # many callers share few limits
         self._limits = {
-            selector: None if rate is None else by_rate[rate] for selector, rate in policy.rates.items()
+            selector: None if rate is None else limit_of(revision, rate, policy.periods_ms.get(selector))
+            for selector, rate in policy.rates.items()
         }
         self._networks = _by_prefix(self._limits)
         self.identities = frozenset({*policy.by, *(each.partition(":")[0] for each in policy.rates)})

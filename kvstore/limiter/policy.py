@@ -40,6 +40,8 @@ caller, no stored policy applies to it, not even one with `by: all`."""
 ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algorithm}
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
 _RATE: Final = re.compile(r"\s*([0-9_]+)\s*(?:/|\bper\b)\s*(\S.*)", re.ASCII)
+_OWN_PERIOD: Final = "tier:$kvstore.period:"
+"""Begins the stored entry of `rates` that holds a rate with its own period. See `stored_form`."""
 _PERIODS: Final = {1000: "second", 60_000: "minute", 3_600_000: "hour", 86_400_000: "day"}
 
 
@@ -55,21 +57,22 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """The size of a token bucket or leaky bucket. 0 for the other algorithms."""
     rates: dict[str, int | None]
     """Overrides of `rate`, keyed by `user:`, `key:`, `ip:` (a network) or `tier:`. None means unlimited."""
+    periods_ms: dict[str, int] = {}
+    """The periods of those `rates` that have another one than the policy."""
     on_outage: OnOutage = "local"
     prefetch: float = 0.0
     is_shadow: bool = False
     """True if the policy only counts and reports, and never refuses or delays a request."""
 
-    def limit(self, revision: int, rate: int | None = None) -> Limit:
+    def limit(self, revision: int, rate: int | None = None, period_ms: int | None = None) -> Limit:
         """The policy's limit. If another `rate` is given, the burst is scaled in proportion."""
-        rate = self.rate if rate is None else rate
+        rate, period_ms = self.rate if rate is None else rate, period_ms or self.period_ms
         if not rate:
-            return Block(self.algorithm, 0, self.period_ms, 0, revision)
-        if self.rate:
-            burst = min(RATE_MAX, -(-self.burst * rate // self.rate))
-        else:
-            burst = max(rate, _least_burst(rate, self.period_ms)) if self.algorithm in BUCKETS else 0
-        return Limit(self.algorithm, rate, self.period_ms, burst, revision)
+            return Block(self.algorithm, 0, period_ms, 0, revision)
+        burst = min(RATE_MAX, -(-self.burst * rate // self.rate)) if self.rate else rate
+        if period_ms != self.period_ms or not self.rate:
+            burst = max(burst, _least_burst(rate, period_ms))
+        return Limit(self.algorithm, rate, period_ms, burst if self.algorithm in BUCKETS else 0, revision)
 
 
 def parse_policies(document: Any) -> dict[str, Policy]:
@@ -90,19 +93,25 @@ def parse_new_policy(document: Any, at: str = "") -> Policy:
 
 
 def parse_policy(document: Any, at: str = "") -> Policy:
-    fields = _Fields(document, at, ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch", "shadow"))
+    known = ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch", "shadow")
+    fields = _Fields(as_written(document), at, known)
     rate, period_ms, algorithm, burst = _numbers(fields, rate_min=0)
-    rates = _rates(fields, algorithm)
-    if not period_ms and any(rates.values()):
+    rates, periods_ms = _rates(fields, algorithm)
+    if not period_ms and any(rates[each] for each in rates.keys() - periods_ms.keys()):
         fields.required("period")
+    period_ms = period_ms or BLOCK_PERIOD_MS
+    periods_ms = {selector: own for selector, own in periods_ms.items() if own != period_ms}
+    if len(rates) + len(periods_ms) > RATES_MAX:
+        fields.refuse("rates", f"at most {RATES_MAX} rates, of which one with its own period counts twice")
     return Policy(
         by=_by(fields),
         endpoints=_endpoints(fields),
         rate=rate,
-        period_ms=period_ms or BLOCK_PERIOD_MS,
+        period_ms=period_ms,
         algorithm=algorithm,
         burst=burst,
         rates=rates,
+        periods_ms=periods_ms,
         on_outage=fields.word("on_outage", get_args(OnOutage), "local"),
         prefetch=_prefetch(fields, algorithm),
         is_shadow=_shadow(fields),
@@ -115,11 +124,39 @@ def levels_needed(document: Mapping[str, Any]) -> dict[str, int]:
         "shadow": "shadow" in document,
         "rate: 0": 0 in (document["rate"], *document.get("rates", {}).values()),
     }
-    return {part: 2 for part in is_used if is_used[part]}
+    levels = {part: 2 for part in is_used if is_used[part]}
+    if any(selector.startswith(_OWN_PERIOD) for selector in document.get("rates", ())):
+        levels["a period in rates"] = 3
+    return levels
+
+
+def stored_form(policy: Policy) -> dict[str, Any]:
+    """The document to store. Programs of earlier releases cannot read `100/day` in `rates`, and would drop
+    the whole policy in an outage. So they get a cautious rate for the policy's period, and the real one
+    stands under a tier that nobody has."""
+    document = document_of(policy)
+    for selector, period_ms in policy.periods_ms.items():
+        rate = policy.rates[selector] or 0
+        document["rates"][selector] = min(rate, max(1, rate * policy.period_ms // period_ms))
+        document["rates"][f"{_OWN_PERIOD}{_period(period_ms)}:{selector}"] = rate
+    return document
+
+
+def as_written(content: Any) -> Any:
+    """Undo `stored_form`. Any other content is returned as it is."""
+    rates = content.get("rates") if isinstance(content, Mapping) else None
+    if not isinstance(rates, Mapping):
+        return content
+    written = dict(rates)
+    for name in rates:
+        if isinstance(name, str) and name.startswith(_OWN_PERIOD):
+            period, _, selector = name.removeprefix(_OWN_PERIOD).partition(":")
+            written[selector] = f"{written.pop(name)}/{period}"
+    return {**content, "rates": written}
 
 
 def document_of(policy: Policy) -> dict[str, Any]:
-    """The policy as it is stored and shown, defaults included. `parse_policy` reads it back."""
+    """The policy as it is shown, defaults included. `parse_policy` reads it back."""
     names = {algorithm: name for name, algorithm in ALGORITHMS.items()}
     document = {
         "by": policy.by[0] if len(policy.by) == 1 else list(policy.by),
@@ -128,7 +165,8 @@ def document_of(policy: Policy) -> dict[str, Any]:
         "period": _period(policy.period_ms),
         "algorithm": names[policy.algorithm],
         "burst": policy.burst,
-        "rates": dict(policy.rates),
+        "rates": policy.rates
+        | {each: f"{policy.rates[each]}/{_period(own)}" for each, own in policy.periods_ms.items()},
         "on_outage": policy.on_outage,
         "prefetch": policy.prefetch,
         "shadow": policy.is_shadow,
@@ -297,20 +335,22 @@ def _endpoints(fields: _Fields) -> tuple[str, ...]:
         raise
 
 
-def _rates(fields: _Fields, algorithm: Algorithm) -> dict[str, int | None]:
+def _rates(fields: _Fields, algorithm: Algorithm) -> tuple[dict[str, int | None], dict[str, int]]:
+    """Return the rates, and the periods of those that are written like `100/day`."""
     given = fields.given.get("rates") or {}
     if not isinstance(given, Mapping) or len(given) > RATES_MAX:
         fields.refuse("rates", f'at most {RATES_MAX} rates by caller, like {{"tier:premium": 1000}}')
     rates: dict[str, int | None] = {}
+    periods_ms, inner = {}, _Fields({}, f"{fields.at}rates.", ())
     for selector, value in given.items():
         name = _selector(fields, selector)
         if name in rates:
             fields.refuse("rates", f"one rate for {name}", "two")
+        if both := _RATE.fullmatch(value) if isinstance(value, str) else None:
+            value, periods_ms[name] = both[1], _period_ms(inner, str(selector), both[2])
         is_free = value is None or _word(value) == "none"
-        rates[name] = (
-            None if is_free else _rate(_Fields({}, f"{fields.at}rates.", ()), str(selector), value, algorithm)
-        )
-    return rates
+        rates[name] = None if is_free else _rate(inner, str(selector), value, algorithm)
+    return rates, periods_ms
 
 
 def _selector(fields: _Fields, selector: Any) -> str:

@@ -7,7 +7,16 @@ import yaml
 
 from kvstore.errors import InvalidArgument
 from kvstore.limiter.limit import Algorithm, Limit
-from kvstore.limiter.policy import document_of, parse_limit, parse_own_limit, parse_policies, parse_policy
+from kvstore.limiter.policy import (
+    as_written,
+    document_of,
+    levels_needed,
+    parse_limit,
+    parse_own_limit,
+    parse_policies,
+    parse_policy,
+    stored_form,
+)
 
 FILE = """
 api-minute:
@@ -163,3 +172,21 @@ def test_limits_that_a_check_brings():
         parse_own_limit(given | {"subject": ""})
     with pytest.raises(InvalidArgument, match="^revision"):
         parse_own_limit(given | {"revision": -1})
+
+
+def test_a_rate_may_have_its_own_period_and_is_stored_cautiously_for_older_programs():
+    rates = {"tier:free": "2880/day", "tier:fast": "10/second", "user:a:b": "1/hour", "tier:same": "5/minute"}
+    parsed = parse_policy({"by": "user", "rate": "100/minute", "rates": rates})
+    stored = stored_form(parsed)
+    assert {each: stored["rates"][each] for each in rates} == dict(zip(rates, (2, 10, 1, 5), strict=True))
+    assert all(isinstance(each, int) for each in stored["rates"].values())
+    assert stored["rates"]["tier:$kvstore.period:day:tier:free"] == 2880
+    assert parse_policy(stored) == parsed
+    assert as_written(stored) == document_of(parsed)
+    assert document_of(parsed)["rates"] == rates | {"tier:same": 5}
+    assert levels_needed(stored) == {"a period in rates": 3}
+
+
+def test_a_bucket_with_a_shorter_period_keeps_the_least_burst():
+    parsed = parse_policy({"by": "user", "rate": "1000/day", "algorithm": "token-bucket", "burst": 1})
+    assert parsed.limit(1, 1000, 1000).burst == 50
