@@ -42,6 +42,8 @@ class Line(msgspec.Struct, omit_defaults=True):
     user: str = ""
     code: str = ""
     """The error code, if the gateway itself answered with an error or cut the response short."""
+    would_refuse: tuple[str, ...] = ()
+    """The shadow policies that would have rejected the request."""
 
 
 class AccessLog:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
@@ -14,9 +14,10 @@ from kvstore.gateway import passport
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.registry import Registry, Upstream
-from kvstore.gateway.settings import Auth, PageSettings, RouteSettings, Settings
+from kvstore.gateway.settings import Auth, CorsSettings, PageSettings, RouteSettings, Settings
 from kvstore.gateway.steps.authentication import Authentication, NoTokens, Verifier
 from kvstore.gateway.steps.body import BodyHolder, BodyLimit
+from kvstore.gateway.steps.browser_tokens import from_protocol, from_query
 from kvstore.gateway.steps.cors import Cors
 from kvstore.gateway.steps.idempotency import Idempotency, without_store
 from kvstore.gateway.steps.identity_headers import IdentityHeaders
@@ -28,10 +29,12 @@ from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.rewriting import Rewriting
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.scopes import Scopes
+from kvstore.gateway.steps.section_paths import PageParameters
+from kvstore.gateway.steps.sticky import Sticky
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.patterns import Pattern
 
-_CREDENTIALS = frozenset({"authorization"})
+_TOKEN_TAKERS: Final[dict[object, Step]] = {"protocol": from_protocol, "query": from_query}
 
 
 class Parts(NamedTuple):
@@ -70,10 +73,13 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         first: list[Step] = []
         if (cors := route.cors or settings.cors) is not None:
             first.append(Cors(cors))
+        if isinstance(route, RouteSettings) and route.redirect_to_slash:
+            first.append(Rewriting(route.strip_prefix or None).redirect_to_slash)
+        dropped_with_key = dropped
         if (auth := settings.auth_of(route)) != "none":
-            first.append(authentications[auth])
-            if not route.pass_token:
-                dropped = dropped | _CREDENTIALS
+            first += _authentication(route, authentications[auth])
+            if not route.pass_token:  # only the header that held the verified token is removed
+                dropped, dropped_with_key = dropped | {"authorization"}, dropped | {"x-api-key"}
         if route.scopes:
             first.append(Scopes(route.scopes))
         if parts.limits is not None:
@@ -81,7 +87,8 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         first.append(parts.bodies)
         if idempotency is not None:
             first.append(idempotency)
-        first.append(IdentityHeaders(parts.via, keys, wall_s, dropped, passes_token=route.pass_token))
+        is_plain = settings.passport_of(route) == "plain"
+        first.append(IdentityHeaders(parts.via, keys, wall_s, dropped, dropped_with_key, is_plain=is_plain))
         return first
 
     routes: list[tuple[Pattern, Sequence[Step]]] = []
@@ -93,7 +100,8 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
             )
             for name, each in page.sections.items()
         }
-        last = PageComposer(path, sections, page.budget, parts.now, parts.call_later)
+        parameters = PageParameters(path, page.parameters)
+        last = PageComposer(parameters, sections, page.budget, parts.now, parts.call_later)
         before = steps(page, PAGE_ONLY_HEADERS)
         pattern = page.pattern(path)
         hosts[pattern] = page.host_name
@@ -104,7 +112,7 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         before = steps(route, frozenset(), _idempotency(route, parts))
         if route.body_bytes_max is not UNSET:
             before.insert(before.index(parts.bodies), BodyLimit(route.body_bytes_max))
-        routes.append((pattern, [*before, *_to_backend(route, parts)]))
+        routes.append((pattern, [*before, *_to_backend(route, parts, route.cors or settings.cors)]))
     parts.registry.route_names = {pattern.text for pattern, _ in routes}
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = parts.registry.address_limit
@@ -117,6 +125,13 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         cors=None if settings.cors is None else Cors(settings.cors),
         has_cors=any(isinstance(each[0], Cors) for _, each in routes),
     )
+
+
+def _authentication(route: RouteSettings | PageSettings, step: Step) -> list[Step]:
+    token_from = route.token_from if isinstance(route, RouteSettings) else UNSET
+    if token_from == "x-api-key" and isinstance(step, TokenAuthentication):
+        return [partial(step, takes_bearer=False)]
+    return [_TOKEN_TAKERS[token_from], step] if token_from in _TOKEN_TAKERS else [step]
 
 
 def _jwt_authentication(
@@ -142,12 +157,13 @@ def _through(upstream: Upstream, parts: Parts) -> list[Step]:
     return [upstream.shedder, Proxy(upstream.backend, parts.now, upstream.shedder.offer)]
 
 
-def _to_backend(route: RouteSettings, parts: Parts) -> list[Step]:
+def _to_backend(route: RouteSettings, parts: Parts, cors: CorsSettings | None) -> list[Step]:
     registry, has_streams = parts.registry, route.streams is not UNSET
     upstream = (
         registry.stream_upstreams[route.pattern().text] if has_streams else registry.upstreams[route.backend]
     )
-    changes = route.strip_prefix or None, route.preserve_host, route.request_headers, route.response_headers
+    edits = route.request_headers, route.response_headers, route.rewrite_cookie_paths
+    changes = route.strip_prefix or None, route.preserve_host, *edits
     proxy = Proxy(
         upstream.backend,
         parts.now,
@@ -157,4 +173,7 @@ def _to_backend(route: RouteSettings, parts: Parts) -> list[Step]:
         stream_idle_s=route.stream_idle or None,
         rewriting=Rewriting(*changes) if any(changes) else None,
     )
-    return [upstream.shedder, proxy]
+    if route.sticky is UNSET:
+        return [upstream.shedder, proxy]
+    sticky = Sticky(route.sticky, upstream.backend, is_cross_site=cors is not None and cors.credentials)
+    return [upstream.shedder, partial(proxy.stick, sticky)]

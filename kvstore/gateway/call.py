@@ -28,6 +28,14 @@ class Principal(msgspec.Struct, frozen=True):
     claims: str = ""
     """The extra JWT claims to pass to the backend, as JSON text (so that the struct is hashable), or
     empty."""
+    spaced_scopes: frozenset[str] = frozenset()
+    """The scopes that hold a blank, like the group `Domain Admins`. `scope` has the others, joined by
+    spaces."""
+
+    @property
+    def user(self) -> str:
+        """A unique name. With several issuers, a subject is unique only together with its issuer."""
+        return f"{self.issuer}#{self.subject}" if self.issuer else self.subject
 
 
 @dataclass(slots=True, eq=False)  # not a Struct, whose attributes are slower to assign
@@ -56,7 +64,7 @@ class GatewayCall:
     fields: str = ""
     """The header lines to send to the backend."""
     answer_fields: str = ""
-    """Header lines to add to the response, which show the caller's remaining rate limit."""
+    """Header lines to add to the response, such as the caller's remaining rate limit."""
     route: str = ""
     """The pattern of the route, for logs and metrics."""
     principal: Principal | None = None
@@ -70,6 +78,8 @@ class GatewayCall:
     status: int = 0
     code: str = ""
     """The error code, if the gateway itself answered with an error or cut the response short."""
+    would_refuse: tuple[str, ...] = ()
+    """The shadow policies that would have rejected this call."""
     sent_bytes: int = 0
     on_gone: Callable[[], None] | None = None
     """Called if the caller disconnects. A step that waits sets this callback, to stop waiting."""

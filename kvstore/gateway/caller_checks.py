@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.gateway.origins import origin_pattern
-from kvstore.gateway.settings import CorsSettings, PageSettings, RouteSettings, Settings
+from kvstore.gateway.settings import Auth, CorsSettings, PageSettings, RouteSettings, Settings
 
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
@@ -22,6 +22,10 @@ def wrong_for_callers(parsed: Settings) -> Iterator[tuple[str, str]]:
         **{f"routes[{number}]": route for number, route in enumerate(parsed.routes)},
         **{f"pages.{path}": page for path, page in parsed.pages.items()},
     }
+    # A blank is a mistake between OAuth's scopes, but may be part of the name of a group or role.
+    has_groups = any(jwt.scope_claim not in ("scope", "scp") for jwt in parsed.jwt_sections.values())
+    for number, route in enumerate(parsed.routes):
+        yield from _needing_auth(f"routes[{number}]", route, parsed.auth_of(route))
     for where, each in places.items():
         yield from _wrong_in_cors(f"{where}.cors", each.cors)
         if each.scopes and parsed.auth_of(each) != "jwt":
@@ -29,8 +33,18 @@ def wrong_for_callers(parsed: Settings) -> Iterator[tuple[str, str]]:
         if each.pass_token and parsed.auth_of(each) == "none":
             yield f"{where}.pass_token", "expected auth: token or jwt; auth: none passes Authorization anyway"
         for number, scope in enumerate(each.scopes):
-            if not _SCOPE.fullmatch(scope):
+            words = scope.split(" ") if has_groups else [scope]
+            if not all(map(_SCOPE.fullmatch, words)):
                 yield f"{where}.scopes[{number}]", f'expected one scope like "orders:read", found {scope!r}'
+
+
+def _needing_auth(where: str, route: RouteSettings, auth: Auth) -> Iterator[tuple[str, str]]:
+    if route.token_from == "x-api-key" and auth != "token":
+        yield f"{where}.token_from", "expected auth: token, because only API tokens come in X-API-Key"
+    if route.token_from and auth == "none":
+        yield f"{where}.token_from", "expected auth: token or jwt, because auth: none takes no token"
+    if route.sticky == "user" and auth == "none":
+        yield f"{where}.sticky", "expected auth: token or jwt, because auth: none knows no user"
 
 
 def _wrong_in_cors(where: str, cors: CorsSettings | None) -> Iterator[tuple[str, str]]:
@@ -62,6 +76,14 @@ def _wrong_in_jwt(parsed: Settings) -> Iterator[tuple[str, str]]:
         for setting, value in (("issuer", jwt.issuer), ("audience", jwt.audience)):
             if value == ():
                 yield f"{where}.{setting}", "expected at least one; leave the setting out to accept any"
+        for setting in ("subject_claim", "tier_claim"):
+            if not getattr(jwt, setting):
+                yield f"{where}.{setting}", "expected the name of a claim"
+        if "user_id" in jwt.claims and jwt.subject_claim != "user_id" and parsed.has_plain_passports:
+            yield (
+                f"{where}.claims",
+                "expected subject_claim: user_id, because a plain passport has that field",
+            )
         for claim in jwt.claims:
             if claim in _PASSPORT_FIELDS:
                 yield (

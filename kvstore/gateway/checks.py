@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
 from kvstore.access.tokens import id_of
 from kvstore.apps.callers import network_of
 from kvstore.client.routes import addresses_of
@@ -16,9 +18,9 @@ from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.caller_checks import wrong_for_callers
 from kvstore.gateway.route_checks import wrong_in_host, wrong_in_route
-from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, Settings, origin_of
+from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, RouteSettings, Settings, origin_of
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
-from kvstore.gateway.steps.routes import covers_host
+from kvstore.gateway.steps.routes import covers_host, in_order
 from kvstore.limiter.policy import parse_rate
 from kvstore.patterns import Pattern
 
@@ -137,16 +139,17 @@ def _wrong_auth(where: str, auth: Auth, parsed: Settings) -> Iterator[tuple[str,
 
 def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
     """Find the settings that do not stop the gateway but cannot take effect. Check `contradictions` first."""
-    yield from _unreachable_routes(parsed)
+    yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if is_missed)
     (host, port), (admin_host, admin_port) = split_address(parsed.listen), split_address(parsed.admin)
     if port == admin_port and (host == admin_host or "0.0.0.0" in (host, admin_host)):
         yield "admin", f"expected another port than that of listen, found {parsed.admin!r}"
-    for name, backend in parsed.backends.items():
+    for name in parsed.backends:
         if not name.isprintable():
             yield "backends", f"expected names without invisible characters, found {name!r}"
-        for number, url in enumerate(backend.urls):
-            if not _is_reachable(url):
-                yield f"backends.{name}.urls[{number}]", f"expected a valid host and port, found {url!r}"
+    for number, route in enumerate(parsed.routes):
+        urls = parsed.backends[route.backend].urls
+        if route.rewrite_cookie_paths and not (route.strip_prefix or any(map(base_path_of, urls))):
+            yield f"routes[{number}].rewrite_cookie_paths", "expected strip_prefix, or a path in the URLs"
     for path, page in parsed.pages.items():
         for name, section in page.sections.items():
             where = f"pages.{path}.sections.{name}.path"
@@ -160,20 +163,52 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield f"{where}.algorithms", "expected at least one algorithm"
 
 
-def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str]]:
+def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
+    """Find the settings that cannot take effect, but whose effect nobody misses. They only get a warning."""
+    yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if not is_missed)
+
+
+def _without_effect(parsed: Settings) -> Iterator[tuple[str, str, bool]]:
+    """Yield the path and problem of routes and backends without effect, and whether requests fare
+    differently for that."""
+    yield from _unreachable_routes(parsed)
+    used = {route.backend for route in parsed.routes}
+    used |= {section.backend for page in parsed.pages.values() for section in page.sections.values()}
+    for name, backend in parsed.backends.items():
+        for number, url in enumerate(backend.urls):
+            if not _is_reachable(url):
+                problem = f"expected a valid host and port, found {url!r}"
+                yield f"backends.{name}.urls[{number}]", problem, name in used
+
+
+def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str, bool]]:
     # Pages are tried before routes.
-    patterns = [(f"pages.{path}", each.pattern(path), each.host_name) for path, each in parsed.pages.items()]
-    patterns += [
-        (f"routes[{n}].match", each.pattern(), each.host_name) for n, each in enumerate(parsed.routes)
-    ]
-    for number, (where, pattern, host) in enumerate(patterns):
-        earlier = [each for _, each, its_host in patterns[:number] if covers_host(its_host, host)]
+    places: dict[Pattern, tuple[str, RouteSettings | PageSettings]] = {
+        **{each.pattern(path): (f"pages.{path}", each) for path, each in parsed.pages.items()},
+        **{each.pattern(): (f"routes[{n}].match", each) for n, each in enumerate(parsed.routes)},
+    }
+    hosts = {pattern: each.host_name for pattern, (_, each) in places.items()}
+    patterns = in_order(places, hosts)
+    for number, pattern in enumerate(patterns):
+        where, own = places[pattern]
+        earlier = [each for each in patterns[:number] if covers_host(hosts[each], hosts[pattern])]
         if problem := why_unmatchable(pattern):
-            yield where, problem
+            yield where, problem, True
         elif pattern.is_hidden_by(earlier):
-            first = next((repr(each.text) for each in earlier if pattern.is_hidden_by([each])), "others")
-            problem = f"{pattern.text!r} is never taken, because its requests go to {first}"
-            yield where, f"{problem}: pages are tried first, then routes in their order"
+            first = next((each for each in earlier if pattern.is_hidden_by([each])), None)
+            taker = "others" if first is None else repr(first.text)
+            problem = f"{pattern.text!r} is never taken, because its requests go to {taker}"
+            is_missed = first is None or not _does_the_same(own, places[first][1], parsed)
+            yield where, f"{problem}: pages are tried first, then routes in their order", is_missed
+
+
+def _does_the_same(
+    one: RouteSettings | PageSettings, other: RouteSettings | PageSettings, parsed: Settings
+) -> bool:
+    if not (isinstance(one, RouteSettings) and isinstance(other, RouteSettings)):
+        return False
+    plain = [replace(each, match="", auth=parsed.auth_of(each)) for each in (one, other)]
+    return plain[0] == plain[1]
 
 
 def _is_reachable(url: str) -> bool:

@@ -8,12 +8,13 @@ from typing import Final
 
 from multidict import istr
 
-from kvstore.errors import KvError, Unauthenticated
+from kvstore.errors import InvalidArgument, KvError, Unauthenticated
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import GatewayCall, run_steps
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.problems import CallerGone, InsufficientScope, LimitReached
 from kvstore.gateway.steps.cors import with_cors
+from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.http.messages import Headers, Request, Response
 from kvstore.wire.api import REQUEST_ID, problem
 
@@ -44,9 +45,7 @@ class Gateway:
         try:
             steps = self.chain.route(call)
         except KvError as error:
-            if (cors := self.chain.cors_of(call)) is not None:
-                cors.add_to(request)
-            self._on_end(call, error)
+            self._on_no_route(call, error)
         else:
             run_steps(iter(steps), call, self._on_end)
 
@@ -54,6 +53,15 @@ class Gateway:
         """The response to a request that the HTTP server could not parse."""
         response, cors = _problem(error, self._request_id(headers)), self.chain.cors
         return response if cors is None else with_cors(response, cors.fields_for(headers))
+
+    def _on_no_route(self, call: GatewayCall, error: KvError) -> None:
+        cors = self.chain.cors_of(call)
+        if cors is not None and _is_passable_preflight(call, error):
+            run_steps(iter([cors]), call, self._on_end)
+            return
+        if cors is not None:
+            cors.add_to(call.request)
+        self._on_end(call, error)
 
     def _on_end(self, call: GatewayCall, error: BaseException | None) -> None:
         if error is not None:
@@ -82,6 +90,15 @@ class Gateway:
             return given
         self._count += 1
         return f"{self._id_prefix}-{self._count:x}"
+
+
+def _is_passable_preflight(call: GatewayCall, error: KvError) -> bool:
+    """A preflight for a refused path or method passes, so that the script can send its request and read why
+    that is refused."""
+    try:
+        return not isinstance(error, LimitReached) and is_preflight(call)
+    except InvalidArgument:
+        return False
 
 
 def _problem(error: KvError, request_id: str) -> Response:

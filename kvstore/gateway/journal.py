@@ -26,6 +26,7 @@ class RequestRecord(NamedTuple):
     backend: str
     user: str
     code: str
+    would_refuse: tuple[str, ...] = ()
 
 
 class Journal:
@@ -46,22 +47,22 @@ class Journal:
         if not self._records:
             self._call_later(GATHER_S, self.flush)
         principal = call.principal
-        self._records.append(
-            RequestRecord(
-                self._wall_s(),
-                now_s - call.started_s,
-                call.id,
-                call.method,
-                call.path or call.request.target.partition("?")[0],
-                call.status,
-                call.sent_bytes,
-                call.address,
-                call.route,
-                call.backend,
-                "" if principal is None else principal.subject,
-                call.code,
-            )
+        fields = (
+            self._wall_s(),
+            now_s - call.started_s,
+            call.id,
+            call.method,
+            call.path or call.request.target.partition("?")[0],
+            call.status,
+            call.sent_bytes,
+            call.address,
+            call.route,
+            call.backend,
+            "" if principal is None else principal.subject,
+            call.code,
+            call.would_refuse,
         )
+        self._records.append(tuple.__new__(RequestRecord, fields))  # saves the call of its constructor
 
     def flush(self) -> None:
         records, self._records = self._records, []

@@ -13,6 +13,7 @@ from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.settings import JwtSettings
+from kvstore.gateway.steps.claims import ClaimReader
 from kvstore.gateway.steps.pages import Timer
 from kvstore.gateway.steps.proxy import Proxy
 from kvstore.runtime.promises import Promise
@@ -108,8 +109,7 @@ class JwtKeys:
             wanted.algorithms,
             wanted.issuer,
             wanted.audience,
-            wanted.scope_claim,
-            wanted.claims,
+            ClaimReader(wanted.subject_claim, wanted.scope_claim, wanted.tier_claim, wanted.claims),
             names_issuer=names_issuer,
         )
         if jwks is not None:

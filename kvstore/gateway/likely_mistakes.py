@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kvstore.gateway.settings import CorsSettings, Settings
+from kvstore.gateway.settings import CorsSettings, PageSettings, Settings
+from kvstore.gateway.steps.section_paths import PageParameters, placeholders_of
 from kvstore.patterns import METHODS
 
 
@@ -20,10 +21,24 @@ def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
                     yield f"{where}.{side}_headers.set.{name}", "is sent as written: ${...} is not expanded"
     for path, page in parsed.pages.items():
         yield from _unknown_methods(f"pages.{path}.cors", page.cors)
+        yield from _unfilled_words(f"pages.{path}", PageParameters(path, page.parameters), page)
         for name, section in page.sections.items():
             if found := re.search(r"/:(\w+)", section.path.partition("?")[0]):
                 problem = f":{found[1]} is sent as written; a parameter is written {{{found[1]}}}"
                 yield f"pages.{path}.sections.{name}.path", problem
+
+
+def _unfilled_words(where: str, parameters: PageParameters, page: PageSettings) -> Iterator[tuple[str, str]]:
+    words = {name: placeholders_of(section.path) for name, section in page.sections.items()}
+    for name in words:
+        for word in sorted(set(words[name]) - parameters.names):
+            problem = (
+                f"{{{word}}} is sent as written. To let callers fill it in, add {word} to the page's "
+                f"parameters; otherwise write %7B{word}%7D"
+            )
+            yield f"{where}.sections.{name}.path", problem
+    for word in sorted(set(page.parameters).difference(*words.values())):
+        yield f"{where}.parameters", f"no section's path has {{{word}}}"
 
 
 def _unknown_methods(where: str, cors: CorsSettings | None) -> Iterator[tuple[str, str]]:

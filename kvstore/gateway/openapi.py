@@ -49,6 +49,9 @@ def document(settings: Settings) -> bytes:
             },
         }
         template, parameters = _template(path)
+        parameters += [
+            {"name": name, "in": "query", "schema": {"type": "string"}} for name in page.parameters
+        ]
         response = {"description": "All sections.", "content": {"application/json": {"schema": answer}}}
         operation = _operation(f"The page {path}.", _security(settings, page), response)
         paths[template] = {"get": operation | ({"parameters": parameters} if parameters else {})}
@@ -77,6 +80,8 @@ def document(settings: Settings) -> bytes:
 
 def _security(settings: Settings, route: RouteSettings | PageSettings) -> list[Schema]:
     auth = settings.auth_of(route)
+    if isinstance(route, RouteSettings) and route.token_from == "x-api-key":
+        return [{"key": []}]
     if auth == "token":
         return [{"bearer": []}, {"key": []}]
     return [{"bearer": route.scopes}] if auth == "jwt" else []

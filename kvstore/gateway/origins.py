@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from encodings.idna import nameprep
 from typing import Final
 
-_ORIGIN: Final = re.compile(r"([a-z][a-z0-9+.-]*)://(\*\.)?([\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
+AMBIGUOUS_LETTERS: Final = re.compile("([ßẞς])")
+"""Python's codec for host names (IDNA 2003) replaces these letters, which gives the name of another domain.
+Browsers and registries keep them."""
+_ORIGIN: Final = re.compile(r"(?i)([a-z][a-z0-9+.-]*)://(\*\.)?([\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _SUBDOMAINS: Final = r"(?:[a-z0-9_-]+\.)+"
 
@@ -18,14 +22,27 @@ def origin_pattern(origins: Collection[str]) -> re.Pattern[str]:
 
 def _expression(origin: str) -> str:
     problem = f'expected an origin like "https://app.example" or "https://*.example.com", found {origin!r}'
-    match = _ORIGIN.fullmatch(origin.lower())
+    match = _ORIGIN.fullmatch(origin)
     if match is None or int(match[4] or 0) > 65535:
         raise ValueError(problem)
     scheme, wildcard, host, port = match.groups()
     try:
-        host = host.encode("idna").decode()
+        scheme, host = scheme.lower(), ascii_host(host)
     except UnicodeError:
         raise ValueError(problem) from None
     if port is not None and int(port) != _DEFAULT_PORTS.get(scheme):
         host += f":{int(port)}"
     return f"{re.escape(scheme)}://{_SUBDOMAINS if wildcard else ''}{re.escape(host)}"
+
+
+def ascii_host(host: str) -> str:
+    """The host name as browsers send it: in lower case, and in Punycode. Raises: UnicodeError."""
+    labels = []
+    for label in host.split("."):
+        pieces = AMBIGUOUS_LETTERS.split(label)
+        if len(pieces) > 1:
+            kept = "".join(each.lower() if at % 2 else nameprep(each) for at, each in enumerate(pieces))
+            labels.append(f"xn--{kept.encode('punycode').decode()}")
+        else:
+            labels.append(label)
+    return ".".join(labels).encode("idna").decode().lower()

@@ -12,14 +12,14 @@ from kvstore.config import conversion
 from kvstore.config.errors import ConfigError, printable
 from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
-from kvstore.gateway.checks import contradictions, ineffective_settings
+from kvstore.gateway.checks import contradictions, idle_settings, ineffective_settings
 from kvstore.gateway.likely_mistakes import likely_mistakes
 from kvstore.gateway.settings import JwtSettings, Settings
 
 PREFIX: Final = "KVGATEWAY_"
 _LISTS: Final = ("store", "trusted_proxies", "jwt.algorithms")
 _TEXTS: Final = (
-    *("listen", "admin", "auth", "address_limit", "passport_keys", "store_token"),
+    *("listen", "admin", "auth", "address_limit", "passport", "passport_keys", "store_token"),
     *("jwt.issuer", "jwt.audience", "jwt.keys"),
     *("policies_file", "without_policies"),
     *("tls.certificate", "tls.key", "store_tls.ca", "store_tls.certificate", "store_tls.key"),
@@ -63,7 +63,8 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))
-    warnings += [printable(f"{path}: {problem}") for path, problem in likely_mistakes(parsed)]
+    doubts = (*idle_settings(parsed), *likely_mistakes(parsed))
+    warnings += [printable(f"{path}: {problem}") for path, problem in doubts]
     return msgspec.structs.replace(parsed, unused=tuple(warnings), ineffective=ineffective)
 
 

@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from kvstore.gateway.backends.heads import HOP_BY_HOP
 from kvstore.gateway.settings import HeaderSettings, HostSettings, RouteSettings
+from kvstore.gateway.steps.sticky import STICKY
 from kvstore.patterns import Pattern
 
 _HOST: Final = re.compile(r"(?:\*\.)?[a-z0-9_-]+(?:\.[a-z0-9_-]+)*|\[[0-9a-f:.]+\]")
@@ -43,6 +44,13 @@ def wrong_in_route(where: str, route: RouteSettings, has_cors: bool) -> Iterator
         if not prefix.strip("/") or not start.startswith(prefix.removesuffix("/") + "/"):
             expected = f'expected the first segments of {route.match!r}, like "/api" for "/api/*"'
             yield f"{where}.strip_prefix", f"{expected}, found {prefix!r}"
+    elif route.redirect_to_slash:
+        yield f"{where}.redirect_to_slash", "expected strip_prefix, which is the path to redirect"
+    if route.sticky is not UNSET and not STICKY.fullmatch(route.sticky):
+        yield (
+            f"{where}.sticky",
+            f"expected cookie, ip, user, header:NAME or query:NAME, found {route.sticky!r}",
+        )
     yield from _wrong_in_headers(f"{where}.request_headers", route.request_headers, _KEPT_IN_REQUESTS)
     kept = _KEPT_WITH_CORS if has_cors else _KEPT_IN_RESPONSES
     yield from _wrong_in_headers(f"{where}.response_headers", route.response_headers, kept)

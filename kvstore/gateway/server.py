@@ -281,6 +281,8 @@ class Server:
             is_open = self._started_with.without_policies == "open"
             effect = "shared rate limits are not enforced" if is_open else "requests are refused"
             warnings.append(f"the store has not answered since the start: {effect}")
+        if self._store is not None and self._store.problem:
+            warnings.append(f"the store cannot be used: {self._store.problem}")
         if self._keys.problem and self._keys.are_loaded:
             warnings.append(f"the JWT keys could not be refreshed: {self._keys.problem}")
         checks = {

@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from kvstore.config.conversion import SettingsGroup
 from kvstore.errors import InvalidArgument
+from kvstore.gateway.origins import AMBIGUOUS_LETTERS, ascii_host
 from kvstore.patterns import Pattern
 from kvstore.units import bytes_of, duration_ms
 
@@ -16,6 +17,7 @@ DURATION_MS_MAX: Final = 86_400_000
 
 Count = Annotated[int, Meta(ge=1)]
 Auth = Literal["token", "jwt", "none"]
+Passport = Literal["signed", "plain"]
 Algorithm = Literal[
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256"
 ]
@@ -159,6 +161,14 @@ class RouteSettings(HostSettings, frozen=True):
     """The caller's JSON Web Token needs all of these."""
     pass_token: bool = False
     """Whether the backend gets the token that the gateway has verified."""
+    token_from: Literal["protocol", "query", "x-api-key"] | UnsetType = UNSET
+    """Also takes the token from a WebSocket's subprotocols, or from the query parameter `access_token`. With
+    `x-api-key` only that header counts, and `Authorization` is the backend's."""
+    passport: Passport | UnsetType = UNSET
+    """The form of `X-Passport`. The default is the `passport` at the top of the file."""
+    sticky: str | UnsetType = UNSET
+    """Keeps a caller at one URL of the backend: by `cookie`, or by a hash of `ip`, `user`, `header:NAME` or
+    `query:NAME`."""
     cors: CorsSettings | None = None
     """Replaces the `cors` at the top of the file."""
     idempotency: Literal["optional"] | None = None
@@ -171,6 +181,10 @@ class RouteSettings(HostSettings, frozen=True):
     60 s."""
     strip_prefix: str | UnsetType = UNSET
     """The first segments of `match`, which are removed from the path."""
+    rewrite_cookie_paths: bool = False
+    """Whether the `Path` of the backend's cookies is translated to the path that callers use."""
+    redirect_to_slash: bool = False
+    """Whether a `GET` of the bare `strip_prefix`, like `/app`, is redirected to `/app/`."""
     preserve_host: bool = False
     """Whether the backend gets the caller's `Host` in place of its own name."""
     timeout: Seconds | UnsetType = UNSET
@@ -192,7 +206,7 @@ class SectionSettings(SettingsGroup, frozen=True):
     backend: str
     """The name of one of `backends`."""
     path: str
-    """The path to `GET`. `{name}` is a segment or a query parameter of the page."""
+    """The path to `GET`. `{name}` is a segment of the page's path, or one of its `parameters`."""
     required: bool = False
     """Whether the whole page fails if this section does."""
     fallback: Any = UNSET
@@ -203,6 +217,8 @@ class PageSettings(HostSettings, frozen=True):
     """One response that is put together from several backends. Its name is its path, like `/home`."""
 
     sections: dict[str, SectionSettings]
+    parameters: tuple[str, ...] = ()
+    """The query parameters that callers may fill into the paths of sections."""
     budget: Seconds = Seconds(0.5)
     """How long the page waits for its sections."""
     auth: Auth | UnsetType = UNSET
@@ -211,6 +227,8 @@ class PageSettings(HostSettings, frozen=True):
     """The caller's JSON Web Token needs all of these."""
     pass_token: bool = False
     """Whether the backends get the token that the gateway has verified."""
+    passport: Passport | UnsetType = UNSET
+    """The form of `X-Passport`. The default is the `passport` at the top of the file."""
     cors: CorsSettings | None = None
     """Replaces the `cors` at the top of the file."""
 
@@ -230,8 +248,12 @@ class JwtSettings(SettingsGroup, frozen=True):
     """The token's `aud` must have one of these."""
     algorithms: tuple[Algorithm, ...] = ("RS256",)
     """The signatures that are accepted."""
+    subject_claim: str = "sub"
+    """The claim that names the user. Here and below, `a.b` is the claim `b` inside of `a`."""
     scope_claim: str = "scope"
     """The claim that has the scopes, as a list or separated by spaces."""
+    tier_claim: str = "tier"
+    """The claim that has the user's tier, by which policies choose a rate."""
     claims: tuple[str, ...] = ()
     """The claims to copy into the passport, the signed header that tells backends who the caller is."""
 
@@ -285,6 +307,8 @@ class Settings(SettingsGroup, frozen=True):
     """Rate limit per IP address within this process, like "100/second"."""
     auth: Auth = "token"
     """How callers authenticate, unless a route or page says otherwise."""
+    passport: Passport = "signed"
+    """The form of `X-Passport`. `plain` is unsigned, and only for backends that nobody else can reach."""
     jwt: JwtSettings | None = None
     jwt_list: tuple[JwtSettings, ...] = ()
     """The entries of `jwt` if the file has a list there. The field `jwt` is then None."""
@@ -319,6 +343,13 @@ class Settings(SettingsGroup, frozen=True):
     def auth_of(self, route: RouteSettings | PageSettings) -> Auth:
         return self.auth if route.auth is UNSET else route.auth
 
+    def passport_of(self, route: RouteSettings | PageSettings) -> Passport:
+        return self.passport if route.passport is UNSET else route.passport
+
+    @property
+    def has_plain_passports(self) -> bool:
+        return "plain" in {*map(self.passport_of, self.routes), *map(self.passport_of, self.pages.values())}
+
     def warnings(self) -> list[str]:
         """Messages about settings that are accepted but probably not intended."""
         found = [*self.ineffective, *self.unused]
@@ -330,7 +361,7 @@ class Settings(SettingsGroup, frozen=True):
                 f"set store, or auth to jwt or none"
             )
         for where, jwt in self.jwt_sections.items():
-            if jwt.claims and not self.passport_keys:
+            if jwt.claims and not (self.passport_keys or self.has_plain_passports):
                 found.append(f"{where}.claims reach no service: passports need KVGATEWAY_PASSPORT_KEYS")
         return found
 
@@ -348,4 +379,6 @@ def origin_of(url: str) -> str:
     if parts.query or parts.fragment:
         raise ValueError(f"{problem}: the query comes from the request")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+    if AMBIGUOUS_LETTERS.search(host):
+        host = ascii_host(host)
     return f"{parts.scheme}://{host}:{port or (443 if parts.scheme == 'https' else 80)}"

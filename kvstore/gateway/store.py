@@ -46,6 +46,8 @@ class Store:
         self._saves_policies = policies_file is not None
         self._tasks = set[asyncio.Task[Any]]()
         self._failures = FailureLog(log)
+        self.problem = ""
+        """Why the latest health check failed, or empty if it passed."""
 
     def run(self, request: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run a store request in a task. The task continues, up to the request's own deadline, even if the
@@ -76,15 +78,14 @@ class Store:
         outage, because known tokens are verified from the cache."""
         if self._saves_policies:  # start now, so that even an idle gateway keeps the file current
             self.limiter.start()
-        earlier = ""
         while True:
             await asyncio.sleep(HEALTH_S)
             problem = await self._find_problem()
-            if problem and not earlier:
+            if problem and not self.problem:
                 log.error("the store cannot be used: %s", problem)
-            elif earlier and not problem:
+            elif self.problem and not problem:
                 log.info("the store answers again")
-            earlier = problem
+            self.problem = problem
 
     async def _find_problem(self) -> str:
         try:

@@ -20,8 +20,10 @@ from kvstore.patterns import Pattern, canonical
 PREFIX: Final = f"{reserved.GATEWAY.decode()}tokens/"
 ID_CHARS: Final = 16
 """A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""
-SECRET_CHARS_MIN: Final = 16
-"""A shorter secret could be recovered from its hash by brute force."""
+SECRET_CHARS_MIN: Final = 11
+SAFE_SECRET_CHARS: Final = 16
+"""A shorter secret could be recovered from its hash by brute force, so its import gets a warning."""
+TIER_CHARS_MAX: Final = 100
 ROUTES_MAX: Final = 100
 PERIOD: Final = "minute"
 """The period of a record that has a `rate_limit` but no `period`."""
@@ -30,7 +32,7 @@ LIMIT: Final = "token"
 _HASHED: Final = re.compile(r"sha256:([0-9a-f]{64})", re.ASCII)
 
 
-class Record(msgspec.Struct, frozen=True):
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """The stored form of a token, as `parse_record` returns it."""
 
     api_key: str
@@ -41,6 +43,9 @@ class Record(msgspec.Struct, frozen=True):
     expires_at: str | None
     """In UTC, like `2027-01-31T00:00:00Z`. None means that the token never expires."""
     allowed_routes: tuple[str, ...]
+    tier: str | None = None
+    """Selects a rate in policies. Stored only if set: a gateway that does not know the field rejects the
+    token, and so never admits it at another rate."""
 
     @property
     def key(self) -> str:
@@ -79,7 +84,17 @@ def parse_record(document: Any, at: str = "") -> Record:
         None if period is None else str(period).strip(),
         _utc(document.get("expires_at"), f"{at}expires_at"),
         _routes(document.get("allowed_routes"), f"{at}allowed_routes"),
+        _tier(document.get("tier"), f"{at}tier"),
     )
+
+
+def _tier(tier: Any, where: str) -> str | None:
+    if tier is None:
+        return None
+    name = str(tier).strip() if type(tier) in (str, int) else ""
+    if name.isprintable() and 0 < len(name) <= TIER_CHARS_MAX:
+        return name
+    raise InvalidArgument(f"{where} must be 1 to {TIER_CHARS_MAX} printable characters, got {tier!r:.80}")
 
 
 def _hashed(key: Any, where: str) -> str:

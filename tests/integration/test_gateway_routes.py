@@ -162,3 +162,14 @@ async def test_a_websocket_ends_in_order_when_the_process_stops(tmp_path, is_tls
                 assert (code, message.data, await chat.close_codes.get()) == (0, 1001, 1001)
     assert '"status":101' in process.out.read_text()
     assert "Traceback" not in process.err.read_text()
+
+
+async def test_sticky_sessions():
+    async with (
+        web_service() as one,
+        web_service() as other,
+        caller_of(example("Sticky sessions", one, other)) as (_, caller),
+    ):
+        first = await caller.get("/socket.io/")
+        cookie, url = first.headers["Set-Cookie"].partition(";")[0], (await first.json())["url"]
+        assert [(await seen(caller, "/socket.io/", Cookie=cookie))["url"] for _ in range(3)] == [url] * 3

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.gateway.tokens import hash_of
 from tests.support.gateway_process import gateway, service
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.processes import until
@@ -92,6 +93,27 @@ def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_reset_gives_a_token_of_a_tier_its_quota_again(tmp_path: Path) -> None:
+    (tmp_path / "limits.yaml").write_text(
+        "plans: {by: key, rate: 100/second, rates: {'tier:free': 1/day}}\n"
+        "writes: {by: [user, endpoint], endpoints: ['POST /api/*'], rate: 1/day}\n"
+        "places: {by: [key, ip], rate: 100/day}\n"
+    )
+    with served_cluster(tmp_path / "cluster", nodes=1, shards=1) as cluster, service("users") as users:
+        assert kvctl(cluster, "limit", "apply", str(tmp_path / "limits.yaml")).returncode == 0
+        shown = json.loads(kvctl(cluster, "limit", "get", "plans", "-o", "json").stdout)
+        assert shown["rates"] == {"tier:free": "1/day"}
+        secret = create(cluster, "--tier", "free", "--rate", "1/day")
+        with gateway(tmp_path, config(cluster, users.url)) as running:
+            assert post(running, secret) == 200
+            refusal = json.loads(running.ask(USERS, "POST", Authorization=f"Bearer {secret}")[1])
+            assert sorted(refusal["violated-policies"]) == ["plans", "token", "writes"]
+            done = kvctl(cluster, "gateway", "token", "reset", hash_of(secret)[:16])
+            assert (done.returncode, "the policy places" in done.stderr) == (0, True)
+            assert [post(running, secret) for _ in range(2)] == [200, 429]
+
+
+@pytest.mark.slow
 def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
     with (
         served_cluster(tmp_path / "cluster") as cluster,
@@ -152,11 +174,12 @@ def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_ba
             assert [running.ask("/open")[0] for _ in range(3)] == [200] * 3
             assert post(running, secret) == 503
             assert "shared rate limits are not enforced" in running.readiness()["warnings"][0]
+            until(lambda: "the store cannot be used" in str(running.readiness()["warnings"]))
             cluster.start()
             cluster.wait_until_served(60)
             until(lambda: post(running, secret) == 200)
             until(lambda: running.ask("/open")[0] == 429)
-            assert running.readiness()["warnings"] == []
+            until(lambda: running.readiness()["warnings"] == [])
 
 
 @pytest.mark.slow

@@ -222,6 +222,7 @@ GROUPS = {
         ("characters of a JSON Web Token", "gateway.steps.jwt:TOKEN_CHARS_MAX", "401"),
         ("routes of a token", "gateway.tokens:ROUTES_MAX", "the token is not created"),
         ("characters of a token's name", "gateway.token_names:NAME_CHARS_MAX", "the token is not created"),
+        ("characters of a token's tier", "gateway.tokens:TIER_CHARS_MAX", "the token is not created"),
         ("characters of an imported key, at least", "gateway.tokens:SECRET_CHARS_MIN", "it is not imported"),
         ("the head of a backend's response", "gateway.backends.connection:HEAD_BYTES_MAX", "502"),
         ("a section of a page", "gateway.own_requests:ANSWER_BYTES_MAX", "the section fails"),

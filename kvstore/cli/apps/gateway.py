@@ -1,7 +1,8 @@
-"""`kvctl gateway token create`, `ls`, `revoke` and `import`."""
+"""`kvctl gateway token create`, `ls`, `reset`, `revoke` and `import`."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import secrets
 import time
@@ -50,10 +51,16 @@ gateway.add_command(token)
     "--routes", multiple=True, metavar="PATTERN", help="Allowed routes; may be repeated.  [default /*]"
 )
 @click.option("--rate", metavar="N/PERIOD", help="Rate limit across all gateways.  [default: none]")
+@click.option("--tier", metavar="NAME", help="The tier, by which policies choose a rate.  [default: none]")
 @click.option("--expires", metavar="DURATION", help="Lifetime, like 12h or 90d.  [default: unlimited]")
 @pass_settings
 def create(
-    settings: Settings, name: str | None, routes: tuple[str, ...], rate: str | None, expires: str | None
+    settings: Settings,
+    name: str | None,
+    routes: tuple[str, ...],
+    rate: str | None,
+    tier: str | None,
+    expires: str | None,
 ) -> None:
     """Create a token and print its secret. The secret is not shown again: only its hash is stored.
 
@@ -63,13 +70,18 @@ def create(
       TOKEN=$(kvctl gateway token create)
     """
     with settings.client() as client:
-        secret, record = new_token(client, routes or ("/*",), rate, expires, name)
+        secret, record = new_token(client, routes or ("/*",), rate, expires, name, tier)
     print_secret(settings, secret)
     settings.hint(f"token {record.id}: its secret is not shown again")
 
 
 def new_token(
-    client: Client, routes: Sequence[str], rate: str | None, expires: str | None, name: str | None = None
+    client: Client,
+    routes: Sequence[str],
+    rate: str | None,
+    expires: str | None,
+    name: str | None = None,
+    tier: str | None = None,
 ) -> tuple[str, Record]:
     """Stores a new token, and returns its secret and its record. Only the secret's hash is stored."""
     from kvstore.gateway.token_names import parse_name
@@ -86,6 +98,7 @@ def new_token(
             "period": period.strip() or None,
             "expires_at": None if expires is None else _expiry_time(expires),
             "allowed_routes": list(routes),
+            "tier": tier,
         }
     )
     _write(client, [(record, name)])
@@ -113,13 +126,65 @@ def ls(settings: Settings) -> None:
         for digest, value in records.items()
     ]
     columns = ("id", "name", "rate_limit", "period", "expires_at", "allowed_routes")
-    output.show_rows(settings.form(), "tokens", rows, columns)
+    tier = ["tier"] if any("tier" in row for row in rows) else []
+    output.show_rows(settings.form(), "tokens", rows, (*columns, *tier))
 
 
 def _by_hash(client: Client, prefix: str) -> dict[str, bytes]:
     return {
         item.key.decode(errors="replace")[len(prefix) :]: item.value for item in client.scan(prefix=prefix)
     }
+
+
+@token.command("reset", is_write=True, short_help="Reset a token's usage.")
+@click.argument("id")
+@pass_settings
+def reset(settings: Settings, id: str) -> None:
+    """Give the token ID its full quota again: that of its own rate, and of the policies that count by key or
+    user. Exits 3 if the token does not exist.
+
+    \b
+    Example:
+      kvctl gateway token reset 5e884898da280471 || true
+    """
+    from kvstore.gateway.tokens import ID_CHARS, LIMIT, PREFIX
+
+    with settings.client() as client:
+        digests = [key.decode(errors="replace").removeprefix(PREFIX) for key in _keys_of(client, id)]
+        policies = client.fetch("GET", "/v1/limits/policies")["policies"]
+        used = []
+        for digest in digests:
+            counters = [{"name": LIMIT, "subject": f"sha256:{digest}"}]
+            for name, policy in policies.items():
+                counters += _counters(name, policy, f"key:sha256:{digest}", f"user:{digest[:ID_CHARS]}")
+            used += [each for each in counters if client.fetch("POST", "/v1/limits/reset", each)["reset"]]
+    names = ", ".join(dict.fromkeys(each.get("policy", LIMIT) for each in used))
+    settings.hint(f"usage reset: {names}" if used else "there was no usage to reset")
+
+
+def _counters(name: str, policy: Mapping[str, Any], key: str, user: str) -> list[dict[str, Any]]:
+    """Names the counters of a policy that belong to one token alone. Warns if they cannot be listed."""
+    by = policy.get("by", [])
+    by = [by] if isinstance(by, str) else by
+    if not {"key", "user"}.intersection(by):
+        return []
+    endpoints = [f"endpoint:{each}" for each in policy.get("endpoints", ())]
+    parts = [{"key": [key], "user": [user], "endpoint": endpoints}.get(each, []) for each in by]
+    if not all(parts):
+        output.warn(f"the policy {name} counts by {' and '.join(by)}: reset it with kvctl limit reset")
+    return [{"policy": name, "subject": list(subject)} for subject in itertools.product(*parts)]
+
+
+def _keys_of(client: Client, id: str) -> list[bytes]:
+    """The keys of the records with this id. Raises Failure if there is none."""
+    from kvstore.gateway.tokens import ID_CHARS, PREFIX
+
+    if len(id) < ID_CHARS or not id.isalnum():
+        raise click.UsageError(f"ID must have {ID_CHARS} letters and digits: see kvctl gateway token ls")
+    found = [item.key for item in client.scan(prefix=PREFIX + id, keys_only=True)]
+    if not found:
+        raise Failure(f"token not found: {id}", exit_codes.NOT_FOUND)
+    return found
 
 
 @token.command("revoke", is_write=True, short_help="Revoke a token.")
@@ -133,12 +198,9 @@ def revoke(settings: Settings, id: str) -> None:
       kvctl gateway token revoke 5e884898da280471 || true
     """
     from kvstore.gateway import token_names
-    from kvstore.gateway.tokens import ID_CHARS, PREFIX
 
-    if len(id) < ID_CHARS or not id.isalnum():
-        raise click.UsageError(f"ID must have {ID_CHARS} letters and digits: see kvctl gateway token ls")
     with settings.client() as client:
-        found = [item.key for item in client.scan(prefix=PREFIX + id, keys_only=True)]
+        found = _keys_of(client, id)
         if sum(client.delete(key).deleted for key in found) == 0:
             raise Failure(f"token not found: {id}", exit_codes.NOT_FOUND)
         for key in found:
@@ -200,12 +262,19 @@ def _records(found: Any, file: str) -> list[tuple[Record, str | None]]:
 def _named_record(row: Any, at: str) -> tuple[Record, str | None]:
     """Parses a row of `ls`. Raises InvalidArgument."""
     from kvstore.gateway.token_names import parse_name
+    from kvstore.gateway.tokens import SAFE_SECRET_CHARS
 
     name = None
     if isinstance(row, Mapping):
         name = parse_name(row.get("name"), f"{at}name")
         row = {field: value for field, value in row.items() if field not in ("id", "name")}
-    return _new_record(row, at), name
+    record = _new_record(row, at)
+    if len(row["api_key"]) < SAFE_SECRET_CHARS:
+        output.warn(
+            f"{at}api_key has fewer than {SAFE_SECRET_CHARS} characters, so it may be guessed, or computed "
+            f"from its id {record.id}: replace it when you can"
+        )
+    return record, name
 
 
 def _new_record(document: Any, at: str = "") -> Record:

@@ -18,6 +18,9 @@ _LINK: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches a link that begins with a host or with an absolute path, up to the end of that path."""
+_COOKIE: Final = re.compile(rb"(?im)^set-cookie:(?![ \t]*__Host-).*")
+"""Leaves out `__Host-` cookies, which browsers accept only with the path `/`."""
+_COOKIE_PATH: Final = re.compile(rb"(?i)(;[ \t]*path[ \t]*=[ \t]*)(/[^;\s]*)")
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -43,9 +46,7 @@ def moved(lines: bytes, base: bytes, prefix: bytes, host: bytes, scheme: bytes) 
         origin, path = found["origin"] or b"", found["path"]
         if origin and _plain_host(found["host"]) != _plain_host(host):
             return found[0]
-        # A backend that reads X-Forwarded-Prefix has added the prefix itself.
-        has_prefix = len(prefix) > len(base) and _is_under(path, prefix)
-        if has_prefix or not _is_under(path, base):
+        if not _needs_moving(path, base, prefix):
             return found[0]
         path = prefix + path.removeprefix(base) or b"/"
         if origin and not origin.lower().startswith(scheme + b":"):  # such as a redirect from http to https
@@ -53,6 +54,25 @@ def moved(lines: bytes, base: bytes, prefix: bytes, host: bytes, scheme: bytes) 
         return found[1] + (b"/." + path if path.startswith((b"//", b"/\\")) else path)
 
     return _FIELD.sub(lambda field: _LINK.sub(move, field[0]), lines)
+
+
+def moved_cookies(lines: bytes, base: bytes, prefix: bytes) -> bytes:
+    """Like `moved`, for the paths of cookies."""
+
+    def move(found: re.Match[bytes]) -> bytes:
+        if not _needs_moving(found[2], base, prefix):
+            return found[0]
+        rest = found[2].removeprefix(base)
+        # Without its slash, the root's cookie is also sent to the bare prefix.
+        return found[1] + ((prefix if rest == b"/" else prefix + rest) or b"/")
+
+    return _COOKIE.sub(lambda field: _COOKIE_PATH.sub(move, field[0]), lines)
+
+
+def _needs_moving(path: bytes, base: bytes, prefix: bytes) -> bool:
+    # A backend that reads X-Forwarded-Prefix has added the prefix itself.
+    has_prefix = len(prefix) > len(base) and _is_under(path, prefix)
+    return _is_under(path, base) and not has_prefix
 
 
 def _plain_host(host: bytes) -> bytes:

@@ -27,8 +27,9 @@ _PLATFORMS: Final = (
 
 
 class IdentityHeaders:
-    """`dropped` has the lower-case names of further caller headers that this backend must not get. With
-    `passes_token` the backend gets a token that came in X-API-Key."""
+    """`dropped` has the lower-case names of further caller headers that this backend must not get.
+    `dropped_with_key` replaces it for a caller whose token came in X-API-Key. With `is_plain` the passport
+    is not signed."""
 
     def __init__(
         self,
@@ -36,14 +37,17 @@ class IdentityHeaders:
         keys: Mapping[str, bytes],
         wall_s: Callable[[], float],
         dropped: frozenset[str],
+        dropped_with_key: frozenset[str],
         *,
-        passes_token: bool = False,
+        is_plain: bool = False,
     ) -> None:
         self._via = via
         self._keys = keys
+        self._is_plain = is_plain
+        self._has_passport = is_plain or bool(keys)
         self._wall_s = wall_s
         self._dropped = dropped
-        self._dropped_with_key = dropped if passes_token else dropped | {"x-api-key"}
+        self._dropped_with_key = dropped_with_key
 
     def __call__(self, call: GatewayCall) -> None:
         headers = call.request.headers
@@ -52,9 +56,19 @@ class IdentityHeaders:
             headers, self._dropped_with_key if call.has_api_key else self._dropped, self._via
         )
         call.fields = f"{passed}{call.fields}X-Proxy-State: {state}\r\n"
-        if self._keys:
+        if not self._has_passport:
+            return
+        if not self._is_plain:
             signed = passport.sign_request(_claims(call.principal), call.id, self._keys, self._wall_s())
             call.fields += f"X-Passport: {signed}\r\n"
+        elif call.principal is not None:
+            call.fields += f"X-Passport: {_plain_passport(call.principal)}\r\n"
+
+
+@lru_cache(4096)
+def _plain_passport(principal: Principal) -> str:
+    claims = json.loads(_claims(principal)) | {"user_id": principal.user}
+    return b64encode(passport.as_json(claims).encode()).decode()
 
 
 @lru_cache(4096)

@@ -18,6 +18,7 @@ from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import Principal
 from kvstore.gateway.problems import StoreUnavailable
 from kvstore.gateway.steps.authentication import UnknownKey
+from kvstore.gateway.steps.claims import ClaimReader
 from kvstore.runtime.promises import Promise
 
 LEEWAY_S: Final = 10
@@ -36,23 +37,21 @@ class _Key(NamedTuple):
 
 
 class JwtVerifier:
-    """Verifies tokens against one set of keys. `copied` names the claims to pass on to backends. With
-    `names_issuer`, the returned `Principal` includes the issuer."""
+    """Verifies tokens against one set of keys. With `names_issuer`, the returned `Principal` includes the
+    issuer."""
 
     def __init__(
         self,
         algorithms: Collection[str],
         issuer: str | tuple[str, ...] | None,
         audience: str | tuple[str, ...] | None,
-        scope_claim: str = "scope",
-        copied: Collection[str] = (),
+        reader: ClaimReader | None = None,
         *,
         names_issuer: bool = False,
     ) -> None:
         self._algorithms = list(algorithms)
         self._issuers = (issuer,) if isinstance(issuer, str) else issuer
-        self._scope_claim = scope_claim
-        self._copied = copied
+        self._reader = reader or ClaimReader()
         self._names_issuer = names_issuer
         self._audience = audience
         self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
@@ -119,18 +118,9 @@ class JwtVerifier:
             raise _refused(str(error)[:200]) from None
         except (ValueError, TypeError, RecursionError, OverflowError):
             raise _refused("it cannot be read") from None
-        subject = claims["sub"]
-        if not isinstance(subject, str) or not subject:
-            raise _refused("it names no subject")
         if self._issuers is not None and claims.get("iss") not in self._issuers:
             raise _refused("Invalid issuer" if "iss" in claims else 'Token is missing the "iss" claim')
-        scope, tier, country = (_text(claims.get(name)) for name in (self._scope_claim, "tier", "country"))
-        copied = {name: claims[name] for name in self._copied if name in claims}
-        issuer = claims["iss"] if self._names_issuer else ""
-        principal = Principal(
-            subject, "jwt", scope, tier, country, issuer, json.dumps(copied) if copied else ""
-        )
-        return principal, from_s, until_s
+        return self._reader.principal(claims, claims["iss"] if self._names_issuer else ""), from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
         """Try every key that may have signed the token: `kid` can be missing or shared (RFC 7517 4.5)."""
@@ -149,7 +139,8 @@ class JwtVerifier:
                     algorithms=key.algorithms,
                     audience=self._audience,
                     options={
-                        "require": ["exp", "sub"],
+                        "require": ["exp"],
+                        "verify_sub": False,
                         "verify_aud": self._audience is not None,
                         "verify_exp": False,
                         "verify_nbf": False,
@@ -173,12 +164,6 @@ def _read_key(jwk: Any, allowed: list[str]) -> _Key | None:
         material = material.public_key()
     algorithms = [each for each in allowed if each[:2] in family and (jwk.get("alg") or each) == each]
     return _Key(jwk.get("kid"), material, algorithms)
-
-
-def _text(value: object) -> str:
-    if isinstance(value, list):
-        return " ".join(map(str, value))
-    return value if isinstance(value, str) else ""
 
 
 def _refused(why: str) -> Unauthenticated:

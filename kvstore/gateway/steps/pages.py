@@ -20,7 +20,7 @@ from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.problems import CallerGone
-from kvstore.gateway.steps.section_paths import PageParameters, filled, has_parameters
+from kvstore.gateway.steps.section_paths import PageParameters, filled, placeholders_of
 from kvstore.http.messages import JSON, Response
 from kvstore.runtime.promises import Promise, spawn
 
@@ -29,6 +29,9 @@ PAGE_ONLY_HEADERS: Final = frozenset(
     | {"if-match", "if-modified-since", "if-none-match", "if-range", "if-unmodified-since"}
 )
 """Request headers that apply to the page itself, and so are not forwarded to the backends of its sections."""
+_ACCEPT: Final = "Accept: application/json, application/*;q=0.5, text/*;q=0.1\r\n"
+"""Prefers JSON, and accepts it under names like `application/hal+json`. It avoids `*/*`, which some
+frameworks take for the sign of a browser that wants HTML."""
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +51,7 @@ class PageSection(NamedTuple):
 class PageComposer:
     def __init__(
         self,
-        path: str,
+        parameters: PageParameters,
         sections: Mapping[str, PageSection],
         budget_s: float,
         now: Callable[[], float],
@@ -56,7 +59,8 @@ class PageComposer:
     ) -> None:
         self._sections = sections
         self._paths = {name: section.path for name, section in sections.items()}
-        self._parameters = PageParameters(path) if any(map(has_parameters, self._paths.values())) else None
+        used = {name for path in self._paths.values() for name in placeholders_of(path)}
+        self._parameters = parameters if used & parameters.names else None
         self._budget_s = budget_s
         self._now = now
         self._call_later = call_later
@@ -121,9 +125,10 @@ class PageComposer:
             partial(pass_on, GatewayCall.leave),
             partial(pass_on, GatewayCall.half_close),
         )
+        fields = call.fields + _ACCEPT
         for number, (name, section) in enumerate(self._sections.items()):
             section_id = f"{call.id}.{number}"
-            running[name], promise = fetch(section.steps, paths[name], call.fields, section_id, began_s)
+            running[name], promise = fetch(section.steps, paths[name], fields, section_id, began_s)
             promise.on_done(partial(settle, name))
         return done
 

@@ -21,6 +21,7 @@ from kvstore.gateway.backends.tunnel import Tunnel
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
 from kvstore.gateway.steps.rewriting import Rewriting
+from kvstore.gateway.steps.sticky import Sticky
 from kvstore.http.messages import BodyStream, RelayedResponse
 from kvstore.runtime.promises import Promise
 
@@ -70,9 +71,22 @@ class Proxy:
             relay.on_maybe_gone()
         return relay.done
 
+    def stick(self, sticky: Sticky, call: GatewayCall) -> Promise[None]:
+        """Like calling the proxy, but `sticky` chooses the URL. Separate, to cost other routes nothing."""
+        call.backend = self.backend.name
+        relay = _Relay(call, self)
+        relay.sticky = sticky
+        call.on_gone, call.on_maybe_gone = relay.leave, relay.on_maybe_gone
+        relay.begin(sticky.choose(call, self.now()))
+        if call.is_half_closed:
+            relay.on_maybe_gone()
+        return relay.done
+
 
 class _Relay:
     """Relays one call, with retries. `done` resolves once a response has been forwarded."""
+
+    sticky: Sticky | None = None
 
     def __init__(self, call: GatewayCall, proxy: Proxy) -> None:
         self._call = call
@@ -152,11 +166,17 @@ class _Relay:
         elif self._may_repeat(failure, is_stale):
             self._tried += (target,)
             try:
-                self.begin(self._proxy.backend.choose(self._proxy.now(), self._tried))
+                self.begin(self._next_target(is_stale))
             except KvError as error:
                 self.done.fail(error)
         else:
             self.done.fail(failure)
+
+    def _next_target(self, is_stale: bool) -> Target:
+        if self.sticky is None:
+            return self._proxy.backend.choose(self._proxy.now(), self._tried)
+        # A keep-alive connection that was closed is no reason to move a session.
+        return self._target if is_stale else self.sticky.choose(self._call, self._proxy.now(), self._tried)
 
     def _is_stale(self, failure: KvError) -> bool:
         """Whether the failure may just mean that the backend had closed an idle keep-alive connection."""

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.apps.limiter import Limiter
 from kvstore.apps.verdict import Verdict
-from kvstore.gateway.call import GatewayCall, Principal
+from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.limiter.limit import Algorithm
@@ -49,7 +49,9 @@ class SharedLimits:
         """Raises, or the promise fails with: LimitReached, StoreUnavailable."""
         principal, token = call.principal, call.token
         user, tier = (
-            (None, None) if principal is None else (_user_of(principal), _encodable(principal.tier) or None)
+            (None, None)
+            if principal is None
+            else (_encodable(principal.user), _encodable(principal.tier) or None)
         )
         key, own = (None, ()) if token is None else (token.record.api_key, token.limits)
         limiter, endpoint = self._store.limiter, call.endpoint
@@ -80,11 +82,6 @@ class SharedLimits:
                 admitted.resolve(None)
 
 
-def _user_of(principal: Principal) -> str:
-    """With several issuers, a subject is unique only together with its issuer."""
-    return _encodable(f"{principal.issuer}#{principal.subject}" if principal.issuer else principal.subject)
-
-
 def _encodable(claim: str) -> str:
     """Escape lone surrogates, which a JWT claim may contain and which cannot be sent to the store."""
     return claim if claim.isascii() else claim.encode("utf-8", "backslashreplace").decode()
@@ -92,7 +89,7 @@ def _encodable(claim: str) -> str:
 
 def _admit(call: GatewayCall, verdict: Verdict) -> None:
     if verdict.allowed:
-        call.answer_fields = _header_lines(verdict)
+        call.answer_fields, call.would_refuse = _header_lines(verdict), verdict.would_refuse
         return
     if verdict.is_outage:
         raise StoreUnavailable("rate limits cannot be checked at the moment", retry_after=1)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 
-from kvstore.gateway.backends.links import moved
+from kvstore.gateway.backends.links import moved, moved_cookies
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.settings import HeaderSettings
 from kvstore.gateway.steps.routes import requested_host
+from kvstore.http.messages import Response
 
 
 class Rewriting:
@@ -20,10 +21,12 @@ class Rewriting:
         preserve_host: bool = False,
         request_headers: HeaderSettings | None = None,
         response_headers: HeaderSettings | None = None,
+        rewrite_cookie_paths: bool = False,
     ) -> None:
         # Match the prefix by its number of segments, not by its text: a caller may percent-encode it.
         self._prefix = re.compile("/[^/]*" * (strip_prefix or "").rstrip("/").count("/"))
         self._preserves_host = preserve_host
+        self._moves_cookies = rewrite_cookie_paths
         self._request_edit = _HeaderEdit(request_headers or HeaderSettings())
         self._response_edit = _HeaderEdit(response_headers or HeaderSettings())
 
@@ -42,7 +45,16 @@ class Rewriting:
         if prefix != target.path:
             host, scheme = self._host_of(call).encode(), call.scheme.encode()
             lines = moved(lines, target.path.encode(), prefix.encode(), host, scheme)
+            if self._moves_cookies:
+                lines = moved_cookies(lines, target.path.encode(), prefix.encode())
         return self._response_edit(lines.decode("latin-1")).encode("latin-1")
+
+    def redirect_to_slash(self, call: GatewayCall) -> None:
+        """A step that redirects `/app` to `/app/`, where the relative links of the backend's page work."""
+        is_page = call.method in ("GET", "HEAD") and call.request.upgrade is None
+        if is_page and call.path == self._prefix_of(call):
+            head = f"Location: {call.path}/{call.query}\r\nX-Request-Id: {call.id}\r\n"
+            call.respond(Response(308, head.encode("utf-8", "surrogateescape")))
 
     def _host_of(self, call: GatewayCall) -> str:
         return requested_host(call.request) if self._preserves_host else ""

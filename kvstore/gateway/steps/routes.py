@@ -19,7 +19,8 @@ class Routes(Generic[T]):
     to one host each. A host is in lower case, and may begin with `*.`."""
 
     def __init__(self, routes: Iterable[tuple[Pattern, T]], hosts: Mapping[Pattern, str] = {}) -> None:
-        listed = list(routes)
+        destinations = dict(routes)
+        listed = [(each, destinations[each]) for each in in_order(destinations, hosts)]
         self._routes = [route for route in listed if not hosts.get(route[0])]
         self._by_host: dict[str, Routes[T]] = {
             host: Routes(route for route in listed if covers_host(hosts.get(route[0], ""), host))
@@ -62,6 +63,20 @@ class Routes(Generic[T]):
             if path.startswith(route[0].prefix) and route[0].covers(endpoint):
                 return route
         return None
+
+
+def in_order(patterns: Iterable[Pattern], hosts: Mapping[Pattern, str]) -> list[Pattern]:
+    """The order in which patterns are tried: as given, except that one for HEAD moves before one for GET that
+    would take all its requests."""
+    ordered: list[Pattern] = []
+    for pattern in patterns:
+        at = len(ordered)
+        for number, each in enumerate(ordered if pattern.method == "HEAD" else ()):
+            if covers_host(hosts.get(each, ""), hosts.get(pattern, "")) and pattern.is_hidden_by([each]):
+                at = number if each.method == "GET" else at
+                break
+        ordered.insert(at, pattern)
+    return ordered
 
 
 def covers_host(wanted: str, host: str) -> bool:

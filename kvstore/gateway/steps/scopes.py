@@ -17,6 +17,6 @@ class Scopes:
         """Raises: InsufficientScope."""
         if call.principal is None:
             return  # only a preflight passes authentication without a principal
-        if missing := self._needed.difference(call.principal.scope.split(" ")):
+        if missing := self._needed.difference(call.principal.scope.split(" "), call.principal.spaced_scopes):
             detail = f"the token lacks scopes that this route needs: {' '.join(sorted(missing))}"
             raise InsufficientScope(detail, error="insufficient_scope", scope=self._text)

@@ -1,5 +1,6 @@
 """Fills `{name}` placeholders in the backend path of a page's section. A page is a response composed of
-several backend responses, its sections. The values come from the path or query of the page's request.
+several backend responses, its sections. The values come from the path of the page's request, and from the
+query parameters that the page declares. Any other `{word}` is sent as it is written.
 
 Values are percent-encoded. That is not enough in a path, because many servers decode `%2F` before they route.
 So a value that could escape its path segment is rejected.
@@ -8,7 +9,7 @@ So a value that could escape its path segment is rejected.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
@@ -16,33 +17,35 @@ from kvstore.errors import InvalidArgument
 from kvstore.patterns import Pattern, is_placeholder
 
 Values = Mapping[str, list[bytes]]
-"""The decoded values of each name."""
+"""The decoded values of each name that may be filled in. The list is empty if the caller gave none."""
 
 _NAME: Final = re.compile(r"\{([\w-]+(?:\.[\w-]+)*)\}")
 _LEAVES_SEGMENT: Final = re.compile(rb"[/\\\x00]|\n\Z|\A\.{0,2}(?:;|\Z)")
 
 
 class PageParameters:
-    """`page_path` is a pattern like `/users/{id}`."""
+    """`page_path` is a pattern like `/users/{id}`. `declared` names the page's query parameters."""
 
-    def __init__(self, page_path: str) -> None:
+    def __init__(self, page_path: str, declared: Iterable[str] = ()) -> None:
         segments = Pattern(page_path).path.split("/")
         self._positions = {each[1:-1]: at for at, each in enumerate(segments) if is_placeholder(each)}
+        self.names = frozenset({*self._positions, *declared})
 
     def of(self, path: str, query: str) -> Values:
         """The values in a request for the page. A name in the path hides the same name in the query."""
-        values: dict[str, list[bytes]] = {}
+        values: dict[str, list[bytes]] = {name: [] for name in self.names}
         for pair in query.removeprefix("?").replace("+", " ").split("&"):
             name, _, value = pair.partition("=")
-            values.setdefault(_decoded(name).decode(errors="replace"), []).append(_decoded(value))
+            values.get(_decoded(name).decode(errors="replace"), []).append(_decoded(value))
         segments = path.split("/")
         return values | {name: [_decoded(segments[at])] for name, at in self._positions.items()}
 
 
-def has_parameters(template: str) -> bool:
+def placeholders_of(template: str) -> list[str]:
+    """The name of each `{word}` that could be filled in."""
     path, _, query = template.partition("?")
     pairs = [each for each in query.split("&") if not _is_graphql(path, each)]
-    return any(map(_names_in, [*path.split("/"), *pairs]))
+    return [name for part in (*path.split("/"), *pairs) for name in _names_in(part)]
 
 
 def filled(template: str, values: Values) -> str:
@@ -53,7 +56,7 @@ def filled(template: str, values: Values) -> str:
     for pair in query.split("&"):
         if _is_graphql(path, pair):
             pairs.append(pair)
-        elif all(name in values for name in _names_in(pair)):
+        elif all(values[name] for name in _names_in(pair) if name in values):
             pairs.append(_substituted(pair, values))
     path, query = "/".join(_segment(each, values) for each in path.split("/")), "&".join(pairs)
     return f"{path}?{query}" if query else path
@@ -66,7 +69,8 @@ def _is_graphql(path: str, pair: str) -> bool:
 
 def _segment(template: str, values: Values) -> str:
     segment = _substituted(template, values)
-    if (names := _names_in(template)) and _LEAVES_SEGMENT.search(_decoded(segment)):
+    names = [name for name in _names_in(template) if name in values]
+    if names and _LEAVES_SEGMENT.search(_decoded(segment)):
         raise InvalidArgument(
             f"the parameter {names[0]!r} must be one segment of a path: not empty, '.' or '..', and without "
             f"'/', '\\', %00 or a final %0A"
@@ -76,7 +80,9 @@ def _segment(template: str, values: Values) -> str:
 
 def _substituted(template: str, values: Values) -> str:
     def escaped(found: re.Match[str]) -> str:
-        given = values.get(found[1], [])
+        given = values.get(found[1])
+        if given is None:
+            return found[0]
         if len(given) != 1:
             raise InvalidArgument(f"this page needs one query parameter {found[1]!r}, and got {len(given)}")
         return quote(given[0], safe="")

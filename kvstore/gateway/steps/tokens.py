@@ -28,14 +28,17 @@ class TokenAuthentication:
         self._wall_s = wall_s
         self._lookups = Lookups(store)
 
-    def __call__(self, call: GatewayCall) -> Promise[None] | None:
-        """Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
+    def __call__(self, call: GatewayCall, takes_bearer: bool = True) -> Promise[None] | None:
+        """Without `takes_bearer`, only X-API-Key is looked at.
+
+        Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
         if is_preflight(call):
             return None
         try:
-            digest = hash_of(bearer_token(call.request.headers))
+            secret = bearer_token(call.request.headers) if takes_bearer else None
         except Unauthenticated:
-            digest = hash_of(_api_key(call))
+            secret = None
+        digest = hash_of(secret or _api_key(call, takes_bearer))
         value, is_current = self._store.tokens.peek(PREFIX + digest)
         if value is not None and is_current:
             self._authorize(call, digest, value)
@@ -78,13 +81,14 @@ class TokenAuthentication:
         if not token.allows(call.endpoint):
             raise Denied("the token does not allow this route")
         call.token = token
-        call.principal = Principal(token.record.id, "token")
+        call.principal = Principal(token.record.id, "token", "", token.record.tier or "")
 
 
-def _api_key(call: GatewayCall) -> str:
+def _api_key(call: GatewayCall, takes_bearer: bool) -> str:
     given = call.request.headers.getall("X-API-Key", ())
     if len(given) != 1 or not given[0].strip():
-        raise Unauthenticated("this route needs one header Authorization: Bearer TOKEN, or X-API-Key: TOKEN")
+        other = "Authorization: Bearer TOKEN, or " if takes_bearer else ""
+        raise Unauthenticated(f"this route needs one header {other}X-API-Key: TOKEN")
     call.has_api_key = True
     return given[0].strip()
 

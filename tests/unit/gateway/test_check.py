@@ -22,6 +22,10 @@ def routes(*matches):
     return {"routes": [{"match": each, "backend": "b"} for each in matches]}
 
 
+def route(**settings):
+    return {"routes": [{"match": "/*", "backend": "b", **settings}]}
+
+
 def page(path, section="/x"):
     return {"pages": {path: {"sections": {"s": {"backend": "b", "path": section}}}}}
 
@@ -44,6 +48,7 @@ def check(tmp_path, capsys, monkeypatch):
     "changed",
     [
         routes("/users/me", "/users/{id}", "HEAD /a", "GET /a", "/café/*", "/*"),
+        routes("GET /files/*", "HEAD /files/*"),
         {"address_limit": "100000/minute"},
         {"backends": {"b": {"urls": ["http://my_app-1.local.", "http://[fe80::1%eth0]:1", "http://bücher"]}}},
         {"jwt": {"keys": "jwks.json", "algorithms": ["HS256"]}},
@@ -63,11 +68,12 @@ def test_a_good_file_passes_without_a_word(check, changed):
         (routes("/a%2Fb"), "the gateway refuses such requests"),
         (routes("/a;v=1"), "the gateway refuses such requests"),
         (
-            routes("/*", "/admin/*"),
+            {"routes": [*GOOD["routes"], {"match": "/admin/*", "backend": "b", "auth": "token"}]},
             "routes[1].match: '/admin/*' is never taken, because its requests go to '/*'",
         ),
         (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
         (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
+        (route(rewrite_cookie_paths=True), "rewrite_cookie_paths: expected strip_prefix"),
         (page("/home", "/a b"), "pages./home.sections.s.path"),
         ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
         ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),
@@ -94,6 +100,10 @@ def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check
         ({"jwt": {"keys": "https://[::1/jwks"}}, "jwt.keys: expected a file"),
         ({"jwt": {"keys": "a\0b"}}, "jwt.keys: expected the name of a file"),
         ({"tls": {"certificate": "a\0b", "key": "k"}}, "gateway.yaml"),
+        (route(sticky="header:"), "routes[0].sticky: expected cookie"),
+        (route(sticky="user"), "routes[0].sticky: expected auth"),
+        (route(token_from="query"), "routes[0].token_from: expected auth"),
+        (route(redirect_to_slash=True), "redirect_to_slash: expected strip_prefix"),
         ({"store": [""]}, "store: expected addresses"),
         ({"listen": "a..b:80"}, "listen: expected a valid host name"),
         (page("/a b"), "pages./a b: expected a path"),
@@ -110,6 +120,14 @@ def test_what_cannot_start_is_refused_by_name(check, changed, message):
     assert code == 2
     assert message in err
     assert err.strip().isprintable()
+
+
+@pytest.mark.parametrize(
+    "changed", [routes("/*", "/a/*"), {"backends": GOOD["backends"] | {"unused": {"urls": ["http://${A}"]}}}]
+)
+def test_what_changes_no_request_only_gets_a_warning(check, changed):
+    code, err = check(changed)
+    assert (code, "warning" in err) == (0, True)
 
 
 def test_check_builds_what_starting_builds(check, monkeypatch):

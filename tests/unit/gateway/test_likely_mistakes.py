@@ -14,6 +14,8 @@ PAGE = "pages: {/p: {auth: none, sections: {s: {backend: b, path: '%s'}}}}"
         ("request_headers: {set: {X-T: '${TOKEN}'}}", "", "request_headers.set.X-T: is sent as written"),
         ("cors: {origins: [], methods: [get, '*', PSOT]}", "", "routes[0].cors.methods: 'PSOT'"),
         ("", "cors: {origins: [], methods: [PSOT]}", "cors.methods: 'PSOT'"),
+        ("", PAGE % "/me?fields={name}", "sections.s.path: {name} is sent as written"),
+        ("", PAGE.replace("auth: none", "auth: none, parameters: [q]") % "/u", "no section's path has {q}"),
         ("", PAGE % "/u/:id", "a parameter is written {id}"),
     ],
 )

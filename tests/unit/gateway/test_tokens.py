@@ -61,6 +61,8 @@ def test_a_record_is_stored_in_one_form_without_the_key():
         ({"expires_at": 5}, "expires_at"),
         ({"allowed_routes": []}, "allowed_routes"),
         ({"allowed_routes": ["api"]}, "allowed_routes"),
+        ({"tier": ""}, "tier"),
+        ({"tier": ["a"]}, "tier"),
         ({"rate": 5}, "rate: no such field"),
     ],
 )
@@ -256,8 +258,8 @@ async def test_a_token_may_come_in_x_api_key_and_then_does_not_reach_the_backend
     key = f"X-API-Key: {SECRET}\r\n"
     async with protected(cluster) as (running, store, behind):
         await put(store)
-        assert await status(key) == 200
-        assert "x-api-key" not in behind.fields()
+        assert await status(f"{key}Authorization: Basic YTpi\r\n") == 200
+        assert ("x-api-key" in behind.fields(), behind.fields()["authorization"]) == (False, "Basic YTpi")
         assert await status(f"Authorization: Bearer {SECRET}\r\nX-API-Key: theirs\r\n") == 200
         assert behind.fields()["x-api-key"] == "theirs"
         for refused in ("X-API-Key: unknown\r\n", "X-API-Key:\r\n", key + key):
@@ -265,3 +267,9 @@ async def test_a_token_may_come_in_x_api_key_and_then_does_not_reach_the_backend
         running.reconfigure(to(behind.url, route="pass_token: true").replace("auth: none", "auth: token"))
         assert await status(key) == 200
         assert behind.fields()["x-api-key"] == SECRET
+        running.reconfigure(
+            to(behind.url, route="token_from: x-api-key").replace("auth: none", "auth: token")
+        )
+        assert await status(f"Authorization: Bearer {SECRET}\r\n") == 401
+        assert await status(f"{key}Authorization: Bearer theirs\r\n") == 200
+        assert behind.fields()["authorization"] == "Bearer theirs"

@@ -128,3 +128,13 @@ def test_the_record_of_a_named_token_has_only_fields_that_every_gateway_knows(ru
 def test_a_bad_name_is_refused(run: Run, cluster: LiveCluster, name: str) -> None:
     refused = run("gateway", "token", "create", "--name", name)
     assert (refused.exit_code, "--name must be" in refused.stderr, cluster.keys) == (2, True, {})
+
+
+def test_a_tier_is_stored_and_listed(run: Run) -> None:
+    assert run("gateway", "token", "create", "--tier", "gold").exit_code == 0
+    assert "gold" in run("gateway", "token", "ls", "-o", "table").stdout
+
+
+def test_a_short_key_is_imported_with_a_warning_that_does_not_show_it(run: Run) -> None:
+    done = run("gateway", "token", "import", "-", stdin=b'{"api_key":"xxx-xxx-xxx","allowed_routes":["/*"]}')
+    assert (done.exit_code, "fewer than 16" in done.stderr, "xxx" in done.stderr) == (0, True, False)

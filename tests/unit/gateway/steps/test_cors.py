@@ -7,6 +7,7 @@ import pytest
 from kvstore.config import ConfigError
 from kvstore.gateway.origins import origin_pattern
 from kvstore.gateway.reading import parse
+from kvstore.gateway.settings import origin_of
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import read_answer
 from tests.support.pages import yaml_under
@@ -136,3 +137,28 @@ def test_origins_are_compared_as_browsers_send_them(written, sent, is_allowed):
 def test_a_wrong_setting_is_refused_by_name(cors, named):
     with pytest.raises(ConfigError, match=named):
         parse(to("http://b", route=f"cors: {cors}"), "gateway.yaml", {})
+
+
+@pytest.mark.parametrize(("path", "refusal"), [("/oders/7", 404), ("/orders/7", 405), ("/orders//7", 400)])
+async def test_a_preflight_passes_so_that_the_script_can_read_the_refusal(path, refusal):
+    async with gateway(to("http://b").replace("/*", "GET /orders/*") + CORS) as running:
+        assert (await ask(running, f"OPTIONS {path}", more=ASKS))[0] == 204
+        assert (await ask(running, f"OPTIONS {path}", "https://other.example", ASKS))[0] == 403
+        status, fields = await ask(running, f"PUT {path}")
+        assert (status, fields[ALLOW]) == (refusal, APP)
+
+
+@pytest.mark.parametrize(
+    ("written", "sent"),
+    [
+        ("Straße.example", "xn--strae-oqa.example"),
+        ("βόλος.com", "xn--nxasmm1c.com"),
+        ("ΒΌΛΟΣ.com", "xn--nxasmq6b.com"),
+    ],
+)
+def test_a_host_is_encoded_as_browsers_do(written, sent):
+    assert origin_pattern([f"https://{written}"]).fullmatch(f"https://{sent}")
+
+
+def test_a_url_with_a_sharp_s_does_not_lead_to_another_domain():
+    assert origin_of("https://straße.example") == "https://xn--strae-oqa.example:443"

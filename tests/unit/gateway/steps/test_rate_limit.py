@@ -210,3 +210,19 @@ async def test_a_cluster_that_still_boots_is_an_outage(cluster, choice, status):
         assert [status_of(await ask(running)) for _ in range(3)] == [status] * 3
         assert not running.parts.limits.knows_policies
     await store.close()
+
+
+async def test_the_tier_of_a_token_selects_a_rate_with_its_own_period(cluster):
+    put_token(cluster, tier="free")
+    cluster.put_policy("plans", {"by": "key", "rate": "100/second", "rates": {"tier:free": "2/day"}})
+    async with limited(cluster) as running:
+        answers = [await ask(running) for _ in range(3)]
+        assert list(map(status_of, answers)) == [200, 200, 429]
+        assert b'RateLimit-Policy: "plans";q=2;w=86400\r\n' in answers[0]
+
+
+async def test_a_call_names_the_shadow_policies_that_would_refuse_it(cluster):
+    cluster.put_policy("trial", {"by": "ip", "rate": "1/hour", "shadow": True})
+    async with limited(cluster, "none") as running:
+        assert [status_of(await ask(running)) for _ in range(2)] == [200, 200]
+        assert [call.would_refuse for call in running.calls] == [(), ("trial",)]

@@ -147,3 +147,46 @@ async def test_a_page_with_a_host_leaves_other_hosts_to_the_routes():
         for host in (b"Host: x", b"Host: y"):
             await running.exchange(get("/home", CLOSE).replace(b"Host: x", host))
         assert [call.route for call in running.calls] == ["GET x/home", "/*"]
+
+
+@pytest.mark.parametrize(
+    ("base", "cookie", "passed"),
+    [
+        ("", "a=/b; Path=/", "a=/b; Path=/@api"),
+        ("", "a=b;path=/admin/; Secure", "a=b;path=/@api/admin/; Secure"),
+        ("", "a=b; Path=/@api/x", "a=b; Path=/@api/x"),
+        ("", "__Host-a=b; Path=/", "__Host-a=b; Path=/"),
+        ("/v1", "a=b; Path=/v1/x", "a=b; Path=/@api/x"),
+        ("/v1", "a=b; Path=/v10", "a=b; Path=/v10"),
+    ],
+)
+async def test_the_path_of_a_cookie_is_translated_on_request(base, cookie, passed):
+    answer = f"HTTP/1.1 200 OK\r\nSet-Cookie: {cookie}\r\nContent-Length: 0\r\n\r\n".encode()
+    async with backend(answer) as behind, gateway(under_api(behind.url + base, "/@api")) as running:
+        assert f"Set-Cookie: {cookie}\r\n".encode() in await running.exchange(get("/@api/a", CLOSE))
+        running.reconfigure(under_api(behind.url + base, "/@api, rewrite_cookie_paths: true"))
+        assert f"Set-Cookie: {passed}\r\n".encode() in await running.exchange(get("/@api/a", CLOSE))
+
+
+async def test_only_the_bare_prefix_is_redirected_to_its_slash():
+    async with (
+        backend() as behind,
+        gateway(under_api(behind.url, "/@api, redirect_to_slash: true")) as running,
+    ):
+        answer = await running.exchange(get("/@api?a=1", CLOSE))
+        assert (status_of(answer), b"\r\nLocation: /@api/?a=1\r\n" in answer) == (308, True)
+        for path in ("/@api/", "/@api/a"):
+            assert status_of(await running.exchange(get(path, CLOSE))) == 200
+
+
+async def test_a_route_for_head_is_taken_although_one_for_get_comes_first():
+    routes = "[{match: GET /f/*, backend: b, auth: none}, {match: HEAD /f/*, backend: b, auth: token}]"
+    async with gateway(f"backends: {{b: {{urls: ['http://b']}}}}\nroutes: {routes}") as running:
+        assert status_of(await running.exchange(get("/f/1", CLOSE).replace(b"GET", b"HEAD"))) == 401
+
+
+async def test_a_section_asks_for_json_whatever_the_caller_accepts():
+    page = "pages: {/home: {auth: none, sections: {s: {backend: b, path: /s}}}}"
+    async with backend() as behind, gateway(to(behind.url) + page) as running:
+        await running.exchange(get("/home", CLOSE + b"Accept: text/html\r\n"))
+        assert behind.fields()["accept"].startswith("application/json,")

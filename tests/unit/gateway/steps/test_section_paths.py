@@ -7,7 +7,7 @@ from kvstore.gateway.steps.section_paths import PageParameters, filled
 
 
 def path_of(template, query="", path="/p/7"):
-    return filled(template, PageParameters("/p/{id}").of(path, query))
+    return filled(template, PageParameters("/p/{id}", ["q", "a", "b"]).of(path, query))
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,8 @@ def path_of(template, query="", path="/p/7"):
         ("/graphql?query={me}", "", "/graphql?query={me}"),
         ("/v1/graphql?query={me}&u={id}", "?me=x", "/v1/graphql?query={me}&u=7"),
         ("/search?query={q}", "?q=x", "/search?query=x"),
+        ("/{name}?fields={name}", "?name=salary", "/{name}?fields={name}"),
+        ("/u/{id}-{name}?f={name}", "", "/u/7-{name}?f={name}"),
         ("/u?q={q}", "?q=", "/u?q="),
         ("/u/{q}/{id}", "?q={id}", "/u/%7Bid%7D/7"),
         ('/u/{id}?query={me{id}}&f={"a":1}', "", '/u/7?query={me{id}}&f={"a":1}'),

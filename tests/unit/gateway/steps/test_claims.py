@@ -1,0 +1,85 @@
+"""What the claims of a JSON Web Token mean for scopes, tiers and passports."""
+
+import json
+import time
+from base64 import b64decode, urlsafe_b64encode
+from contextlib import asynccontextmanager
+
+import jwt
+import pytest
+
+from kvstore.errors import Unauthenticated
+from kvstore.gateway.steps.claims import ClaimReader
+from kvstore.gateway.steps.jwt import JwtVerifier
+from tests.support.gateway import backend, gateway, to
+from tests.support.http_socket import get, status_of
+
+SECRET = b"s" * 48
+
+
+@asynccontextmanager
+async def guarded(route):
+    """Yields the backend, and a function that sends a token with the given claims and returns the status."""
+    verifier = JwtVerifier(["HS256"], None, None, ClaimReader(scope="groups"))
+    verifier.set_keys(json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]}))
+
+    async def ask(**claims):
+        token = jwt.encode({"sub": "ann", "exp": time.time() + 600, **claims}, SECRET)
+        fields = f"Authorization: Bearer {token}\r\nX-Passport: forged\r\nConnection: close\r\n"
+        return status_of(await running.exchange(get("/", fields.encode())))
+
+    async with backend() as behind:
+        config = to(behind.url, route=route).replace("auth: none", "auth: jwt")
+        async with gateway(config + "jwt: {keys: k, scope_claim: groups}", verifier) as running:
+            yield behind, ask
+
+
+@pytest.mark.parametrize(
+    ("needed", "groups", "status"),
+    [
+        ("Admin", ["Admin"], 200),
+        ("Admin", "Former Admin", 200),
+        ("Admin", ["Former Admin"], 403),
+        ("Admin", [["x", "Admin"], {"a": "x Admin y"}], 403),
+        ("Domain Admins", ["Domain Admins"], 200),
+        ("Domain Admins", ["Domain", "Admins"], 403),
+        ("7", [7], 200),
+        ("None", [None], 403),
+    ],
+)
+async def test_an_item_of_a_list_is_one_scope(needed, groups, status):
+    async with guarded(f"scopes: ['{needed}']") as (_, ask):
+        assert await ask(groups=groups) == status
+
+
+async def test_a_plain_passport_names_the_user_and_no_part_of_a_group():
+    async with guarded("passport: plain") as (behind, ask):
+        assert await ask(sub=42, tier=2, groups=["a", "Former Admin", "x\tAdmin"]) == 200
+        who = json.loads(b64decode(behind.fields()["x-passport"], validate=True))
+        assert who == {"user_id": "42", "sub": "42", "auth": "jwt", "scope": "a", "tier": "2"}
+
+
+async def test_an_anonymous_caller_has_no_plain_passport():
+    async with backend() as behind, gateway(to(behind.url) + "passport: plain") as running:
+        await running.exchange(get("/", b"X-Passport: forged\r\nConnection: close\r\n"))
+        assert "x-passport" not in behind.fields()
+
+
+def test_a_path_leads_through_names_that_hold_dots():
+    reader = ClaimReader("user.id", "access.my.app.roles", "https://a.example/plan", ["user.mail", "no.such"])
+    claims = {"user": {"id": 7, "mail": None}, "access": {"my.app": {"roles": ["a", "b"]}}}
+    who = reader.principal(claims | {"https://a.example/plan": "gold"}, "")
+    assert (who.subject, who.scope, who.tier, who.claims) == ("7", "a b", "gold", '{"user.mail": null}')
+
+
+@pytest.mark.parametrize("subject", [None, "", True, 1.5, ["ann"], {"id": 1}])
+def test_a_token_without_the_chosen_subject_is_refused_by_name(subject):
+    with pytest.raises(Unauthenticated, match="'uid'"):
+        ClaimReader("uid").principal({"sub": "ann", "uid": subject}, "")
+
+
+def test_a_claim_that_is_an_object_gets_one_warning(caplog):
+    reader = ClaimReader(scope="realm_access")
+    for _ in range(2):
+        assert not reader.principal({"sub": "ann", "realm_access": {"roles": ["a"]}}, "").scope
+    assert caplog.text.count("realm_access") == 1
