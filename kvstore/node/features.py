@@ -156,6 +156,7 @@ LEVELS: Final = (
         release="0.4.0",
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
+        settings=("browser_hosts",),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
