@@ -149,7 +149,11 @@ class Scenario:
         if Random(f"{seed}/trim").random() < 0.25:
             # Any load counts both as a burst and as quiet, so that trims overlap with writes and faults.
             self.cluster.trim = TrimSettings(
-                interval_s=0.7, burst_records_min=1, quiet_records_max=10**9, memory_log_bytes_max=2_000
+                interval_s=0.7,
+                burst_records_min=1,
+                quiet_records_max=10**9,
+                memory_log_bytes_max=2_000,
+                log_age_s=2.0,
             )
         self.append_bytes_max = Random(f"{seed}/appends").choice((1 << 20, 1 << 20, 400, 1))
         self.states = States()

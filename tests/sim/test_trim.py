@@ -1,5 +1,6 @@
 """When a node releases memory after a burst of writes, and when it does not."""
 
+from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from tests.sim.script import N1, N2, N3, Script
 
@@ -60,3 +61,22 @@ def test_nothing_is_trimmed_while_the_writes_go_on():
         script.fill(N1, 20, value=VALUE)
         script.run(0.5)
     assert log_bytes(script, N1) > 320_000
+
+
+def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_away():
+    script = Script()
+    script.cluster.trim = TrimSettings(interval_s=1.0, log_age_s=3.0)
+    script.cluster.maintenance = MaintenanceSettings(flush_after_s=1.0)
+    script.start()
+    script.lead(N1)
+
+    def write_for(seconds):
+        for _ in range(seconds):
+            script.fill(N1, 1, value=VALUE)
+            script.run(1.0)
+
+    write_for(15)
+    assert all(2_000 < log_bytes(script, name) < 9_000 for name in (N1, N2, N3))
+    script.kill(N3)
+    write_for(15)
+    assert log_bytes(script, N1) > 15_000

@@ -2,6 +2,9 @@
 
 The caches and the in-memory log are bounded, but they stay full of data that may be dead, such as the rate
 limit counters of a million one-time callers. Steady load, high or low, never triggers a trim.
+
+Under a light load the in-memory log would grow for hours before it meets its bound. So while all peers are
+reachable, it also drops the entries that are older than `log_age_s`.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import msgspec
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
 from kvstore.store.engine.interface import Engines
-from kvstore.types import NodeId
+from kvstore.types import LogIndex, NodeId, ShardId
 from kvstore.wal import Wal
 
 
@@ -26,6 +29,8 @@ class TrimSettings(msgspec.Struct, frozen=True):
     quiet_records_max: int = 1_500
     memory_log_bytes_max: int = MIB
     """Bytes of log that stay in memory after a trim, summed over all shards."""
+    log_age_s: float = 300.0
+    """An entry stays in memory for at least this long, and for at most twice as long."""
 
 
 class Trim:
@@ -49,6 +54,9 @@ class Trim:
         self._next: int | None = None
         """The index of the next step, or None if there has been no burst since the last trim."""
         self._record_count = 0
+        self._old_entries: dict[ShardId, LogIndex] = {}
+        """The applied index of each replica at `_marked_at`."""
+        self._marked_at = host.runtime.now()
         self.settings = TrimSettings()
         self.release_memory = release_memory
         """A function that returns freed memory to the operating system. It runs in a thread."""
@@ -69,13 +77,27 @@ class Trim:
             self._next = self._next + 1 if self._next + 1 < len(self._steps) else None
         else:
             self._next = 0
+        self._drop_old_entries()
         self.start()
+
+    def _drop_old_entries(self) -> None:
+        now, replicas = self._host.runtime.now(), self._host.replicas
+        if not self._reaches_all():
+            self._marked_at = now
+        elif now - self._marked_at >= self.settings.log_age_s:
+            for shard, replica in replicas.items():
+                self._maintenance.cut(replica, through=self._old_entries.get(shard, LogIndex(0)))
+            self._old_entries = {shard: replica.machine.applied for shard, replica in replicas.items()}
+            self._marked_at = now
+
+    def _reaches_all(self) -> bool:
+        return {*self._host.peers} <= {*self._reached()}
 
     def _is_quiet(self, written: int) -> bool:
         """Whether few records were written and all peers are reachable. A trim drops log entries, so an
         unreachable peer would need snapshots to catch up. `written` can be negative if a replica was removed
         or replaced."""
-        return 0 <= written <= self.settings.quiet_records_max and {*self._host.peers} <= {*self._reached()}
+        return 0 <= written <= self.settings.quiet_records_max and self._reaches_all()
 
     def _flush(self) -> None:
         for replica in self._host.replicas.values():
