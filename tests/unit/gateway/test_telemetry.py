@@ -20,12 +20,13 @@ def test_each_request_is_one_line_of_json():
     reading, writing = os.pipe()
     log = access_log.AccessLog(writing)
     log.write([ENTRY, ENTRY._replace(status=404, code="no-route")])
-    log.write([ENTRY])
+    log.write([ENTRY._replace(would_refuse=("trial",))])
     log.close()
     os.close(writing)
     with open(reading, "rb") as pipe:
         lines = [json.loads(line) for line in pipe]
     assert [each["status"] for each in lines] == [200, 404, 200]
+    assert lines[2]["would_refuse"] == ["trial"]
     assert lines[0] == {
         "time": "1970-01-01T00:00:01.500+00:00",
         "id": "id",
