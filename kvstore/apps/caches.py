@@ -17,6 +17,7 @@ from kvstore.apps.functions import (
     check_options,
     not_cached,
     qualified_name,
+    spellings,
     unwrapped,
 )
 from kvstore.apps.loads import ABSENT, Absent, Loads
@@ -186,10 +187,15 @@ class Cache(Generic[K, V]):
                 return calls.get_or_load(key_of(args, keywords), lambda _: function(*args, **keywords))
 
         functools.update_wrapper(made, function)
+
+        def keys_to_forget(args: tuple[Any, ...], keywords: dict[str, Any]) -> list[Hashable]:
+            call = FunctionCall(function, args, keywords)
+            return [key_of(each.args, each.keywords) for each in ([call] if key else spellings(call))]
+
         if key is None and name is None:
             self._decorated.add(qualified_name(function))
         else:
-            setattr(made, _KEYS, getattr(made, _KEYS, {}) | {id(self): key_of})
+            setattr(made, _KEYS, getattr(made, _KEYS, {}) | {id(self): keys_to_forget})
         return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
@@ -197,15 +203,17 @@ class Cache(Generic[K, V]):
         `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
         layers = list(unwrapped(FunctionCall(cached, args, keywords)))
         for layer in layers:
-            key_of = getattr(layer.function, _KEYS, {}).get(id(self))
+            keys_of = getattr(layer.function, _KEYS, {}).get(id(self))
             # A bound method exposes its function's attributes, but its arguments lack `self`.
-            if key_of is not None and not isinstance(layer.function, MethodType):
-                return self.delete(key_of(layer.args, layer.keywords))
+            if keys_of is not None and not isinstance(layer.function, MethodType):
+                return self._delete_all(keys_of(layer.args, layer.keywords))
         calls = [each for each in layers if qualified_name(each.function) in self._decorated]
         if not calls:
             raise not_cached(cached)
         # A wrapper has the name of the function that it wraps, so any of the layers may be the cached one.
-        keys = [_call(*each) for each in calls]
+        return self._delete_all([_call(*each) for call in calls for each in spellings(call)])
+
+    def _delete_all(self, keys: list[Any]) -> bool:
         return sum(self.delete(cast("K", key)) for key in [*filter(_is_hashable, keys)] or keys) > 0
 
     def _forked(self, lock: threading.RLock) -> None:

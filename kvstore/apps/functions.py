@@ -8,10 +8,12 @@ import inspect
 import json
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from itertools import combinations
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeVar
@@ -28,13 +30,13 @@ CLOSURES_MAX: Final = 10_000
 `FunctionNames`). The cache keeps those objects alive."""
 DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
+DEFAULTS_MAX: Final = 3
+"""`forget` tries every choice of the arguments to leave out if at most this many have their default value.
+Of more, it leaves out all, none, or those that its own caller left out."""
 
 _ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
 _KEYS: Final = "_kvstore_keys"
-"""The attribute in which a decorated function stores the `KeyOf` of its results in a shared cache."""
-
-KeyOf = Callable[[tuple[Any, ...], dict[str, Any]], str]
-"""Returns the key of a result, given the arguments of the call."""
+"""The attribute in which a decorated function stores the `Keys` of its results in a shared cache."""
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +45,59 @@ class FunctionCall(NamedTuple):
     function: Callable[..., Any]
     args: tuple[Any, ...]
     keywords: dict[str, Any]
+
+
+class Keys(NamedTuple):
+    """Builds the keys of one function's results in a shared cache."""
+
+    function: Callable[..., Any]
+    name: str
+    key: Callable[..., Any] | None = None
+    is_own: bool = True
+    """False if another function has the same name, and so the same keys."""
+
+    def of(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
+        if self.key is None:
+            return key_of(self.name, args, keywords)
+        return key_of(self.name, (self.key(*args, **keywords),), {})
+
+    def to_forget(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> list[str]:
+        keys = [self.of(args, keywords)]
+        for call in () if self.key else spellings(FunctionCall(self.function, args, keywords)):
+            with suppress(TypeError):  # no result is stored for a default that JSON cannot hold
+                keys.append(self.of(call.args, call.keywords))
+        return list(dict.fromkeys(keys))
+
+
+def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
+    """Yield the call, and the other ways to write it: with arguments by position or by keyword, and with
+    defaults given or left out. Each has its own cache key, which programs of all releases share."""
+    yield call
+    try:
+        signature = inspect.signature(call.function)
+        bound = signature.bind(*call.args, **call.keywords)
+    except (TypeError, ValueError):
+        return
+    left_out = tuple(name for name in signature.parameters if name not in bound.arguments)
+    bound.apply_defaults()
+    values, parameters = bound.arguments, signature.parameters.values()
+    defaults = tuple(each.name for each in parameters if _is_default(values[each.name], each.default))
+    choices = [left_out, (), defaults]
+    if len(defaults) <= DEFAULTS_MAX:
+        choices = [each for count in range(len(defaults) + 1) for each in combinations(defaults, count)]
+    for omitted in choices:
+        given = inspect.BoundArguments(signature, {n: v for n, v in values.items() if n not in omitted})  # type: ignore[arg-type]
+        args, keywords = given.args, given.kwargs
+        yield FunctionCall(call.function, args, keywords)
+        for parameter in reversed(list(parameters)[: len(args)]):
+            if parameter.kind is not parameter.POSITIONAL_OR_KEYWORD:
+                break
+            args, keywords = args[:-1], {parameter.name: args[-1], **keywords}
+            yield FunctionCall(call.function, args, keywords)
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    return value is default or (type(value) is type(default) and (value == default) is True)
 
 
 def unwrapped(call: FunctionCall) -> Iterator[FunctionCall]:
@@ -128,7 +183,7 @@ class FunctionNames:
 
     A module-level function is named by its qualified name. Closures, lambdas and bound methods can share that
     name, so their name also includes the plain values that they captured. Other captured objects are opaque:
-    they cannot be identified across processes, so a second function that differs only in those is rejected.
+    they cannot be identified across processes, so a second function that differs only in those is not cached.
     """
 
     def __init__(self) -> None:
@@ -138,6 +193,8 @@ class FunctionNames:
         """The opaque objects that each function has captured, by derived name."""
         self._keyed: set[str] = set()
         """The qualified names of the functions that were decorated with a `key`."""
+        self._uncached: set[str] = set()
+        """The qualified names for which a warning has said that a function is not cached."""
 
     def give(
         self,
@@ -145,38 +202,38 @@ class FunctionNames:
         made: Callable[..., Any],
         key: Callable[..., Any] | None,
         name: str | None,
-    ) -> KeyOf:
-        """Return the function that builds the cache keys for `function`, and store it on the wrapper `made`.
-        Raises TypeError for invalid options, or if two functions cannot be told apart."""
+    ) -> Keys:
+        """Return the cache keys for `function`, and store them on the wrapper `made`. Raises TypeError for
+        invalid options."""
         check_options(function, key, name)
-        named = name or self._derive(function)
-
-        def keys(args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
-            if key is None:
-                return key_of(named, args, keywords)
-            return key_of(named, (key(*args, **keywords),), {})
-
+        keys = (self._derive(function) if name is None else Keys(function, name))._replace(key=key)
+        qualified = qualified_name(function)
         if key is not None:
-            self._keyed.add(qualified_name(function))
+            self._keyed.add(qualified)
+        if not keys.is_own and qualified not in self._uncached:
+            self._uncached.add(qualified)
+            log.warning(
+                "%s runs uncached, because it cannot be told from another one: %s", qualified, _ADVICE
+            )
         setattr(made, _KEYS, keys)
         return keys
 
-    def _derive(self, function: Callable[..., Any]) -> str:
+    def _derive(self, function: Callable[..., Any]) -> Keys:
         qualified, captured = qualified_name(function), _Captured(function)
         is_global, name = _is_global(function), qualified
         if not is_global and captured.has_values:
             name += f"#{hashlib.sha256(captured.text.encode()).hexdigest()[:32]}"
         first = self._first.setdefault(qualified, captured)
         is_other = first.code != captured.code or (name == qualified and first.text != captured.text)
-        if is_other or not self._owns(name, captured.objects, warns=not is_global):
-            raise TypeError(f"another function of this cache is also called {qualified}: {_ADVICE}")
-        return name
+        is_own = not is_other and self._owns(name, captured.objects, warns=not is_global)
+        return Keys(function, name, is_own=is_own)
 
     def _owns(self, name: str, objects: list[Any], *, warns: bool) -> bool:
-        """Register the objects under `name`. Returns False if a function with other objects has that name."""
+        """Register the objects under `name`. Returns False if a function with other objects has that name,
+        or if `CLOSURES_MAX` names are taken."""
         if objects and name not in self._objects:
             if len(self._objects) >= CLOSURES_MAX:
-                raise TypeError(f"this cache has {CLOSURES_MAX} closures without a name: {_ADVICE}")
+                return False
             if warns:
                 message = (
                     "%s uses a %s, which cannot be compared with that of another process: if they differ, %s"
@@ -185,21 +242,21 @@ class FunctionNames:
             self._objects.setdefault(name, objects)
         return list(map(id, self._objects.get(name, ()))) == list(map(id, objects))
 
-    def key_to_forget(self, call: FunctionCall) -> str:
-        """Return the cache key of a call of a decorated function. Raises TypeError for any other function."""
+    def keys_to_forget(self, call: FunctionCall) -> list[str]:
+        """Return the cache keys of a call of a decorated function. Raises TypeError for other functions."""
         for function, args, keywords in unwrapped(call):
             # A bound method exposes its function's attributes, but its arguments lack `self`.
             if not isinstance(function, MethodType) and hasattr(function, _KEYS):
-                keys: KeyOf = getattr(function, _KEYS)
-                return keys(args, keywords)
+                keys: Keys = getattr(function, _KEYS)
+                return keys.to_forget(args, keywords)
         # The function is not decorated here, but another program may have decorated it.
         function, args, keywords = call
         if qualified_name(function) in self._keyed:
             raise not_cached(function)
         if _is_global(function):
-            return key_of(qualified_name(function), args, keywords)
+            return Keys(function, qualified_name(function)).to_forget(args, keywords)
         if qualified_name(function) in self._first:
-            return key_of(self._derive(function), args, keywords)
+            return self._derive(function).to_forget(args, keywords)
         raise not_cached(function)
 
 

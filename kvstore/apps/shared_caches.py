@@ -251,7 +251,7 @@ class SharedCache(_Shared):
             key: gets the arguments of a call, and returns what identifies the result in their place.
             ttl: overrides the cache's TTL.
             name: replaces the function's name in the keys. Closures and bound methods need it if they differ
-                only in the objects that they use; without it, decorating the second one raises TypeError.
+                only in the objects that they use; without it, the second one runs uncached.
             serializer: overrides the cache's serializer."""
         if function is None:
             return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
@@ -268,7 +268,9 @@ class SharedCache(_Shared):
                 )
                 return codec.dumps(result)
 
-            entry = key_of(args, keywords)
+            if not keys.is_own:
+                return codec.loads(arguments.octets(load(""), "what was loaded"))
+            entry = keys.of(args, keywords)
             stored = self._get_or_load(entry, load, ttl_s)
             with suppress(Outdated):
                 return codec.loads(stored)
@@ -276,12 +278,13 @@ class SharedCache(_Shared):
                 self.delete(entry)
             return codec.loads(arguments.octets(load(entry), "what was loaded"))
 
-        key_of = self._names.give(function, made, key, name)
+        keys = self._names.give(function, made, key, name)
         return made
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Remove a decorated function's result for these arguments: `pages.forget(load_user, "ann")`."""
-        return self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))
+        keys = self._names.keys_to_forget(FunctionCall(cached, args, keywords))
+        return sum(self.delete(key) for key in keys) > 0
 
 
 class AsyncSharedCache(_Shared):
@@ -399,7 +402,9 @@ class AsyncSharedCache(_Shared):
                 result = await function(*args, **keywords)
                 return codec.dumps(result)
 
-            entry = key_of(args, keywords)
+            if not keys.is_own:
+                return codec.loads(arguments.octets(await load(""), "what was loaded"))
+            entry = keys.of(args, keywords)
             stored = await self._get_or_load(entry, load, ttl_s)
             with suppress(Outdated):
                 return codec.loads(stored)
@@ -407,9 +412,10 @@ class AsyncSharedCache(_Shared):
                 await self.delete(entry)
             return codec.loads(arguments.octets(await load(entry), "what was loaded"))
 
-        key_of = self._names.give(function, made, key, name)
+        keys = self._names.give(function, made, key, name)
         return made
 
     async def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Remove a decorated function's result for these arguments."""
-        return await self.delete(self._names.key_to_forget(FunctionCall(cached, args, keywords)))
+        keys = self._names.keys_to_forget(FunctionCall(cached, args, keywords))
+        return any([await self.delete(key) for key in keys])

@@ -161,3 +161,35 @@ def test_a_clear_empties_a_cache_whose_change_the_node_has_not_seen(cluster, kv,
         cluster.advance(1)
     pages.clear()
     assert (pages.get("a"), cluster.ask("GET", "/v1/caches/pages")["capacity"]) == (None, "2MiB")
+
+
+def test_forget_finds_a_result_however_the_call_was_written(cache):
+    results = iter(range(100))
+
+    def price(item, size=1, *, shop="north"):
+        return next(results)
+
+    for cached in (cache.cached(price), cache.cached(price, name="named")):
+        calls = [
+            lambda f=cached: f("tea"),
+            lambda f=cached: f(item="tea"),
+            lambda f=cached: f("tea", size=1),
+            lambda f=cached: f("tea", 1, shop="north"),
+            lambda f=cached: f(shop="north", size=1, item="tea"),
+        ]
+        other = cached("tea", 2)
+        for args, keywords in [(("tea",), {}), ((), {"item": "tea", "size": 1})]:
+            before = [call() for call in calls]
+            assert cache.forget(cached, *args, **keywords)
+            assert min(call() for call in calls) > max(before)
+        assert cached("tea", 2) == other
+
+
+def test_a_default_that_cannot_be_in_a_key_does_not_hinder_forget(cache):
+    results, unset = iter(range(100)), Unhashable()
+    price = cache.cached(lambda item, db=unset: next(results), name="price")
+    assert (price(item="tea"), cache.forget(price, "tea"), price(item="tea")) == (0, True, 1)
+
+
+class Unhashable:
+    __hash__ = None

@@ -255,8 +255,10 @@ def test_a_captured_id_date_or_amount_distinguishes_closures_in_all_programs(clu
 def test_functions_that_differ_only_in_objects_need_names(kv, make, caplog):
     shop, north, south = SharedCache(kv, "shop", replicated=True), make("north"), make("south")
     assert shop.cached(north)("tea") == shop.cached(north)("tea") == north("tea")
-    with pytest.raises(TypeError, match="another function of this cache is also called"):
-        SharedCache(kv, "shop", replicated=True).cached(south)
+    again = [SharedCache(kv, "shop", replicated=True).cached(south) for _ in range(2)]
+    assert [each("tea") for each in again] == [south("tea")] * 2
+    assert caplog.text.count("runs uncached") == 1
+    assert shop.forget(again[0], "tea"), "it drops the result of the first, which it may have outdated"
     assert caplog.text.count("cannot be compared with that of another process") == 1
     named = shop.cached(name="south")(south)
     assert named("tea") == south("tea")
