@@ -15,9 +15,10 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.module_loading import import_string
 
 from kvstore.apps.blocking_limiter import BlockingLimiter
+from kvstore.apps.functions import FunctionCall, unwrapped
 from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import endpoint_of, refusal
-from kvstore.apps.request_limiter import LocalLimit, Options, Origin, RequestLimiter
+from kvstore.apps.request_limiter import LocalLimit, Options, Origin, RequestLimiter, awaited, id_of
 from kvstore.apps.verdict import Verdict
 
 V = TypeVar("V", bound=Callable[..., Any])
@@ -32,7 +33,8 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
     """Return a decorator for views, which may be `async def`: `@limit_django("5/minute")`.
 
     The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.
-    `user` defaults to the name of the logged-in user. `on_refused` returns an `HttpResponse`."""
+    `user` defaults to the name of the logged-in user, else to the id. `on_refused` returns an
+    `HttpResponse`."""
     options.setdefault("user", _logged_in_user)
     limits = RequestLimiter(limiter, is_async=False, **options)
 
@@ -46,6 +48,8 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
     def finish(request: HttpRequest, response: Any, verdict: Verdict) -> Any:
         if _is_authenticated_late(request, response):
             limits.warn_if_needed({"user"}, _origin_of(request), _REST_ADVICE)
+        elif hasattr(request, _WAS_ANONYMOUS) and not hasattr(request, "user"):
+            limits.warn_if_needed({"user"}, _origin_of(request))
         set_fields(response.headers, verdict)
         return response
 
@@ -61,9 +65,9 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
                 return finish(request, await sync_to_async(refuse)(request, verdict), verdict)
             if verdict.delay:
                 await asyncio.sleep(verdict.delay)
-            return finish(request, await view(request, *arguments, **named), verdict)
+            return finish(request, await awaited(view(request, *arguments, **named)), verdict)
 
-        return cast(V, wraps(view)(limited_async if iscoroutinefunction(view) else limited))
+        return cast(V, wraps(view)(limited_async if _is_async(view) else limited))
 
     return decorate
 
@@ -97,10 +101,17 @@ class LimitDjango:
         return self._limited(request)
 
 
+def _is_async(view: Callable[..., Any]) -> bool:
+    """The `dispatch` of an async class-based view is a plain `def` that returns a coroutine."""
+    owners = (call.args[0] for call in unwrapped(FunctionCall(view, (), {})) if call.args)
+    return iscoroutinefunction(view) or any(getattr(each, "view_is_async", False) for each in owners)
+
+
 def _logged_in_user(request: HttpRequest) -> Any:
+    """None if the request is anonymous, and "" if its user cannot be named."""
     user = getattr(request, "user", None)
     if user is not None and user.is_authenticated:
-        return user.get_username()
+        return getattr(user, "get_username", str)() or id_of(user)
     setattr(request, _WAS_ANONYMOUS, True)
     return None
 

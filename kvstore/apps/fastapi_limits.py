@@ -1,10 +1,14 @@
 """Rate limits as a FastAPI dependency, which sees the user that other dependencies have authenticated."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack
+from functools import lru_cache
 from inspect import Parameter, Signature, signature
-from typing import Any
+from typing import Any, Final
 
 from fastapi import Depends, HTTPException, Response, params
+from fastapi.dependencies.utils import get_dependant, solve_dependencies
+from fastapi.exceptions import RequestValidationError, WebSocketRequestValidationError
 from fastapi.requests import HTTPConnection
 
 from kvstore.apps.asgi import origin_of
@@ -14,6 +18,9 @@ from kvstore.apps.request_limiter import LocalLimit, RequestLimiter
 from kvstore.apps.verdict import Verdict
 
 Dependency = Callable[..., Any] | params.Depends | None
+
+ROUTES_MAX: Final = 4096
+"""For how many routes the analysis of the dependencies is kept."""
 
 
 class LimitExceeded(HTTPException):
@@ -29,7 +36,7 @@ class _Dependency(params.Depends):
 
     __hash__ = object.__hash__
 
-    def __init__(self, function: Callable[..., Awaitable[Verdict]], parameters: list[Parameter]) -> None:
+    def __init__(self, function: Callable[..., Awaitable[Any]], parameters: list[Parameter]) -> None:
         super().__init__(self)
         self._function = function
         self.__signature__ = Signature(parameters)  # FastAPI finds the dependencies of a function here
@@ -37,7 +44,7 @@ class _Dependency(params.Depends):
     def __eq__(self, other: object) -> bool:
         return self is other
 
-    async def __call__(self, **arguments: Any) -> Verdict:
+    async def __call__(self, **arguments: Any) -> Any:
         return await self._function(**arguments)
 
 
@@ -56,7 +63,9 @@ def limit_fastapi(
         @app.get("/report", dependencies=[Depends(limit_fastapi(limiter, user=current_user))])
 
     The arguments are those of `RequestLimiter`, but `user`, `tier`, `key` and `cost` are dependencies. A
-    function with one bare parameter, like `lambda request: …`, gets the request instead."""
+    function with one bare parameter, like `lambda request: …`, gets the request instead. With `skip`, the
+    dependencies run apart from those of the route, and only for requests that are not skipped."""
+    skip = skip if isinstance(skip, str) else list(skip)
     given = {"user": user, "tier": tier, "key": key, "cost": cost}
     functions: dict[str, Any] = {
         name: each.dependency if isinstance(each, params.Depends) else each for name, each in given.items()
@@ -80,7 +89,40 @@ def limit_fastapi(
         for name, each in given.items()
         if isinstance(each, params.Depends) or (callable(each) and not _takes_request(each))
     ]
-    return _Dependency(limited, [*fixed, *dependencies])
+    whole = _Dependency(limited, [*fixed, *dependencies])
+    if not (skip and dependencies):
+        return whole
+
+    async def unless_skipped(request: HTTPConnection, response: Response) -> Any:
+        if limits.is_skipped(origin_of(request.scope)):
+            return await limited(request, response)
+        return await _solved(whole, request, response)
+
+    return _Dependency(unless_skipped, fixed)
+
+
+async def _solved(dependency: _Dependency, request: Any, response: Response) -> Any:
+    """Run a dependency with those that it needs. FastAPI has no public way to do that on a condition: it runs
+    all that a signature names, so one that answers 401 would also reject a probe."""
+    route = request.scope["route"]
+    async with AsyncExitStack() as stack:
+        solved = await solve_dependencies(
+            request=request,
+            dependant=_dependant(dependency, route.path_format),
+            response=response,
+            dependency_overrides_provider=request.app,
+            async_exit_stack=stack,
+            embed_body_fields=False,
+        )
+        if solved.errors:
+            is_http = request.scope["type"] == "http"
+            raise (RequestValidationError if is_http else WebSocketRequestValidationError)(solved.errors)
+        return await dependency(**solved.values)
+
+
+@lru_cache(ROUTES_MAX)
+def _dependant(dependency: _Dependency, path: str) -> Any:
+    return get_dependant(path=path, call=dependency)
 
 
 def _takes_request(function: Callable[..., Any]) -> bool:

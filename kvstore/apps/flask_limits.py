@@ -11,7 +11,7 @@ from flask import Response, after_this_request, current_app, request
 from kvstore.apps.blocking_limiter import BlockingLimiter
 from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import refusal
-from kvstore.apps.request_limiter import LocalLimit, Options, RequestLimiter
+from kvstore.apps.request_limiter import LocalLimit, Options, RequestLimiter, id_of
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.wsgi import origin_of
 
@@ -45,7 +45,7 @@ def limit_flask(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options
         def limited(*arguments: Any, **named: Any) -> Any:
             origin = origin_of(request.environ)
             verdict = limits.admit(request, origin)
-            if not has_user and not hasattr(current_app, "login_manager"):
+            if not (has_user or hasattr(current_app, "login_manager") or limits.is_skipped(origin)):
                 limits.warn_if_needed({"user"}, origin)
 
             @after_this_request
@@ -65,4 +65,6 @@ def _logged_in_user(request: object) -> Any:
         return None
     from flask_login import current_user  # late, because it is optional
 
-    return current_user.get_id()
+    if (name := current_user.get_id()) not in (None, ""):
+        return name
+    return id_of(current_user) if current_user.is_authenticated else None

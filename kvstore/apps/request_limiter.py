@@ -28,6 +28,7 @@ LocalLimit = Limiter | str
 """A limiter of this process, or its rate, like "100/minute"."""
 
 _FREE: Final = Verdict(True)
+_UNNAMED: Final = "it has no name: pass a function as `user` that returns a name, an id, or None if anonymous"
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +112,7 @@ class RequestLimiter:
 
     def check(self, request: object, origin: Origin) -> Verdict:
         """Like `admit`, but the caller must wait for the delay."""
-        if self._requests.is_skipped(origin.endpoint):
+        if self.is_skipped(origin):
             return _FREE
         facts = self._facts({name: function(request) for name, function in self._functions.items()}, origin)
         try:
@@ -124,7 +125,7 @@ class RequestLimiter:
 
     async def admit_async(self, request: object, origin: Origin, known: Mapping[str, Any] = {}) -> Verdict:
         """`admit` on asyncio. `known` has the results of the functions that the framework has called."""
-        if self._requests.is_skipped(origin.endpoint):
+        if self.is_skipped(origin):
             return _FREE
         found = dict(known)
         for name, function in self._functions.items():
@@ -138,6 +139,9 @@ class RequestLimiter:
         if verdict.allowed and verdict.delay:
             await asyncio.sleep(verdict.delay)
         return verdict
+
+    def is_skipped(self, origin: Origin) -> bool:
+        return self._requests.is_skipped(origin.endpoint)
 
     def warn_if_needed(self, unknown: Set[str], origin: Origin, advice: str = "") -> None:
         """Log once for each of the `unknown` identities, like "user", that a policy of the endpoint needs."""
@@ -158,6 +162,8 @@ class RequestLimiter:
     def _facts(self, found: dict[str, Any], origin: Origin) -> dict[str, Any]:
         """The arguments of a check."""
         facts = {name: each if name == "cost" else _text(each, name) for name, each in found.items()}
+        if facts.get("user") == "":
+            self.warn_if_needed({"user"}, origin, _UNNAMED)
         ip = self._requests.address_of(origin.peer, origin.forwarded_for)
         return {"user": None, **self._fixed, **facts, "ip": ip, "endpoint": origin.endpoint}
 
@@ -170,6 +176,12 @@ class RequestLimiter:
         sender = caller(facts["user"], facts.get("key"), facts["ip"])
         name = subject_of("user", sender) or subject_of("key", sender) or subject_of("ip", sender)
         return self._limiter.check(name or "", cost)
+
+
+def id_of(user: object) -> str:
+    """The id of a framework's authenticated user that has no name, or "" if it has no id either."""
+    ids = (getattr(user, name, None) for name in ("pk", "id"))
+    return next((str(each) for each in ids if each not in (None, "")), "")
 
 
 async def awaited(result: Any) -> Any:

@@ -34,6 +34,8 @@ from django.core.management import call_command
 from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views import View
 from kvstore.apps import Limiter, limit_django
 
 def plain(request):
@@ -45,9 +47,15 @@ async def awaited(request):
 def refuse(request, verdict):
     return HttpResponse(f"not now, {request.user}")
 
+@method_decorator(limit_django("1/hour"), name="dispatch")
+class Awaited(View):
+    async def get(self, request):
+        return HttpResponse("hello")
+
 limiter = Limiter("1/hour")
 urlpatterns = [
     path("all", plain),
+    path("view/class", Awaited.as_view()),
     path("view/plain", limit_django("1/hour")(plain)),
     path("view/awaited", limit_django("1/hour")(awaited)),
 ]
@@ -60,7 +68,7 @@ for kind, wait in ((Client, lambda each: each), (AsyncClient, lambda each: async
     ann, bob = kind(), kind()
     for name, client in (("ann", ann), ("bob", bob)):
         client.force_login(User.objects.create(username=f"{name} {kind.__name__}"))
-    for target in ("/view/plain", "/view/awaited", "/all"):
+    for target in ("/view/plain", "/view/awaited", "/view/class", "/all"):
         answers = [wait(client.get(target)) for client in (ann, bob, ann)]
         assert [each.status_code for each in answers] == [200, 200, 429], (kind, target)
         assert "RateLimit" in answers[0] and "Retry-After" in answers[2]
@@ -109,7 +117,8 @@ from kvstore.client import Client
 
 class Token(BaseAuthentication):
     def authenticate(self, request):
-        return User(username=request.GET["token"]), None
+        token = request.GET["token"]
+        return User(pk=token) if "/function" in token else User(username=token), None
 
 limited = limit_django(Limiter(Client(*sys.argv[1:])))
 
@@ -139,7 +148,7 @@ for target, last in (("/method", 429), ("/function", 429), ("/around", 200)):
 
 
 @pytest.mark.slow
-def test_rest_frameworks_user_is_counted_inside_its_view_and_missed_with_a_warning_outside():
+def test_rest_frameworks_user_is_counted_by_name_or_id_inside_its_view_and_missed_with_a_warning_outside():
     with LiveCluster(1) as cluster:
         cluster.put_policy("api", {"by": "user", "rate": "1/hour"})
         command = [sys.executable, "-c", REST_PROJECT, *cluster.endpoints]

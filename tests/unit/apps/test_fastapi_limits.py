@@ -1,7 +1,7 @@
 """The dependency for FastAPI."""
 
 import pytest
-from fastapi import Depends, FastAPI, Header
+from fastapi import Depends, FastAPI, Header, HTTPException
 from fastapi.responses import PlainTextResponse
 
 from kvstore.apps import AsyncLimiter, LimitASGI, LimitExceeded, limit_fastapi
@@ -78,12 +78,38 @@ async def test_stacked_limits_report_the_tightest(rates):
     assert [headers[b"ratelimit-policy"] for _, headers, _ in answers] == [b'"local";q=2;w=3600'] * 3
 
 
-async def test_a_policy_by_user_without_a_user_is_logged_once(caplog):
+@pytest.mark.parametrize("user", [None, lambda request: ""])
+async def test_a_policy_by_user_without_a_user_is_logged_once(caplog, user):
     with LiveCluster(1) as cluster:
         cluster.put_policy("api", {"by": "user", "rate": "3/hour"})
         async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
-            app = app_with(limit_fastapi(limiter))
+            app = app_with(limit_fastapi(limiter, user=user))
             while not limiter.has_policies:
                 await get(app, "ann")
             await get(app, "ann")
     assert caplog.text.count("api needs the user") == 1
+
+
+async def test_a_skipped_endpoint_runs_no_dependency_of_the_limit():
+    seen = []
+
+    def tenant(name: str, user=Depends(current_user)):  # noqa: B008
+        seen.append(name)
+        if user == "nobody":
+            raise HTTPException(401)
+        yield f"{name}/{user}"
+
+    def app_skipping(path):
+        app = FastAPI(dependencies=[limit_fastapi("1/hour", user=tenant, skip=[path])])
+        app.get("/{name}")(lambda name: "hello")
+        return app
+
+    assert ((await get(app_skipping("/x"), "nobody"))[0], seen) == (200, [])
+    app = app_skipping("/livez")
+    answers = [await get(app, user) for user in ("nobody", "ann", "bob", "ann")]
+    assert ([status for status, _, _ in answers], set(seen)) == ([401, 200, 200, 429], {"x"})
+    assert b"ratelimit" in answers[1][1]
+    app.dependency_overrides[current_user] = lambda: "eve"
+    assert (await get(app, "ann"))[0] == 200
+    app.dependency_overrides[current_user] = lambda missing: "eve"
+    assert (await get(app, "ann"))[0] == 422
