@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -28,6 +27,7 @@ from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
+from kvstore.clock import now_s
 from kvstore.errors import KvError
 from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
@@ -115,7 +115,7 @@ class BlockingLimiter:
 
     def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
         with self._lock:
-            if not self._limits.contact.may_ask(time.monotonic()):
+            if not self._limits.contact.may_ask(now_s()):
                 return self._limits.decide_in_outage(kind, cost)
             prefetch_calls = self._limits.prefetch_calls(kind)
         for held, call in prefetch_calls:
@@ -140,8 +140,8 @@ class BlockingLimiter:
 
     def _wait_for_policies(self) -> None:
         """Wait for the policies, until at most `SILENCE_S` after the first check."""
-        self._wait_until = self._wait_until or time.monotonic() + SILENCE_S
-        self._has_policies.wait(max(0.0, self._wait_until - time.monotonic()))
+        self._wait_until = self._wait_until or now_s() + SILENCE_S
+        self._has_policies.wait(max(0.0, self._wait_until - now_s()))
 
     def _prefetch(self, held: Prefetch, call: ApiCall[Mapping[str, Any]]) -> None:
         answer: Mapping[str, Any] = {}

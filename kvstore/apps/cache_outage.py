@@ -4,13 +4,13 @@ store, and reads are misses. With "closed" the errors are raised."""
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.apps.contact import Contact
 from kvstore.client.plan import is_session_unknown
+from kvstore.clock import now_s
 from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class CacheOutage:
         self._contact: Contact = kv._driver.attached.setdefault((CacheOutage, name), Contact())
 
     def may_read(self) -> bool:
-        return not self._is_open or self._contact.may_ask(time.monotonic())
+        return not self._is_open or self._contact.may_ask(now_s())
 
     def may_fill(self) -> bool:
         """Return whether to store a loaded value. With "open", it is not stored after a failed request,
@@ -43,7 +43,7 @@ class CacheOutage:
         if not self._is_open:
             yield None
             return
-        contact, asked_at = self._contact, time.monotonic()
+        contact, asked_at = self._contact, now_s()
         try:
             yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
         except KvError as error:
@@ -53,7 +53,7 @@ class CacheOutage:
                 raise
             if contact.is_healthy:
                 log.warning("the cache %s is bypassed until the store answers: %s", self._name, error)
-            contact.failed(asked_at, time.monotonic())
+            contact.failed(asked_at, now_s())
         else:
             self._answered()
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from kvstore.apps.verdict import Verdict
+from kvstore.clock import now_s
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.units import period_ms_of
 
@@ -38,7 +39,7 @@ class Queues:
         subject = os.getpid(), subject  # a forked child has none of its parent's waiters
         if subject in self._locks or not (verdict := check()).allowed:
             lock = self._locks.setdefault(subject, threading.Lock())
-            if not lock.acquire(timeout=min(threading.TIMEOUT_MAX, max(0.0, deadline - time.monotonic()))):
+            if not lock.acquire(timeout=min(threading.TIMEOUT_MAX, max(0.0, deadline - now_s()))):
                 raise RateLimited(_LATE)
             try:
                 while not (verdict := check()).allowed:
@@ -68,7 +69,7 @@ class AsyncQueues:
         if subject in self._locks or not (verdict := await check()).allowed:
             lock = self._locks.setdefault(subject, asyncio.Lock())
             try:
-                async with asyncio.timeout(None if deadline == math.inf else deadline - time.monotonic()):
+                async with asyncio.timeout(None if deadline == math.inf else deadline - now_s()):
                     await lock.acquire()
             except TimeoutError:
                 raise RateLimited(_LATE) from None
@@ -91,11 +92,11 @@ def _deadline(timeout: object) -> float:
         timeout = timeout_ms / 1000
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise InvalidArgument(f'timeout must be seconds from 0 on, or like "30s", got {timeout!r:.80}')
-    return time.monotonic() + timeout
+    return now_s() + timeout
 
 
 def _pause_s(verdict: Verdict, deadline: float) -> float:
     """Return the seconds to sleep before the next check. Raises RateLimited if waiting cannot help."""
-    if verdict.is_blocked or time.monotonic() + verdict.retry_after > deadline:
+    if verdict.is_blocked or now_s() + verdict.retry_after > deadline:
         raise RateLimited(verdict.problem()["detail"], retry_after=verdict.retry_after)
     return min(PAUSE_S_MAX, max(0.001, verdict.retry_after))

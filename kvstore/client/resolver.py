@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import socket
 import threading
-import time
 from concurrent.futures import Future
 from typing import Any
+
+from kvstore.clock import now_s
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""
@@ -45,9 +46,9 @@ class _LookUp:
         except UnicodeError:
             self.answer.set_exception(OSError("no name that can be looked up"))
         else:
-            self._done_at = time.monotonic()
+            self._done_at = now_s()
             self.answer.set_result(found)
 
     def is_old(self) -> bool:
         """Whether the look-up must be repeated: it has failed, or its result is older than `AGE_S_MAX`."""
-        return self.answer.done() and time.monotonic() - self._done_at > AGE_S_MAX
+        return self.answer.done() and now_s() - self._done_at > AGE_S_MAX

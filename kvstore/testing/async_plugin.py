@@ -3,8 +3,9 @@ pytest-asyncio is in use."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -18,9 +19,21 @@ fixture = sys.modules.get("pytest_asyncio", pytest).fixture
 
 
 @fixture  # type: ignore[untyped-decorator]
-async def async_kv(kv_node: Cluster) -> AsyncIterator[AsyncClient]:
+async def async_kv(_kv_async_client: AsyncClient) -> AsyncIterator[AsyncClient]:
     """An AsyncClient of the same node as `kv`."""
+    yield _kv_async_client
+    if _kv_async_client._driver.loop in (None, asyncio.get_running_loop()):
+        await _kv_async_client.close()
+
+
+@pytest.fixture
+def _kv_async_client(kv_node: Cluster) -> Iterator[AsyncClient]:
+    """A test may run in another event loop than its fixtures, such as that of the session. The client then
+    belongs to the test's loop, and must be closed there."""
     from kvstore.client import AsyncClient
 
-    async with AsyncClient(*kv_node.endpoints) as client:
-        yield client
+    client = AsyncClient(*kv_node.endpoints)
+    yield client
+    loop = client._driver.loop
+    if not client.is_closed and loop is not None and not loop.is_closed():
+        loop.run_until_complete(client.close())

@@ -13,6 +13,7 @@ from typing import Final
 
 from kvstore.cli.cluster.init import cluster_yaml
 from kvstore.client import Client
+from kvstore.clock import now_s
 from kvstore.config.addresses import split_address
 from kvstore.errors import KvError
 from kvstore.http.single_request import request_once
@@ -54,10 +55,10 @@ class Cluster:
 
     def leader_of(self, key: str | bytes) -> str:
         """Return the node that leads the key's shard. Waits for an election to end."""
-        deadline = time.monotonic() + READY_S_MAX
+        deadline = now_s() + READY_S_MAX
         with Client(*self.endpoints, direct=False) as kv:
             while (leader := kv.explain(key)["leader"]) not in self._pids:
-                if time.monotonic() > deadline:
+                if now_s() > deadline:
                     raise RuntimeError(f"the shard of {key!r:.80} has no leader after {READY_S_MAX:g} s")
                 time.sleep(POLL_S)
         return str(leader)
@@ -110,11 +111,11 @@ class Cluster:
         return list(dict.fromkeys(nodes)) or possible
 
     def _wait_until_ready(self) -> None:
-        deadline = time.monotonic() + READY_S_MAX
+        deadline = now_s() + READY_S_MAX
         for node, pid in self._pids.items():
             while not self._is_ready(self._addresses[node]):
                 is_alive = self._server.is_alive(pid)
-                if not is_alive or time.monotonic() > deadline:
+                if not is_alive or now_s() > deadline:
                     problem = f"is not ready after {READY_S_MAX:g} s" if is_alive else "has ended"
                     log = self.log_of(node).read_text(errors="replace")[-LOG_TAIL_CHARS:]
                     raise RuntimeError(f"node {node} {problem}; its log ends with:\n{log}")

@@ -96,3 +96,31 @@ def test_no_node_outlives_pytest(tmp_path, ending, options):
         os.kill(runner, ending)
         run.communicate()
     until(lambda: not any(map(is_alive, started)))
+
+
+LOOPS = """
+import pytest
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("turn", range(2))
+async def test_in_the_sessions_loop(async_kv, turn):
+    await async_kv.put("a", "1")
+    USED.append(async_kv)
+
+@pytest.mark.asyncio
+async def test_in_its_own_loop(async_kv):
+    await async_kv.put("a", "1")
+    USED.append(async_kv)
+
+USED = []
+
+def test_all_are_closed():
+    assert [each.is_closed for each in USED] == [True] * 3
+"""
+
+
+@pytest.mark.slow
+def test_the_async_client_works_in_the_loop_of_its_test(tmp_path):
+    options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
+    output, _ = start_pytest(tmp_path, LOOPS, *options, "-W", "error").communicate()
+    assert " 4 passed in " in output, output

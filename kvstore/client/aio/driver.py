@@ -61,6 +61,11 @@ class Driver(BaseDriver):
         self._reset()
         self.connections.is_closed = parents.is_closed
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The loop of the first call."""
+        return self._loop
+
     def check_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running loop. Raises RuntimeError if it is not the loop of the first call, to which
         connections and waiting calls belong."""

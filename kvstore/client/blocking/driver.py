@@ -18,6 +18,7 @@ from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import Plan
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
+from kvstore.clock import now_s
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class Latch:
 
 def event(outcome: Reply | Failure | bytes | None = None) -> Event:
     """Return the event for an effect's outcome, with the current time and a new random number."""
-    return Event.of(time.monotonic(), random.random(), outcome)
+    return Event.of(now_s(), random.random(), outcome)
 
 
 class Driver(BaseDriver):
@@ -87,12 +88,12 @@ class Driver(BaseDriver):
     def close(self) -> None:
         """Wait briefly for background threads, end the session and close all connections."""
         self._notice_fork()
-        until = time.monotonic() + BACKGROUND_S_MAX
+        until = now_s() + BACKGROUND_S_MAX
         try:
             for _, bell in self._threads:
                 bell.release()
             for thread, _ in self._threads:
-                thread.join(max(0.0, until - time.monotonic()))
+                thread.join(max(0.0, until - now_s()))
             if not self.pool.is_closed:
                 self.drive(end_session(self.core))
         finally:

@@ -6,7 +6,6 @@ import os
 import select
 import socket
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from kvstore import forks
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
+from kvstore.clock import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.resolver import Resolver
@@ -70,13 +70,13 @@ class Pool:
         self._sockets.clear()
 
     def exchange(self, send: Send) -> Reply | Failure:
-        deadline = time.monotonic() + send.timeout_s
+        deadline = now_s() + send.timeout_s
         connection = self._ask(send, deadline)
         return connection if isinstance(connection, Failure) else self._read(send, connection, deadline)
 
     def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
         """Send a request. Return the status and headers and, if the status is 200, the stream of the body."""
-        deadline = time.monotonic() + opening.timeout_s
+        deadline = now_s() + opening.timeout_s
         connection = self._ask(opening, deadline)
         if isinstance(connection, Failure):
             return connection, None
@@ -132,14 +132,14 @@ class Pool:
 
     def _connect(self, address: str, timeout_s: float) -> _Connection:
         """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
-        deadline = time.monotonic() + timeout_s
+        deadline = now_s() + timeout_s
         host, _, port = address.rpartition(":")
         addresses = self._resolve(host.strip("[]"), int(port), timeout_s)
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
             made = socket.socket(family, kind, protocol)
             try:
-                made.settimeout(max(0.001, (deadline - time.monotonic()) / (len(addresses) - number)))
+                made.settimeout(max(0.001, (deadline - now_s()) / (len(addresses) - number)))
                 made.connect(address_info)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
@@ -166,7 +166,7 @@ class Pool:
             raise TimeoutError("the look-up of its name takes too long") from None
 
     def _take(self, address: str) -> _Connection | None:
-        oldest = time.monotonic() - IDLE_S_MAX
+        oldest = now_s() - IDLE_S_MAX
         while True:
             with self._lock:
                 idle = self._idle.get(address)
@@ -180,7 +180,7 @@ class Pool:
     def _recycle(self, address: str, connection: _Connection) -> None:
         """Return a connection to the pool after a complete response, or close it if it cannot be reused."""
         if not connection.answer.is_last:
-            connection.idle_since = time.monotonic()
+            connection.idle_since = now_s()
             with self._lock:
                 idle = self._idle.setdefault(address, [])
                 if not self.is_closed and len(idle) < IDLE_CONNECTIONS_MAX:
@@ -247,7 +247,7 @@ class _Connection:
 
     def _allow(self, deadline: float) -> None:
         """Set the socket's timeout to the time until the deadline."""
-        self._socket.settimeout(max(MOMENT_S, deadline - time.monotonic()))
+        self._socket.settimeout(max(MOMENT_S, deadline - now_s()))
 
     def close(self) -> None:
         """Close the socket, and wake up any thread that is reading from it."""
@@ -267,7 +267,7 @@ class Stream:
 
     def receive(self, timeout_s: float) -> bytes | Failure:
         """Return some bytes, or b"" at the end. No data is lost on a timeout."""
-        connection, deadline = self._connection, time.monotonic() + timeout_s
+        connection, deadline = self._connection, now_s() + timeout_s
         if connection is None:
             return b""
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from kvstore.client.changes import Change, elected
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
 from kvstore.client.results import Leader
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
+from kvstore.clock import now_s
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
             Compacted: the history after the position is gone, and the watch has `resync=False`.
             Unavailable: no node could be reached in time."""
         left_s = optional_seconds(timeout)
-        deadline = math.inf if left_s is None else time.monotonic() + left_s
+        deadline = math.inf if left_s is None else now_s() + left_s
         while True:
             self._drop_progress()
             if self._closed.is_set():
@@ -119,7 +119,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
                 return event()
             case Sleep():
                 self._close_stream()
-                self._closed.wait(max(0.0, min(self._until, deadline) - time.monotonic()))
+                self._closed.wait(max(0.0, min(self._until, deadline) - now_s()))
                 return self._unless_over(deadline, event())
             case Receive():
                 return self._receive(deadline)
@@ -137,7 +137,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         stream = self._stream
         if stream is None:
             return event(Failure(Fault.LOST, "closed"))
-        outcome = stream.receive(max(0.0, min(self._until, deadline) - time.monotonic()))
+        outcome = stream.receive(max(0.0, min(self._until, deadline) - now_s()))
         if isinstance(outcome, Failure):
             if outcome.fault is Fault.TIMED_OUT:
                 self._unless_over(deadline, event())
@@ -145,7 +145,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         return event(outcome)
 
     def _unless_over(self, deadline: float, happened: Event) -> Event:
-        if deadline < self._until and time.monotonic() >= deadline - 0.001:
+        if deadline < self._until and now_s() >= deadline - 0.001:
             raise _OutOfTime
         return happened
 

@@ -19,8 +19,8 @@ def cluster():
 
 @pytest.fixture
 def clock(monkeypatch):
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(cache_outage, "time", clock)
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(cache_outage, "now_s", lambda: clock.now)
     return clock
 
 

@@ -581,7 +581,8 @@ def test_a_run_that_never_succeeds_ends_at_its_deadline(kv: Client, monkeypatch:
         t.put("a", "0")  # type: ignore[attr-defined]
         go_on(10.0)
 
-    monkeypatch.setattr(txn, "time", SimpleNamespace(monotonic=lambda: now, sleep=go_on))
+    monkeypatch.setattr(txn, "time", SimpleNamespace(sleep=go_on))
+    monkeypatch.setattr(txn, "now_s", lambda: now)
     with pytest.raises(Conflict) as caught:
         kv.transact(overtaken, timeout=35.0)
     assert now < 35.0
