@@ -19,6 +19,8 @@ ENVIRONMENT_PREFIX = "KVSTORE_"
 _PATHS = (*SINGLE_VALUES, "browser_hosts", *(path for path, _, _ in describe_settings()))
 SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
+MAY_BE_EMPTY = ("nodes.resp", "nodes.etcd", "nodes.bind", "tls.client", "tls.client.ca", "tls.peer")
+"""Besides whole sections, the settings that count as left out if they have no value."""
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
 _OPTIONS = ("config", "join", "node", "data", "client", "peer", "bind", "zone", "weight", "log_level")
 """Options of kvstored that may be mistaken for variables. `host` and `token` are left out, because client
@@ -54,6 +56,7 @@ def parse_config(
     variables, unused = _apply_environment(tree, environment or {}, file)
     word = tree.pop("shards") if isinstance(tree.get("shards"), str) else None
     config: Config = conversion.convert(tree, Config, file)
+    conversion.check_values(tree, MAY_BE_EMPTY, file)
     config = _with_default_hosts(
         msgspec.structs.replace(config, file=file, variables=variables, unused=unused)
     )

@@ -17,15 +17,16 @@ class Expected(Enum):
 
     SETTING = auto()
     """A number or a boolean: `yes` is true, and `0100` is a hundred."""
+    LIMIT = auto()
+    """Like `SETTING`, but null lifts a limit, so it must be spelled out and not left blank."""
     TEXT = auto()
     """Text, even if it looks like a number or a boolean."""
     ANY = auto()
-    """Arbitrary data that is passed through. An ambiguous spelling gets a warning."""
+    """Arbitrary data that is passed through."""
     EQUAL = auto()
-    """Text, a number or a boolean that is compared for equality. An ambiguous spelling is an error, except
-    that `yes`, `on` and `off` only get a warning."""
+    """Text, a number or a boolean that is compared for equality."""
     ORDERED = auto()
-    """Text or a number that is compared by order. A leading zero is refused."""
+    """Text or a number that is compared by order."""
 
 
 Schema = Expected | Mapping[str, "Schema"]
@@ -64,7 +65,8 @@ def _schema_of(kind: inspect.Type) -> Schema:
 def intended_value(
     text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
 ) -> tuple[Any, bool]:
-    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether `text` is ambiguous.
+    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether it needs a warning.
+    It does if it may mean something else, and if release 0.2, which followed YAML 1.1, acted on `value`.
 
     `words` holds `YES` and `OFF` if they occur in the file. `is_among_text` is True in a list that has
     strings."""
@@ -73,17 +75,18 @@ def intended_value(
         return value, False
     if expected is Expected.TEXT:
         return text, False
-    if expected is Expected.SETTING:
-        return int(text.replace("_", "")) if has_zero else value, False
+    decimal = int(text.replace("_", "")) if has_zero else value
+    if expected in (Expected.SETTING, Expected.LIMIT):
+        return decimal, decimal != value
     if text == str(value) or _THOUSANDS.fullmatch(text):
         return value, False
     is_code = ":" in text or (text in _CODES and _CODES[text] not in words)
     if expected is Expected.ANY:
         return text if is_code or has_zero else value, True
     if expected is Expected.ORDERED:
-        return text if is_code or is_boolean else value, has_zero
+        return text if is_code or is_boolean else decimal, has_zero or ":" in text
     # Keep `01067` as text: it is surely a postal code or the like, not octal for 567. `07` is the same in
-    # octal and decimal and may well mean 7, as for a month, so it stays a number and is ambiguous.
-    if is_code or is_among_text or (has_zero and int(text.replace("_", "")) != value):
-        return text, False
+    # octal and decimal and may well mean 7, as for a month, so it stays a number.
+    if is_code or is_among_text or decimal != value:
+        return text, not (is_boolean and is_among_text)
     return value, True

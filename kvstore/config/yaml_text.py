@@ -169,7 +169,7 @@ class _Builder:
             for each, value in zip(node.value, values, strict=True):
                 if type(value) is int:
                     problem = f'{value} is a number among codes with leading zeros: write "{value}"'
-                    raise ConfigError(self._file, path, f"{_position(each.start_mark)}: {problem}")
+                    self._warn(str(self._error(each, path, problem)))
         return self._container(node, values, parts)
 
     def _mapping(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
@@ -230,29 +230,29 @@ class _Builder:
         try:
             value = self._constructor.yaml_constructors[node.tag](self._constructor, node)
             if value is None:
-                return None
+                return self._null(node, expected, path)
             str(value)  # raises ValueError for an integer with thousands of digits
-            value, is_ambiguous = intended_value(
+            meant, is_ambiguous = intended_value(
                 text, value, expected, self._words, is_among_text=is_among_text
             )
         except (ValueError, LookupError, OverflowError):
             self._refuse(node, f"{shown(text)} is no {node.tag.removeprefix(_TAG)}: put text in quotes")
-        if isinstance(value, float) and not math.isfinite(value):
+        if isinstance(meant, float) and not math.isfinite(meant):
             line = node.start_mark.line + 1
             raise ConfigError(self._file, path, f"expected a finite number, found {value} in line {line}")
         if is_ambiguous:
-            self._ambiguous(node, value, expected, path)
-        return value
+            other = text if meant == value else value
+            problem = f"{text} is read as {json.dumps(meant)}: write it like that, or {json.dumps(other)}"
+            self._warn(str(self._error(node, path, f"{problem} if you mean that")))
+        return meant
 
-    def _ambiguous(self, node: yaml.Node, value: Any, expected: Expected, path: str) -> None:
-        text, position = node.value, _position(node.start_mark)
-        # `no` is an error and not a warning, because it is also the code of Norway and of Norwegian.
-        if expected is Expected.ANY or (isinstance(value, bool) and text.lower() != "no"):
-            problem = f"{text} is read as {json.dumps(value)}: put text in quotes, or write it like that"
-            self._warn(str(ConfigError(self._file, path, f"{position}: {problem}")))
-            return
-        other = int(text) if _CODE.fullmatch(text) else json.dumps(value)
-        raise ConfigError(self._file, path, f'{position}: {text} is ambiguous: write "{text}" or {other}')
+    def _null(self, node: yaml.Node, expected: Expected, path: str) -> Any:
+        if expected is Expected.LIMIT and not node.value:
+            raise self._error(node, path, "has no value: give it a number, or none for no limit")
+        return None
+
+    def _error(self, node: yaml.Node, path: str, problem: str) -> ConfigError:
+        return ConfigError(self._file, path, f"{_position(node.start_mark)}: {problem}")
 
     def _refuse(self, node: yaml.Node, problem: str) -> NoReturn:
         raise ConfigError(self._file, "", f"expected YAML: {_position(node.start_mark)}: {problem}") from None

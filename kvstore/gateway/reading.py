@@ -26,6 +26,14 @@ _TEXTS: Final = (
 )
 SETTABLE: Final = {path.replace(".", "_"): path for path in (*_TEXTS, *_LISTS, "routes")}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
+MAY_BE_EMPTY: Final = (
+    *("listen", "admin", "tls", "store", "store_token", "policies_file", "trusted_proxies", "auth", "jwt"),
+    *("cors", "backends", "routes", "pages", "store_tls", "store_tls.certificate", "store_tls.key"),
+    *("backends.*.health", "backends.*.tls", "backends.*.tls.certificate", "backends.*.tls.key"),
+    *("routes.idempotency", "routes.request_headers", "routes.response_headers"),
+    "pages.*.sections.*.fallback.**",
+)
+"""The settings that may have no value. List none whose default admits more callers than a value would."""
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 
 
@@ -35,7 +43,8 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
     tree = None if content is None else read_yaml(content, file, schema_of(Settings), warnings.append)
     if not isinstance(tree, dict | None):
         raise ConfigError(file, "", f"expected a mapping with backends and routes, found {shown(tree)}")
-    tree = {name: value for name, value in (tree or {}).items() if not _is_left_empty(name, value)}
+    written = tree or {}
+    tree = {name: value for name, value in written.items() if not _is_left_empty(name, value)}
     if isinstance(tree.get("store_tls"), str):  # a plain path names the CA, like `tls=` of the Python client
         tree["store_tls"] = {"ca": tree["store_tls"]}
     passport_keys = ""
@@ -60,6 +69,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         file=file,
         passport_keys=passport_keys,
     )
+    conversion.check_values(written | tree, MAY_BE_EMPTY, file)
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))

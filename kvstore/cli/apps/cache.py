@@ -25,13 +25,16 @@ cache = LazyGroup("cache", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.cache.definition import document_of, parse_definition
-    from kvstore.documents import check_name
+    from kvstore.cache.definition import MAY_BE_EMPTY, document_of, parse_definition
+    from kvstore.documents import check_name, check_values
     from kvstore.errors import InvalidArgument
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected caches by name")
-    return {check_name(name): document_of(parse_definition(each, f"{name}.")) for name, each in tree.items()}
+    definitions = {check_name(name): parse_definition(each, f"{name}.") for name, each in tree.items()}
+    for name in definitions:
+        check_values(tree[name], MAY_BE_EMPTY, f"{name}.")
+    return {name: document_of(definition) for name, definition in definitions.items()}
 
 
 _CACHES = Documents("/v1/caches", "cache", "caches", _parse)

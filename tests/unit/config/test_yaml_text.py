@@ -31,28 +31,38 @@ def test_a_value_is_read_by_what_is_expected_in_its_place(expected, text, meant)
 
 
 @pytest.mark.parametrize(
-    ("expected", "text", "message"),
+    ("expected", "text", "meant", "message"),
     [
-        (Expected.EQUAL, "a: no", 'f: a: line 1, column 4: no is ambiguous: write "no" or false'),
         (
             Expected.EQUAL,
-            "a: [1.9, 1.10]",
-            'f: a[1]: line 1, column 10: 1.10 is ambiguous: write "1.10" or 1.1',
+            "no",
+            False,
+            'f: a: line 1, column 4: no is read as false: write it like that, or "no"',
         ),
-        (Expected.EQUAL, "a: 07", 'write "07" or 7'),
-        (Expected.EQUAL, "a: +49", 'write "+49" or 49'),
+        (Expected.EQUAL, "[1.9, 1.10]", [1.9, 1.1], "f: a[1]: line 1, column 10: 1.10 is read as 1.1"),
+        (Expected.EQUAL, "07", 7, 'or "07"'),
+        (Expected.EQUAL, "+49", 49, 'or "+49"'),
+        (Expected.EQUAL, "ON", "ON", 'ON is read as "ON": write it like that, or true'),
+        (Expected.EQUAL, "[NO]", ["NO"], "or false"),
+        (Expected.EQUAL, "12:30", "12:30", "or 750"),
         (
             Expected.EQUAL,
-            "a: [01067, 10115]",
-            '10115 is a number among codes with leading zeros: write "10115"',
+            "[01067, 10115]",
+            ["01067", 10115],
+            "10115 is a number among codes with leading zeros",
         ),
-        (Expected.ORDERED, "a: 010", 'write "010" or 10'),
+        (Expected.ORDERED, "010", 10, "010 is read as 10"),
+        (Expected.SETTING, "010", 10, "010 is read as 10"),
     ],
 )
-def test_an_ambiguous_value_of_a_condition_is_refused_with_both_spellings(expected, text, message):
-    with pytest.raises(ConfigError) as caught:
-        read_yaml(text, "f", expected)
-    assert str(caught.value).endswith(message)
+def test_an_ambiguous_value_gets_a_warning_with_both_spellings(expected, text, meant, message):
+    warnings = []
+    assert repr(read_yaml(f"a: {text}", "f", expected, warnings.append)) == repr({"a": meant})
+    assert message in warnings[-1]
+
+
+def test_a_code_among_text_needs_no_warning():
+    assert read_yaml("[SE, NO]", "f", Expected.EQUAL, pytest.fail) == ["SE", "NO"]
 
 
 @pytest.mark.parametrize(("word", "meant"), [("yes", True), ("Yes", True), ("on", True), ("off", False)])
