@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
@@ -14,12 +13,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, get_args
 from uuid import UUID
 
+from kvstore.apps.attributes import Attributes
 from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.exposures import Exposure as Exposure
 from kvstore.apps.exposures import OnExposure, Reporter
 from kvstore.apps.flag_overrides import overridden, overrides
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Resynced, arguments
+from kvstore.clock import now_s
 from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments import stored
@@ -108,7 +109,7 @@ class _Copy(Generic[E]):
     def is_worth_waiting(self, kv: Client | AsyncClient) -> bool:
         """Return whether a caller that has a fallback should keep waiting for the store. All callers in a
         process share one deadline, so an outage delays only the first ones."""
-        now, routes = time.monotonic(), kv._driver.core.routes
+        now, routes = now_s(), kv._driver.core.routes
         if self._deadline is None:
             self._deadline = now + self._wait_s
         if all(routes.is_suspect(address, now) for address in routes.addresses):
@@ -381,7 +382,8 @@ def _deep_copy(value: Any) -> Any:
 
 def _parse(name: str, value: bytes, revision: int) -> _Running | None:
     try:
-        return _Running(Experiment(name, stored.read(json.loads(value))), revision)
+        definition = stored.read(json.loads(value))
+        return _Running(Experiment(name, definition, convert=Attributes(name).convert), revision)
     except (ValueError, RecursionError, InvalidArgument) as error:
         log.warning("experiment %s cannot be read: %s", name, error)
         return None

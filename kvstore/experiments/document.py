@@ -7,7 +7,7 @@
 or of a plain flag, which has `enabled` and no variants:
 
     enabled: true
-    target: [{plan: {eq: pro}}, {app: {version_ge: "2.10"}}]
+    target: [{plan: {eq: pro}}, {app: {version_ge: "2.10"}, traffic: 5%}]
     force: {on: [ann]}
 
 Errors are `InvalidArgument`s that name the field (see `kvstore.documents`).
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import zip_longest
 from typing import Any, Final
 
 from kvstore.documents import check_fields, field_error, refuse, share_of, shown
@@ -32,6 +33,7 @@ CONDITIONS_MAX: Final = 100
 VALUES_MAX: Final = 10_000
 """The most values in the list of one `in` or `not_in` condition, and the most forced users."""
 NAME_CHARS_MAX: Final = 128
+MAY_BE_EMPTY: Final = ("force", "variants.*.value.**")
 
 
 def parse_definition(document: Any, at: str = "") -> Definition:
@@ -48,9 +50,10 @@ def parse_definition(document: Any, at: str = "") -> Definition:
     is_plain = enabled is not None and "variants" not in given
     variants = PLAIN_FLAG if is_plain else _variants(given.get("variants"), f"{at}variants")
     traffic = _traffic(given.get("traffic"), f"{at}traffic")
-    target, *alternatives = _rules(given.get("target"), f"{at}target")
+    rules, shares = zip(*_rules(given.get("target"), f"{at}target"), strict=True)
+    rule_traffic = shares if any(each is not None for each in shares) else ()
     force = _force(given.get("force"), f"{at}force", variants)
-    return Definition(variants, traffic, target, scheme, tuple(alternatives), force, enabled)
+    return Definition(variants, traffic, rules[0], scheme, rules[1:], force, enabled, rule_traffic)
 
 
 def document_of(definition: Definition) -> dict[str, Any]:
@@ -61,9 +64,12 @@ def document_of(definition: Definition) -> dict[str, Any]:
             name: weight if value == name else {"weight": weight, "value": value}
             for name, weight, value in definition.variants
         }
-    document["traffic"] = f"{definition.traffic * 100 / BUCKETS:g}%"
-    if definition.target:
-        rules = [by_attribute(rule) for rule in definition.rules]
+    document["traffic"] = _percent(definition.traffic)
+    if definition.target or definition.rule_traffic:
+        rules = [
+            {**by_attribute(rule), **({} if traffic is None else {"traffic": _percent(traffic)})}
+            for rule, traffic in zip_longest(definition.rules, definition.rule_traffic)
+        ]
         document["target"] = rules if definition.alternatives else rules[0]
     if definition.force:
         document["force"] = {name: list(users) for name, users in definition.force}
@@ -75,6 +81,10 @@ def by_attribute(rule: Rule) -> dict[str, dict[str, Any]]:
     for attribute, operator, wanted in rule:
         conditions.setdefault(attribute, {})[operator] = wanted
     return conditions
+
+
+def _percent(buckets: int) -> str:
+    return f"{buckets * 100 / BUCKETS:g}%"
 
 
 def _variants(given: Any, at: str) -> tuple[Weighted, ...]:
@@ -125,25 +135,30 @@ def _force(given: Any, at: str, variants: tuple[Weighted, ...]) -> tuple[tuple[s
     return tuple(force)
 
 
-def _rules(given: Any, at: str) -> list[Rule]:
+def _rules(given: Any, at: str) -> list[tuple[Rule, int | None]]:
+    """Each rule with its own traffic, if it has one."""
     if given is None:
-        return [()]
+        return [((), None)]
     if not isinstance(given, list | tuple) or not any(isinstance(each, Mapping) for each in given):
         return [_rule(given, at)]
     rules, count = [], 0
     for number, each in enumerate(given):
         rules.append(_rule(each, f"{at}[{number}]"))
-        count += len(rules[-1])
+        count += len(rules[-1][0]) or 1
         if count > CONDITIONS_MAX:
             refuse(at, f"at most {CONDITIONS_MAX} conditions in all rules together", given)
     return rules
 
 
-def _rule(given: Any, at: str) -> Rule:
-    found = []
+def _rule(given: Any, at: str) -> tuple[Rule, int | None]:
+    found, traffic = [], None
     for attribute, conditions in _mapping(given, at, "attributes with conditions").items():
         _check_name(attribute, at)
         where = f"{at}.{attribute}"
+        # With conditions, `traffic` is an attribute like any other.
+        if attribute == "traffic" and isinstance(conditions, str | int | float):
+            traffic = _traffic(conditions, where)
+            continue
         for operator, written in _mapping(conditions, where, "conditions, like {in: [de, at]}").items():
             check_fields({operator: written}, f"{where}.", tuple(OPERATORS))
             wanted = _wanted(operator, written, f"{where}.{operator}")
@@ -152,7 +167,7 @@ def _rule(given: Any, at: str) -> Rule:
             found.append(Condition(attribute, operator, wanted))
         if len(found) > CONDITIONS_MAX:
             refuse(at, f"at most {CONDITIONS_MAX} conditions", found)
-    return tuple(found)
+    return tuple(found), traffic
 
 
 def _user(given: Any) -> Any:
@@ -169,7 +184,7 @@ def _wanted(operator: str, given: Any, at: str) -> Any:
             if len({isinstance(each, bool) for each in given}) > 1:
                 refuse(at, 'values of one kind (YAML reads no and on as false and true: write "no")', given)
             return list(given)
-        case "starts_with":
+        case "starts_with" | "ends_with":
             is_possible, expected = isinstance(given, str), "text"
         case "lt" | "le" | "gt" | "ge":
             is_possible, expected = _is_plain(given) and not isinstance(given, bool), "text or a number"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, zip_longest
 from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.experiments.buckets import BUCKETS, HASHES
-from kvstore.experiments.targeting import Rule, Target
+from kvstore.experiments.targeting import Convert, Rule, Target
 
 Reason = Literal["split", "traffic", "target", "off", "forced", "match", "no_user", "unknown", "unavailable"]
 
@@ -62,10 +62,19 @@ class Definition(NamedTuple):
     """Names of variants, each with the users who always get it."""
     enabled: bool | None = None
     """Whether the experiment is switched on. None if the document does not say, which also means on."""
+    rule_traffic: tuple[int | None, ...] = ()
+    """For each rule, the traffic that replaces `traffic`, or None. Empty if no rule has its own."""
 
     @property
     def rules(self) -> tuple[Rule, ...]:
         return (self.target, *self.alternatives)
+
+    def by_traffic(self) -> dict[int, list[Rule]]:
+        """The rules by the traffic that applies to them, in the order of the document."""
+        rules: dict[int, list[Rule]] = {}
+        for rule, own in zip_longest(self.rules, self.rule_traffic):
+            rules.setdefault(self.traffic if own is None else own, []).append(rule)
+        return rules
 
     @property
     def is_flag(self) -> bool:
@@ -99,33 +108,33 @@ class Definition(NamedTuple):
 class Experiment:
     """Each variant owns a range of buckets in proportion to its weight, and the traffic share fills each
     range from its start. So raising the traffic adds users without moving any to another variant. Changing
-    the weights does move some."""
+    the weights does move some. A user who meets several rules has the highest of their traffic shares."""
 
     __slots__ = (
         "_bucket_of",
-        "_ends",
         "_forced",
         "_forced_places",
         "_off",
         "_outside",
         "_starts",
         "_taking_part",
-        "_target",
+        "_targets",
         "_untargeted",
-        "_without_user",
     )
 
     def __init__(
-        self, name: str, definition: Definition, encode: Callable[[Any], Any] = lambda value: value
+        self,
+        name: str,
+        definition: Definition,
+        encode: Callable[[Any], Any] = lambda value: value,
+        convert: Convert | None = None,
     ) -> None:
         """`encode` converts each variant's value, once, to the form in which `assign` returns it."""
-        ranges, off, sole = definition.ranges(), definition.off_variant, definition.sole_variant
+        off, sole = definition.off_variant, definition.sole_variant
         values = {each.name: encode(each.value) for each in definition.variants}
         first = next(iter(values.items()))
-        self._starts = [each.start for each in ranges]
-        self._ends = [each.stop for each in ranges]
+        self._starts = [each.start for each in definition.ranges()]
         self._bucket_of = HASHES[definition.hash](name)
-        self._target = Target(*definition.rules)
         self._off = Variant(off.name, encode(off.value), "off") if definition.enabled is False else None
         self._taking_part = [Variant(*each, "split") for each in values.items()]
         self._outside = Variant(*first, "traffic")
@@ -134,20 +143,27 @@ class Experiment:
         # Map users to indexes into `_forced`, not to variants: the garbage collector need not scan a dict of
         # strings and integers.
         self._forced_places = {user: at for at, (_, users) in enumerate(definition.force) for user in users}
-        if sole is not None and definition.traffic == BUCKETS:
-            self._without_user = Variant(sole.name, values[sole.name], "match")
-        else:
-            self._without_user = Variant(*first, "no_user") if definition.traffic else self._outside
+        self._targets: list[tuple[Target, list[int], Variant]] = []
+        """For each traffic share, from the highest: its rules, the ends of the variants' ranges, and the
+        result if no user is given."""
+        for traffic, rules in sorted(definition.by_traffic().items(), reverse=True):
+            if sole is not None and traffic == BUCKETS:
+                without_user = Variant(sole.name, values[sole.name], "match")
+            else:
+                without_user = Variant(*first, "no_user") if traffic else self._outside
+            ends = [each.stop for each in definition._replace(traffic=traffic).ranges()]
+            self._targets.append((Target(*rules, convert=convert), ends, without_user))
 
     def assign(self, user: str | None, attributes: Mapping[str, Any]) -> Variant:
         if self._off is not None:
             return self._off
         if user in self._forced_places:
             return self._forced[self._forced_places[user]]
-        if not self._target.covers(user, attributes):
-            return self._untargeted
-        if user is None:
-            return self._without_user
-        bucket = self._bucket_of(user)
-        place = bisect_right(self._starts, bucket) - 1
-        return self._taking_part[place] if bucket < self._ends[place] else self._outside
+        for target, ends, without_user in self._targets:
+            if target.covers(user, attributes):
+                if user is None:
+                    return without_user
+                bucket = self._bucket_of(user)
+                place = bisect_right(self._starts, bucket) - 1
+                return self._taking_part[place] if bucket < ends[place] else self._outside
+        return self._untargeted

@@ -6,15 +6,18 @@ its users keep their variants. It can always be switched off, so it is checked o
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from typing import Any, Final
 
 from kvstore.documents import field_error, refuse, shown
 from kvstore.experiments.buckets import BUCKETS
 from kvstore.experiments.document import by_attribute
 from kvstore.experiments.experiment import Definition
-from kvstore.experiments.targeting import OPERATORS, ORDERS, VERSIONS, Rule
+from kvstore.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERSIONS, Rule
 
 _PERCENT: Final = BUCKETS // 100
+_LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
 
 
 def validate_definition(definition: Definition, at: str = "") -> None:
@@ -22,15 +25,41 @@ def validate_definition(definition: Definition, at: str = "") -> None:
     errors."""
     if definition.enabled is False:
         return
-    _check_shares(definition, at)
+    for traffic in definition.by_traffic():
+        is_own = traffic in definition.rule_traffic
+        owner = f"{_place_of(definition, definition.rule_traffic.index(traffic))}." if is_own else ""
+        _check_shares(definition._replace(traffic=traffic), at, f"{at}{owner}traffic")
     for number, rule in enumerate(definition.rules):
-        _check_rule(rule, f"{at}target[{number}]" if definition.alternatives else f"{at}target")
+        _check_rule(rule, at + _place_of(definition, number))
+
+
+def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
+    """Describe the conditions that work, but probably not as intended."""
+    for number, rule in enumerate(definition.rules):
+        for attribute, operator, wanted in rule:
+            where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
+            if wanted == "" and operator in (*AFFIXES, "contains"):
+                yield str(field_error(where, " is empty, so every text meets it"))
+            elif _is_like_a_number(wanted) and (
+                operator in ORDERS or (operator in ("eq", "ne") and "," in wanted)
+            ):
+                problem = f": {shown(wanted)} is text, which no number is compared with"
+                yield str(field_error(where, f"{problem}: write a number like 1200 or 1200.5"))
+
+
+def _is_like_a_number(wanted: Any) -> bool:
+    """Plain digits are text only if they were quoted on purpose, as postal codes are."""
+    return isinstance(wanted, str) and not wanted.isdigit() and bool(_LIKE_A_NUMBER.fullmatch(wanted))
+
+
+def _place_of(definition: Definition, number: int) -> str:
+    return f"target[{number}]" if definition.alternatives else "target"
 
 
 # --- shares ----------------------------------------------------------------------------------------
 
 
-def _check_shares(definition: Definition, at: str) -> None:
+def _check_shares(definition: Definition, at: str, traffic_field: str) -> None:
     if not definition.traffic:
         return
     is_coarse = definition.hash == "fnv1a-mod100"
@@ -38,7 +67,7 @@ def _check_shares(definition: Definition, at: str) -> None:
     shares = _shares(definition)
     if is_coarse and sum(shares) != definition.traffic:
         raise field_error(
-            f"{at}traffic",
+            traffic_field,
             f": fnv1a-mod100 gives each variant whole percents, so {sum(shares) / _PERCENT:g}% would take "
             f"part instead of {definition.traffic / _PERCENT:g}%: {_remedy(definition)}",
         )
@@ -98,10 +127,10 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
         return _is_met_by_any(conditions, [conditions["eq"]] if "eq" in conditions else conditions["in"])
     bounds = {operator: conditions[operator] for operator in conditions if operator in ORDERS}
     needs_text = {isinstance(each, str) for each in bounds.values()}
-    if "starts_with" in conditions:
+    if AFFIXES & conditions.keys():
         needs_text.add(True)
     if "contains" in conditions and needs_text:
-        # Comparisons and `starts_with` never match a list. So the value is text, and contains only text.
+        # Comparisons and affixes never match a list. So the value is text, and contains only text.
         if not isinstance(conditions["contains"], str):
             return False
         needs_text.add(True)

@@ -1,4 +1,4 @@
-"""The client of release 0.2, from the git history, follows flags on a node of this release."""
+"""The clients of releases 0.2 and 0.3, from the git history, follow flags on a node of this release."""
 
 import json
 import os
@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.apps import Experiments
 from kvstore.client import Client
-from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.support.live_cluster import LiveCluster
+from tests.support.releases import RELEASES, check_out
 
 OLD_PROGRAM = """
 import json, sys, time
@@ -37,9 +37,11 @@ FORCE = {"old": ["u0", "u1", "u2"], "new": ["u3", "u4", "u5"]}
 
 
 @pytest.fixture(scope="module")
-def both(tmp_path_factory):
+def both(request, tmp_path_factory):
     """Writes the experiment `e`. Returns what the old and the new client then give, and the old exposures."""
-    place = released(SECOND_RELEASE, tmp_path_factory.mktemp("release"))
+    place = check_out(
+        RELEASES[getattr(request, "param", "0.2")], tmp_path_factory.mktemp("release"), "kvstore"
+    )
     with LiveCluster() as cluster, Client(*cluster.endpoints) as kv:
         command = [sys.executable, "-c", OLD_PROGRAM, str(place), cluster.endpoints[0]]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -118,3 +120,30 @@ def test_users_whom_an_old_client_cannot_judge_get_the_off_variant(both, fields,
 def test_a_user_forced_off_is_off_even_if_the_first_variant_is_on(both):
     old, _, _ = both({"variants": {"on": 1, "off": 1}, "force": {"off": ["u0"]}})
     assert set(old) == {("off", "off")}
+
+
+SUFFIX = {"app": {"ends_with": ".10"}}
+OLD, OFF = ("old", "old"), ("off", False)
+
+
+@pytest.mark.parametrize("both", ["0.2", "0.3"], indirect=True)
+@pytest.mark.parametrize(
+    ("document", "off", "is_any_on"),
+    [
+        (SPLIT | {"target": SUFFIX}, OLD, False),
+        (SPLIT | {"target": [SUFFIX, PRO], "force": FORCE}, OLD, True),
+        (SPLIT | {"target": [GERMAN | {"traffic": 0}, PRO | {"traffic": 1}, {"traffic": "30%"}]}, OLD, True),
+        ({"enabled": True, "target": [{"traffic": "30%"}, PRO, SUFFIX]}, OFF, True),
+        ({"enabled": True, "traffic": 0, "target": PRO | {"traffic": "50%"}}, OFF, True),
+        ({"enabled": False, "target": [PRO | {"traffic": 1}, SUFFIX]}, OFF, False),
+        ({"variants": {"on": 1, "off": 1}, "target": [PRO, SUFFIX]}, ("off", "off"), False),
+        ({"variants": {f"v{number}": 1 for number in range(100)}, "target": SUFFIX}, ("v0", "v0"), False),
+    ],
+)
+def test_with_fields_of_level_3_an_old_client_gives_the_right_or_the_off_variant(
+    both, document, off, is_any_on
+):
+    assert set(both({"variants": {"stale": 1}})[0]) == {("stale", "stale")}
+    old, new, _ = both(document)
+    assert all(given in (right, off) for given, right in zip(old, new, strict=True))
+    assert (set(old) != {off}) == is_any_on

@@ -18,7 +18,7 @@ from kvstore.cli.command import pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DEFAULT_TIMEOUT_S, Settings
 from kvstore.cli.keys.kv import value_of
-from kvstore.errors import Conflict, KvError, NotFound
+from kvstore.errors import Conflict, InvalidArgument, KvError, NotFound
 
 if TYPE_CHECKING:
     from kvstore.config.yaml_scalars import Schema
@@ -43,6 +43,9 @@ class Documents(NamedTuple):
     false."""
     ordered: tuple[str, ...] = ()
     """The fields that are mappings in which the order of the keys matters."""
+    check_new: Callable[[str, Document], None] = lambda name, document: None
+    """Raises InvalidArgument for a parsed document that nodes no longer accept. If an earlier release has
+    stored that document, `apply` only warns."""
 
     def add_commands(
         self, group: click.Group, columns: tuple[str, ...], example: str, **remarks: str
@@ -112,6 +115,13 @@ class Documents(NamedTuple):
         rows: list[dict[str, Any]] = []
         with settings.client() as client:
             stored = client.fetch("GET", self.route)[self.kinds]
+            for name, document in wanted.items():
+                try:
+                    self.check_new(name, document)
+                except InvalidArgument as error:
+                    if self._compared(stored.get(name), document)[0] != "same":
+                        raise
+                    output.warn(f"{error}; it is stored already, and keeps running")
             for name, document in wanted.items():
                 change, difference = self._compared(stored.get(name), document)
                 if change != "same" and not is_dry:

@@ -31,28 +31,33 @@ experiment = LazyGroup("experiment", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.documents import check_name
+    from kvstore.documents import check_name, check_values
     from kvstore.errors import InvalidArgument
-    from kvstore.experiments.document import document_of, parse_definition
-    from kvstore.experiments.validation import validate_definition
+    from kvstore.experiments.document import MAY_BE_EMPTY, document_of, parse_definition
+    from kvstore.experiments.validation import likely_mistakes
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")
     definitions = {check_name(name): parse_definition(each, f"{name}.") for name, each in tree.items()}
     for name, definition in definitions.items():
-        validate_definition(definition, f"{name}.")
-        if tree[name].get("traffic", "") is None:
-            output.warn(f"{name}.traffic has no value, so all users take part")
+        check_values(tree[name], MAY_BE_EMPTY, f"{name}.")
+        for mistake in likely_mistakes(definition, f"{name}."):
+            output.warn(mistake)
     return {name: document_of(definition) for name, definition in definitions.items()}
+
+
+def _check_new(name: str, document: Document) -> None:
+    from kvstore.experiments.document import parse_definition
+    from kvstore.experiments.validation import validate_definition
+
+    validate_definition(parse_definition(document), f"{name}.")
 
 
 def _schema() -> Schema:
     from kvstore.config.yaml_scalars import Expected
-    from kvstore.experiments.targeting import ORDERS, VERSIONS
+    from kvstore.experiments.targeting import AFFIXES, ORDERS, VERSIONS
 
-    conditions = dict.fromkeys(("starts_with", *VERSIONS), Expected.TEXT) | dict.fromkeys(
-        ORDERS, Expected.ORDERED
-    )
+    conditions = dict.fromkeys((*AFFIXES, *VERSIONS), Expected.TEXT) | dict.fromkeys(ORDERS, Expected.ORDERED)
     return {
         "variants": {"*": {"value": Expected.ANY}},
         "force": {"*": Expected.TEXT},
@@ -60,7 +65,9 @@ def _schema() -> Schema:
     }
 
 
-_EXPERIMENTS = Documents("/v1/experiments", "experiment", "experiments", _parse, _schema, ("variants",))
+_EXPERIMENTS = Documents(
+    "/v1/experiments", "experiment", "experiments", _parse, _schema, ("variants",), _check_new
+)
 _EXPERIMENTS.add_commands(
     experiment,
     ("enabled", "variants", "traffic", "target", "force"),

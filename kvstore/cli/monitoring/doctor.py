@@ -62,11 +62,13 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
 
 
 def findings_of(client: Client, settings: Settings) -> list[Finding]:
-    from kvstore.cli.monitoring import stored_patterns  # slow to import, and not needed for --help
+    # These are slow to import, and not needed for --help.
+    from kvstore.cli.monitoring import stored_experiments, stored_patterns
 
     before = samples.take(client, settings)
     time.sleep(INTERVAL_S)
-    return [*checks.examine(before, samples.take(client, settings)), stored_patterns.check(client)]
+    findings = checks.examine(before, samples.take(client, settings))
+    return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
 
 
 def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:

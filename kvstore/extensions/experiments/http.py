@@ -31,6 +31,10 @@ _REASONS: Final[dict[Reason, OfrepReason]] = {
 _NO_USER: Final = ("TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
 
 
+_Rule = dict[str, dict[str, Any] | str | float]
+"""Attributes with their conditions, and `traffic` with a share."""
+
+
 class WeightedValue(TypedDict):
     weight: int
     value: NotRequired[Any]
@@ -40,7 +44,7 @@ class Experiment(TypedDict, total=False):
     enabled: Annotated[bool, Meta(description="False switches it off. A plain flag needs only this field.")]
     variants: dict[str, int | WeightedValue]
     traffic: Annotated[str | float, Meta(description='A share, like "20%" or 0.2.')]
-    target: dict[str, dict[str, Any]] | list[dict[str, dict[str, Any]]]
+    target: _Rule | list[_Rule]
     force: Annotated[
         dict[str, list[str | int]], Meta(description="Variants, with users who always get them.")
     ]

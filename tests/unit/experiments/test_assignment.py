@@ -104,7 +104,7 @@ def test_a_user_who_is_not_targeted_gets_the_first_variant():
         ({"eq": "de"}, ["de"], ["fr", None, 1, ["de"]]),
         ({"ne": "de"}, ["fr", None, 1], ["de"]),
         ({"in": ["de", "at"]}, ["at"], ["fr", None, ["at"], {}]),
-        ({"not_in": ["de", "at"]}, ["fr", None, ["at"]], ["at"]),
+        ({"not_in": ["de", "at"]}, ["fr", None, ["fr"]], ["at", ["fr", "at"], {}]),
         ({"in": [1, 2]}, [2, 2.0], ["2", 3]),
         ({"lt": 18}, [17, 17.9], [18, "17", None]),
         ({"le": 18}, [18], [18.1]),

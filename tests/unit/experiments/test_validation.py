@@ -87,7 +87,7 @@ def test_a_target_that_nobody_can_meet_is_refused(target):
         ({"gt": 18, "lt": 19}, 18.5),
         ({"in": ["de", "at"], "ne": "de"}, "at"),
         ({"starts_with": "1", "gt": "15", "lt": "2", "contains": "7"}, "17"),
-        ({"contains": 7, "ne": 7}, [7]),
+        ({"contains": 7, "ne": 8}, [7]),
     ],
 )
 def test_a_target_that_somebody_meets_is_taken(conditions, value):

@@ -40,10 +40,7 @@ def test_eval_reports_what_a_user_gets(run: Run) -> None:
         (b"button: {variants: {a: 1}, traffic: 7}", "button.traffic must be a share"),
         (b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}", "e.traffic: fnv1a-mod100 gives"),
         (b"e: {variants: {a: 1}, target: {user: {lt: 500}}}", "e.target.user.lt must be text"),
-        (
-            b"e:\n variants: {a: 1}\n target: {lang: {ne: no}}",
-            'line 3, column 22: no is ambiguous: write "no"',
-        ),
+        (b"e:\n variants: {a: 1}\n traffic:\n", "e.traffic has no value"),
         (b'e: {"\\e[2J": 1}', "e.\\x1b[2J: no such field"),
         (b"e: {variants: {a: 1}, traffic: " + b"9" * 400 + b"}", "e.traffic must be a share"),
         (b"button", "experiments by name"),
@@ -118,9 +115,16 @@ def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run) -> None:
     assert "experiment second: the experiment has 153 levels" in refused.stderr
 
 
-def test_an_empty_traffic_gets_a_warning(run: Run) -> None:
-    applied = run("experiment", "apply", "-", "--dry-run", stdin=b"e:\n  variants: {a: 1}\n  traffic:\n")
-    assert "e.traffic has no value, so all users take part" in applied.stderr
+@pytest.mark.parametrize(
+    ("condition", "warning"),
+    [("eq: ON", 'ON is read as "ON"'), ("eq: 9.90", "9.90 is read as 9.9"), ("ge: 1,200", "'1,200' is text")],
+)
+def test_a_doubtful_value_is_applied_with_a_warning(run: Run, condition: str, warning: str) -> None:
+    text = f"e:\n variants: {{a: 1}}\n target:\n  total:\n   {condition}\n"
+    applied = run("experiment", "apply", "-", stdin=text.encode())
+    assert applied.exit_code == 0
+    assert "e.target.total" in applied.stderr
+    assert warning in applied.stderr
 
 
 @pytest.mark.parametrize("form", ["table", "json"])

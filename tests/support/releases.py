@@ -1,0 +1,23 @@
+"""The released commits, taken from the git history."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+PROJECT = Path(__file__).resolve().parents[2]
+RELEASES = {"0.1": "2f8004d", "0.2": "e2f4ddf", "0.3": "097fbee5"}
+"""The commit of each release, oldest first."""
+
+
+def check_out(revision: str, place: Path, *paths: str) -> Path:
+    """Write these paths of a commit, or all of it, into the directory `place`."""
+    archive = ["git", "-C", str(PROJECT), "archive", revision, *paths]
+    try:
+        packed = subprocess.run(archive, check=True, capture_output=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and a history that reaches back to {revision}")
+    subprocess.run(["tar", "x", "-C", str(place)], input=packed, check=True)
+    return place
