@@ -1,0 +1,46 @@
+"""The client tests and the documented examples of each release pass with today's package."""
+
+import os
+import shutil
+import subprocess
+import sys
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.released.differences import assert_listed
+from tests.released.selection import select
+from tests.support.releases import PROJECT, RELEASES, check_out
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_tests_and_examples_of_a_release_pass(release, tmp_path_factory):
+    root, *later = (
+        check_out(RELEASES[each], tmp_path_factory.mktemp("release"))
+        for each in list(RELEASES)[list(RELEASES).index(release) :]
+    )
+    arguments = select(root, [*later, PROJECT])
+    assert arguments
+    shutil.rmtree(root / "kvstore")
+    (root / "kvstore").symlink_to(PROJECT / "kvstore")
+    options = ["-m", "", "--tb=short", "--junitxml=report.xml", f"--basetemp={tmp_path_factory.mktemp('t')}"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, *arguments],
+        cwd=root,
+        env=environment | {"PYTHONPATH": str(root)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    endings = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
+    assert done.returncode in endings, done.stdout + done.stderr
+    print(done.stdout.splitlines()[-1])
+    failures = {
+        f"{case.get('classname').removeprefix('tests.')}::{case.get('name')}": problem.text
+        for case in ElementTree.parse(root / "report.xml").iter("testcase")
+        for problem in (*case.iter("failure"), *case.iter("error"))
+    }
+    assert_listed(release, failures, of_tests=True)
