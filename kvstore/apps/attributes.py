@@ -41,7 +41,8 @@ class Attributes:
             value = [plain_value(each) for each in given]
             strange = [each for each in value if not isinstance(each, (*types, type(None)))]
         if strange:
-            _warn_once(self._experiment, condition.attribute, condition.operator, type(strange[0]), types)
+            found = type(strange[0]).__name__
+            _warn_once(self._experiment, condition.attribute, condition.operator, found, types)
         return value
 
 
@@ -66,9 +67,9 @@ def plain_value(given: Any) -> Any:
 
 
 @lru_cache(WARNED_MAX)
-def _warn_once(experiment: str, attribute: str, operator: str, found: type, types: tuple[type, ...]) -> None:
+def _warn_once(experiment: str, attribute: str, operator: str, found: str, types: tuple[type, ...]) -> None:
     wanted = " or ".join(
         name for kind, name in ((str, "text"), (int, "a number or a boolean")) if kind in types
     )
     message = "%s: the condition `%s` on %s compares with %s, but got a value of the type %s"
-    log.warning(message, experiment, operator, attribute, wanted, found.__name__)
+    log.warning(message, experiment, operator, attribute, wanted, found)

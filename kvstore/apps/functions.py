@@ -86,7 +86,7 @@ def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
     if len(defaults) <= DEFAULTS_MAX:
         choices = [each for count in range(len(defaults) + 1) for each in combinations(defaults, count)]
     for omitted in choices:
-        given = inspect.BoundArguments(signature, {n: v for n, v in values.items() if n not in omitted})  # type: ignore[arg-type]
+        given = inspect.BoundArguments(signature, {n: v for n, v in values.items() if n not in omitted})
         args, keywords = given.args, given.kwargs
         yield FunctionCall(call.function, args, keywords)
         for parameter in reversed(list(parameters)[: len(args)]):

@@ -1,0 +1,20 @@
+"""The stored form of an experiment, which the programs of all releases read."""
+
+import msgspec
+
+from kvstore.experiments import stored
+
+DOCUMENT = {"enabled": True, "target": [{"a": {"ends_with": "x"}}, {"b": {"eq": 1}, "traffic": "5%"}]}
+STORED = (
+    b'{"variants":{"off":{"weight":0,"value":false},"on":{"weight":1,"value":true},'
+    b'"$kvstore.definition.3":{"weight":0,"value":{"enabled":true,"traffic":"100%",'
+    b'"target":[{"a":{"ends_with":"x"}},{"b":{"eq":1},"traffic":"5%"}],"hash":"fnv1a"}},'
+    b'"$kvstore.definition":{"weight":0,"value":{"enabled":true,"traffic":"5%",'
+    b'"target":{"b":{"eq":1}},"hash":"fnv1a"}}},'
+    b'"traffic":"5%","target":{"b":{"eq":1}},"hash":"fnv1a"}'
+)
+
+
+def test_an_experiment_of_level_3_is_stored_with_a_form_for_each_level():
+    assert msgspec.json.encode(stored.normalize(DOCUMENT)) == STORED
+    assert stored.as_written(msgspec.json.decode(STORED)) == DOCUMENT | {"traffic": "100%", "hash": "fnv1a"}
