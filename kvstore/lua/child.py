@@ -11,16 +11,13 @@ import resource
 import socket
 import sys
 import threading
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from msgspec import DecodeError, Struct, msgpack
 
-from kvstore.lua.frames import LENGTH_BYTES, Log, Ready, frame
+from kvstore.lua.frames import LENGTH_BYTES, LOG_LINES_MAX, Log, Ready, frame
 from kvstore.lua.sandbox import Sandbox
 from kvstore.redis.lua_messages import Call, Killed, LuaRequest, Resume
-
-_LOG_LINES_MAX: Final = 100
-"""Of one script. Further lines are dropped."""
 
 
 class _Node:
@@ -54,7 +51,7 @@ class _Node:
 
     def log(self, level: int, text: bytes) -> None:
         self.log_count += 1
-        if self.log_count <= _LOG_LINES_MAX:
+        if self.log_count <= LOG_LINES_MAX:
             self.send(Log(level, text))
 
     def kill(self, reason: str) -> NoReturn:

@@ -5,6 +5,8 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 LENGTH_BYTES: Final = 4
+LOG_LINES_MAX: Final = 100
+"""Of one script. Further lines are dropped."""
 _encode: Final = msgpack.Encoder().encode
 
 

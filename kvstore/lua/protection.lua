@@ -23,11 +23,9 @@ local function refusing_stand_ins(write)
   end
 end
 
--- A script must not survive its memory limit by catching the error.
+-- A script must not survive its memory limit by catching the error. Lua adds no place to that error's text.
 local function unless_out_of_memory(is_ok, ...)
-  if not is_ok and type((...)) == "string" and string.find((...), "not enough memory$") then
-    host.out_of_memory()
-  end
+  if not is_ok and (...) == "not enough memory" then host.out_of_memory() end
   return is_ok, ...
 end
 
@@ -97,6 +95,21 @@ setmetatable(globals, {
 
 local resume = coroutine.resume
 function coroutine.resume(...) return unless_out_of_memory(resume(...)) end
+
+local function results_or_error(is_ok, ...)
+  if not is_ok then error((...), 3) end
+  return ...
+end
+
+-- Lua's own `wrap` would add a place to the error of the memory limit.
+function coroutine.wrap(body)
+  local thread = coroutine.create(body)
+  return function(...) return select(1, results_or_error(coroutine.resume(thread, ...))) end
+end
+
+-- `sandbox.py` puts this around some tail calls.
+function globals.__results(...) return ... end
+
 string.dump = nil
 for _, name in ipairs({"coroutine", "math", "string", "table"}) do globals[name] = protect(_G[name]) end
 getmetatable("").__metatable = protect({__index = globals.string})

@@ -107,8 +107,9 @@ local function note_line(problem)
       break
     end
   end
-  if type(problem) ~= "table" then return "ERR " .. tostring(problem) end
-  return as_text(rawget(problem, "err")) or "ERR unknown error"
+  -- In a table, so that no text is taken for the error of the memory limit, which does not come here.
+  if type(problem) ~= "table" then return {"ERR " .. tostring(problem)} end
+  return {as_text(rawget(problem, "err")) or "ERR unknown error"}
 end
 
 -- Returns the encoded reply.
@@ -119,6 +120,7 @@ local function run(compiled, sha, keys, arguments, protocol, seed)
   globals.KEYS, globals.ARGV = nil, nil
   protection.clean()
   if is_ok then return resp.encode(result, protocol, script_protocol) end
+  if type(result) == "table" then result = result[1] end
   local place = failed_line and ", on " .. SCRIPT_NAME .. ":" .. failed_line or ""
   return resp.error_line(string.match(result, "^%Z*") .. " script: " .. sha .. place .. ".")
 end

@@ -19,13 +19,14 @@ _COMPILED_OVERHEAD_BYTES: Final = 1024
 _GARBAGE_BYTES_MAX: Final = 1 << 20
 _PROBLEM_BYTES_MAX: Final = 1024
 
-_STRING_COMMENT_OR_TAIL_CALL: Final = re.compile(
+_TOKEN: Final = re.compile(
     rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z) | --[^\r\n]* | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
-    | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\())""",
+    | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\()) | [()]""",
     re.DOTALL | re.VERBOSE,
 )
-"""A string that is never closed matches too. Else the search would take quadratic time, during which it holds
-the GIL, so that the child could not end with its node."""
+"""Strings, comments, tail calls of our libraries, and parentheses. A string that is never closed matches too.
+Else the search would take quadratic time, during which it holds the GIL, so that the child could not end with
+its node."""
 
 
 class Host(Protocol):
@@ -125,9 +126,20 @@ def _prepared(source: bytes) -> bytes:
     Our libraries are Lua functions, and a tail call of one would lose the line that an error has to name."""
     if source.startswith(b"#!"):
         source = b"--" + source
-    return _STRING_COMMENT_OR_TAIL_CALL.sub(
-        lambda found: b"return nil or" if found["tail_call"] else found[0], source
-    )
+    depth, call_depths = 0, []
+
+    def rewritten(token: re.Match[bytes]) -> bytes:
+        nonlocal depth
+        if token["tail_call"]:
+            call_depths.append(depth)
+            return b"return __results("
+        depth += (token[0] == b"(") - (token[0] == b")")
+        if token[0] == b")" and call_depths[-1:] == [depth]:
+            call_depths.pop()
+            return b"))"
+        return token[0]
+
+    return _TOKEN.sub(rewritten, source)
 
 
 def _sha1hex(text: bytes) -> bytes:

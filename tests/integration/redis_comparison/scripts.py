@@ -44,6 +44,13 @@ _MISTAKES = [
     "return bit.band()",
     "return cjson.encode({[30] = 1})",
     "return cjson.encode(type)",
+    "error('host 7 has not enough memory')",
+    "error('not enough memory', 0)",
+    "return {pcall(error, 'it has not enough memory')}",
+    "coroutine.wrap(function() error('inner') end)()",
+    "return {coroutine.wrap(function(a) coroutine.yield(a, 2) end)(1)}",
+    "local bit = {g = function() return 1, 2 end} local function f() return bit.g((')')) end return {f()}",
+    "return bit.bor(1, bit.bor(2, 4)) + 1, 2",
 ]
 
 
