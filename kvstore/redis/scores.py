@@ -6,6 +6,7 @@ record counts only if the tree has its item.
 """
 
 import struct
+from bisect import bisect_left
 from hashlib import blake2b
 from typing import Final
 
@@ -44,6 +45,14 @@ class SortedSet:
 
     def count_below(self, score: float, or_equal: bool) -> int:
         return self.tree.rank((int.from_bytes(pack_score(score)) + or_equal).to_bytes(SCORE_BYTES))
+
+    def count_before(self, member: bytes) -> int:
+        """As in Redis, this has a meaning only if the order of the scores is also that of the names."""
+        tree = self.tree
+        lowest = tree.item(0)[:SCORE_BYTES]
+        if tree.item(tree.size - 1).startswith(lowest):
+            return tree.rank(lowest + member)
+        return bisect_left(range(tree.size), member, key=lambda rank: tree.item(rank)[SCORE_BYTES:])
 
     def set(self, member: bytes, score: float, old_score: float | None) -> None:
         if old_score is not None:

@@ -27,6 +27,8 @@ FREED_WORK_MAX: Final = 500
 """About this many records of garbage are deleted in one log entry, and as many more as its commands add."""
 INSERTED_ITEMS_MAX: Final = 500
 """Between two pauses."""
+_CACHED_BYTES_MAX: Final = 4 << 20
+"""Of the pages that one command has read. Beyond it they are written, if they have changed, and forgotten."""
 _ENTRY_BYTES: Final = 16
 """What an entry counts beside its own bytes. This bounds the number of entries in a page."""
 _KEY_BYTES: Final = {Kind.LIST: 0, Kind.ZSET: 32, Kind.STREAM: 16}
@@ -78,6 +80,7 @@ class Tree:
         self._pages: dict[int, Page] = {}
         self._stored: dict[int, bytes] = {}
         self._changed: dict[int, Page] = {}
+        self._cached_bytes = 0
 
     @property
     def size(self) -> int:
@@ -90,6 +93,7 @@ class Tree:
     # Reading
 
     def item(self, position: int) -> bytes:
+        self._make_room()
         page = self._top.root
         while page.children:
             ends = list(accumulate(page.counts))
@@ -131,6 +135,7 @@ class Tree:
 
     def rank(self, key: bytes) -> int:
         """The number of items below `key`. The items must be sorted."""
+        self._make_room()
         page, rank, short = self._top.root, 0, key[: self._key_bytes]
         while page.children:
             at, beyond = bisect_left(page.entries, short), bisect_right(page.entries, short)
@@ -147,6 +152,7 @@ class Tree:
         return rank if rank < self.size and self.item(rank).startswith(start) else None
 
     def _first_item(self, number: int) -> bytes:
+        self._make_room()
         page = self._page(number)
         return self._first_item(page.children[0]) if page.children else page.entries[0]
 
@@ -158,7 +164,15 @@ class Tree:
             page = _decode_page(stored)
             if is_kept:
                 self._pages[number], self._stored[number] = page, stored
+                self._cached_bytes += len(stored)
         return page
+
+    def _make_room(self) -> None:
+        """Never call this while pages are being changed."""
+        if self._cached_bytes > _CACHED_BYTES_MAX:
+            for number, page in self._changed.items():
+                self._write(number, page)
+            self._pages, self._stored, self._changed, self._cached_bytes = {}, {}, {}, 0
 
     def _key(self, number: int) -> bytes:
         return self.header.order + number.to_bytes(8)
@@ -176,6 +190,7 @@ class Tree:
         removed: list[bytes] = []
         if start == stop and not items:
             return removed
+        self._make_room()
         top = self._top
         place = _Place.BACK if start == self.size else _Place.FRONT if stop == 0 else _Place.MIDDLE
         self._replace(top.root, start, stop, items, place, removed)
@@ -250,11 +265,14 @@ class Tree:
             database.remove(header.name)
             return
         for number, page in self._changed.items():
-            if (encoded := _encode(page)) != self._stored.get(number):
-                database.put(self._key(number), encoded)
+            self._write(number, page)
             yield from database.pace()
         header.extra = _encode(self._top)
         database.save(header)
+
+    def _write(self, number: int, page: Page) -> None:
+        if (encoded := _encode(page)) != self._stored.get(number):
+            self.database.put(self._key(number), encoded)
 
 
 def tree_of(database: Database, name: bytes, kind: Kind) -> Tree | None:

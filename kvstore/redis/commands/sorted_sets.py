@@ -315,13 +315,12 @@ def _score_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
 
 
 def _lex_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
-    """As in Redis, this has a meaning only if all members have the same score."""
     if word in (b"-", b"+"):
         return lambda zset: 0 if word == b"-" else zset.tree.size
     if not word.startswith((b"(", b"[")):
         raise CommandError("ERR min or max not valid string range item")
     member = word[1:] + (b"\0" if is_high == word.startswith(b"[") else b"")
-    return lambda zset: zset.tree.rank(zset.tree.item(0)[:SCORE_BYTES] + member)
+    return lambda zset: zset.count_before(member)
 
 
 # Popping
@@ -422,18 +421,19 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
     if source_count > len(arguments) - 2:
         raise CommandError(SYNTAX_ERROR)
-    sources = []
-    for key in arguments[2 : 2 + source_count]:
-        sources.append(_source(database, key))
+    # Only one source is open at a time, because each holds the root of its tree.
+    names, sizes = arguments[2 : 2 + source_count], []
+    for key in names:
+        sizes.append(_source(database, key)[0])
         yield from database.pace()
     weights, aggregate = _combine_options(arguments[2 + source_count :], source_count)
     scores: dict[bytes, float] = {}
     size_bytes = 0
     # The smallest first, as in Redis: the order of a sum decides how it is rounded.
-    for turn, at in enumerate(sorted(range(source_count), key=lambda at: sources[at][0])):
+    for turn, at in enumerate(sorted(range(source_count), key=sizes.__getitem__)):
         earlier, scores = scores, scores if is_union else {}
         may_add = is_union or turn == 0
-        for member, score in sources[at][1]:
+        for member, score in _source(database, names[at])[1]:
             weighted = _zero_for_nan(weights[at] * score) if may_add else weights[at] * score
             if member in earlier:
                 scores[member] = aggregate(earlier[member], weighted)
@@ -442,6 +442,7 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
                 size_bytes += len(member) + _HELD_OVERHEAD_BYTES
                 database.check_write(size_bytes)
             yield from database.pace(1)
+        yield from database.pace()
     database.remove(arguments[0])
     if scores:
         target = SortedSet(database, database.create(arguments[0], Kind.ZSET))

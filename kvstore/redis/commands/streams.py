@@ -225,13 +225,13 @@ def _xread_keys(words: Arguments) -> Arguments:
 def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
     count_max, timeout_ms, at = _xread_options(arguments, database.is_in_script)
     middle = (at + len(arguments)) // 2
-    names, streams = arguments[at:middle], []
+    names, seen_ids = arguments[at:middle], []
     for name, word in zip(names, arguments[middle:], strict=True):
-        header = database.collection(name, Kind.STREAM)
-        streams.append((header, _seen_id(header, word)))
+        seen_ids.append(_seen_id(database.collection(name, Kind.STREAM), word))
         yield from database.pace()
     found: list[Reply] = []
-    for header, seen in streams:
+    for name, seen in zip(names, seen_ids, strict=True):
+        header = database.collection(name, Kind.STREAM)
         if header is not None and seen < _last_id(header):
             entries = yield from _entries(Tree(database, header), seen + 1, _ID_MAX, count_max, False)
             found += (header.name, entries) if entries else ()
@@ -243,7 +243,7 @@ def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
     if timeout_ms is None:
         return NULL_ARRAY
     # `$` is replaced by the id that it stands for now, or no later run would find anything.
-    ids = [_format_id(seen) for _, seen in streams]
+    ids = [_format_id(seen) for seen in seen_ids]
     return Blocked(names, timeout_ms, command=[b"xread", *arguments[:middle], *ids])
 
 

@@ -5,7 +5,8 @@ from tests.integration.redis_comparison.draws import page_of, unordered_pairs
 from tests.integration.redis_comparison.lists import BLOCKING_WEIGHT, several_keys, timeout
 
 _EQUAL_SCORES = "zset:equal"
-"""Ranges of members have a meaning only here."""
+_RISING_SCORES = "zset:rising"
+"""Ranges of members have a meaning only in these two, where both orders agree."""
 
 
 def _without_minus_zero(reply):
@@ -37,7 +38,7 @@ def _bounds(draw, by):
 
 
 def _key_and_bounds(draw, by):
-    return [_EQUAL_SCORES if by == "lex" else draw.key("zset"), *_bounds(draw, by)]
+    return [draw.one(_EQUAL_SCORES, _RISING_SCORES) if by == "lex" else draw.key("zset"), *_bounds(draw, by)]
 
 
 def _by(name):
@@ -53,6 +54,10 @@ def zadd(draw, name):
 
 @generates("zincrby", weight=3, may_spoil=False)
 def zincrby(draw, name):
+    if draw.chance(0.3):
+        # No run raises a score often enough to pass the next name's.
+        place = draw.randrange(8)
+        return [_RISING_SCORES, 1000.0**place, "2468abcd"[place]]
     if draw.chance(0.6):
         return [_EQUAL_SCORES, 0, draw.member()]
     return [draw.key("zset"), draw.one(_score(draw), draw.float(), "nx"), draw.member()]

@@ -1,6 +1,7 @@
 """The tree below lists, sorted sets and streams: its shape, its bytes, and the work that commands take."""
 
 import random
+import tracemalloc
 from bisect import bisect_left
 
 import pytest
@@ -274,3 +275,18 @@ def test_a_blocked_read_remembers_what_the_last_id_was():
 
 def test_a_short_timeout_is_not_taken_as_for_ever():
     assert MemoryRedis()("BLPOP", "k", "0.0001").timeout_ms == 1
+
+
+def test_a_command_holds_few_of_the_large_pages_that_it_passes():
+    redis, count = MemoryRedis(), 80
+    for number in range(1, count + 1):
+        redis("XADD", "s", number, "f", bytes(256 << 10))
+        redis("ZADD", "z", number, b"%d" % number + bytes(256 << 10))
+    between = [word for number in range(count) for word in (number + 0.5, number)]
+    tracemalloc.start()
+    removed_count = redis("XDEL", "s", *range(1, count + 1))
+    reply = finish(run_multi(redis.database, [as_words(["ZADD", "z", *between])]))
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert (removed_count, b"write_bytes_max" in reply, redis("ZCARD", "z")) == (count, True, count)
+    assert peak_bytes < 25 << 20
