@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.redis.replies import CommandError
+from kvstore.redis.replies import CommandError, TooLarge
 
 INTEGER_MAX: Final = (1 << 63) - 1
 INTEGER_MIN: Final = -1 << 63
@@ -65,7 +65,7 @@ def double(word: bytes, error: str = NOT_A_FLOAT) -> float:
 def check_option_count(words: Sequence[bytes]) -> None:
     """Options may be repeated, and are read without a pause."""
     if len(words) > OPTION_WORDS_MAX:
-        raise CommandError(f"ERR the options have {len(words)} words, and the limit is {OPTION_WORDS_MAX}")
+        raise TooLarge(f"ERR the options have {len(words)} words, and the limit is {OPTION_WORDS_MAX}")
 
 
 def sum_of(number: int, increment: int) -> int:

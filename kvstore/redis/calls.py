@@ -33,7 +33,10 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
             database.find(name)
             yield from database.pace()
         return error.reply
-    return outcome.reply_at_once if database.is_atomic and isinstance(outcome, Blocked) else outcome
+    if not database.is_atomic:
+        return outcome
+    database.records.merge()
+    return outcome.reply_at_once if isinstance(outcome, Blocked) else outcome
 
 
 def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:

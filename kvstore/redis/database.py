@@ -15,7 +15,7 @@ from kvstore.redis.replies import CommandError, TooLarge
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 MEMBER_BYTES_MAX: Final = 16 * 1024
-"""Of a hash's field, and of a member of a set or sorted set: they are part of a record's key."""
+"""Of a hash's field, and of a member of a set: they are part of a record's key."""
 WRITTEN_RECORDS_MAX: Final = 50_000
 """Of one command, MULTI or script. Replicas apply them without a pause, at about 5 microseconds each, and
 that must stay well below an election timeout."""
@@ -107,7 +107,7 @@ class Database:
     def store(self, name: bytes, value: bytes, deadline_ms: int | None) -> None:
         """Writes a key. If that replaces a collection by something else, the caller calls `replace`."""
         if len(name) > self.limits.key_bytes_max:
-            raise CommandError(
+            raise TooLarge(
                 f"ERR the key has {len(name)} bytes, and key_bytes_max is {self.limits.key_bytes_max}"
             )
         self.put(layout.key_of(name), value, deadline_ms)
@@ -178,7 +178,7 @@ class Database:
 
     def check_member(self, member: bytes) -> None:
         if len(member) > MEMBER_BYTES_MAX:
-            raise CommandError(
+            raise TooLarge(
                 f"ERR the field or member has {len(member)} bytes, and the limit is {MEMBER_BYTES_MAX}"
             )
 

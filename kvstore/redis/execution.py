@@ -7,10 +7,11 @@ import kvstore.redis.commands  # noqa: F401 - fills the table
 from kvstore.redis.calls import call, encode_paced
 from kvstore.redis.database import Database
 from kvstore.redis.outcomes import Blocked, Unfinished, Work
-from kvstore.redis.replies import Reply, TooLarge, encode
+from kvstore.redis.replies import Error, Reply, TooLarge, encode
 from kvstore.redis.table import Arguments
 
 _NO_REPLY: Final = (Blocked, Unfinished)
+_UNDONE: Final = b"nothing was written"
 
 
 def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | Unfinished]:
@@ -24,8 +25,7 @@ def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | 
             return outcome
         return (yield from encode_paced(database, outcome, 0))
     except TooLarge as error:
-        database.records.undo(mark)
-        return encode(error.reply, database.protocol)
+        return _undo(database, mark, error)
 
 
 def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work[bytes]:
@@ -51,6 +51,13 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
             database.check_reply(size_bytes)
             yield from database.pace(1)
     except TooLarge as error:
-        database.records.undo(mark)
-        return encode(error.reply, database.protocol)
+        return _undo(database, mark, error)
     return b"".join(parts)
+
+
+def _undo(database: Database, mark: int, error: TooLarge) -> bytes:
+    text = error.reply.text
+    if database.records.mark() > mark and _UNDONE not in text:
+        text += b"; " + _UNDONE
+    database.records.undo(mark)
+    return encode(Error(text), database.protocol)

@@ -5,16 +5,16 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from kvstore.redis.replies import CommandError
+from kvstore.redis.replies import TooLarge
 
 PATTERN_BYTES_MAX: Final = 1024
 
 
 @lru_cache(maxsize=256)
 def matcher(pattern: bytes) -> Callable[[bytes], object]:
-    """A test that takes `len(pattern) * len(name)` steps at most. A long pattern raises `CommandError`."""
+    """A test that takes `len(pattern) * len(name)` steps at most. A long pattern raises `TooLarge`."""
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"ERR the pattern has {len(pattern)} bytes, and the limit is {PATTERN_BYTES_MAX}")
+        raise TooLarge(f"ERR the pattern has {len(pattern)} bytes, and the limit is {PATTERN_BYTES_MAX}")
     first, *others = _between_stars(pattern)
     if not others:
         return re.compile(first, re.DOTALL).fullmatch

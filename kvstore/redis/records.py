@@ -47,3 +47,7 @@ class Records(Protocol):
 
     def undo(self, mark: int, /) -> None:
         """Takes back the writes and messages since `mark`."""
+
+    def merge(self) -> None:
+        """From now on the writes so far are undone only with their whole MULTI or script. So the values that
+        a record had in between can be freed."""

@@ -72,7 +72,8 @@ class CommandError(Exception):
 
 
 class TooLarge(CommandError):
-    """A reply or the writes passed their limit. The whole MULTI or script around the command is undone."""
+    """The command has passed one of our limits. Programs that were written for Redis do not expect that, so
+    the whole MULTI or script around the command is undone."""
 
 
 def encode(reply: Reply, protocol: int) -> bytes:

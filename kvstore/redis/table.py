@@ -102,6 +102,10 @@ def lookup(words: Arguments) -> Command:
     return found
 
 
+def has_subcommands(name: bytes) -> bool:
+    return name.lower() in _CONTAINERS
+
+
 def wrong_arity(name: str) -> CommandError:
     return CommandError(f"ERR wrong number of arguments for '{name}' command")
 

@@ -35,7 +35,7 @@ class WindowDatabase(Database):
     """A record's key is the bare name, and its value the bare string.
 
     A put keeps the key's lease and content type, unless the key was deleted before it. `check_put` gets the
-    size of a value and its time to live, and raises `CommandError`."""
+    size of a value and its time to live, and raises `TooLarge`."""
 
     def __init__(
         self,

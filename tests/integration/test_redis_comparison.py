@@ -41,6 +41,8 @@ def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
         # Even small collections become deep trees, whose garbage lasts.
         monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 150)
         monkeypatch.setattr(tree, "FREED_WORK_MAX", 1)
+    if seed % 8 in (2, 3):
+        monkeypatch.setattr(tree, "_CACHED_BYTES_MAX", 0)
     Run(real, MemoryServer(), seed).compare(2 + seed % 2, 1500)
 
 
@@ -55,6 +57,7 @@ def addresses(tmp_path_factory):
 def test_three_nodes_answer_as_redis_does(real, addresses, seed):
     """The seeds go round the nodes. Every fourth uses another database than that of the scripts."""
     with closing(RespPeer(split_address(addresses[seed % len(addresses)]))) as ours:
+        database = 5 if seed % 4 == 3 else 0
         for server in (real, ours):
-            assert server.exchange([[b"SELECT", b"5" if seed % 4 == 3 else b"0"]]) == [("+", b"OK")]
-        Run(real, ours, seed, has_connection=True).compare(2 + seed % 2, 1500)
+            assert server.exchange([[b"SELECT", b"%d" % database]]) == [("+", b"OK")]
+        Run(real, ours, seed, has_connection=True, database=database).compare(2 + seed % 2, 1500)

@@ -14,6 +14,7 @@ from kvstore.redis.commands import scripts
 from kvstore.redis.database import Database
 from kvstore.redis.replies import Error
 from kvstore.service.redis import delivery, runner, script_store, steps
+from kvstore.service.redis.confirmations import Confirmations
 from kvstore.service.redis.leader import Leader
 from kvstore.service.redis.overlay import Overlay
 from kvstore.service.redis.snapshot import Snapshot
@@ -128,6 +129,17 @@ def redis_cancelled_wait_pops() -> Iterator[None]:
         yield
 
 
+@planted(
+    0,
+    "an element is popped for a waiter whose node has not confirmed its client",
+    aim=Aim("redis", faults=("pause",)),
+    sign="a client that had left",
+)
+def redis_frozen_waiter_pops() -> Iterator[None]:
+    with patch.object(Confirmations, "_must_ask", lambda *_: False):
+        yield
+
+
 @planted(0, "a killed script keeps its writes", aim=Aim("redis"))
 def redis_killed_script_keeps_writes() -> Iterator[None]:
     reply_of = scripts._reply_of
@@ -170,8 +182,8 @@ def redis_messages_overwrite_each_other() -> Iterator[None]:
 def redis_subscription_begins_late() -> Iterator[None]:
     present = Subscriptions.present
 
-    async def late(subscriptions, deadline):
-        return [revision + 3 for revision in await present(subscriptions, deadline)]
+    async def late(subscriptions, context):
+        return [revision + 3 for revision in await present(subscriptions, context)]
 
     with patch.object(Subscriptions, "present", late):
         yield

@@ -11,7 +11,9 @@ from typing import Any
 from chaos.checkers import queues
 from chaos.history import History, Operation, Outcome
 from chaos.redis_requests import WAYS, Calls, calls_of, outcome_of
+from kvstore.redis import layout
 from kvstore.redis.stored_scripts import sha_of
+from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
 from tests.sim.caller import Caller
 from tests.sim.cluster import SimCluster
@@ -258,6 +260,47 @@ def _miscounts(operations: list[Operation], left: list[str]) -> Iterator[str]:
     lost = [element for element, outcome in pushes.items() if outcome == "ok" and element not in found]
     if len(lost) > sum(each.outcome == "unknown" for each in pops):
         yield f"{', '.join(lost)} are lost, and fewer answers are"
+
+
+class LeavingClient(RedisCaller):
+    """Waits in BRPOP, and leaves as soon as its node freezes, or after a while. Only then does it push an
+    element, which must stay in the list."""
+
+    def ask_next(self) -> None:
+        process = self.cluster.processes.get(self.rng.choice(sorted(self.cluster.processes) or [None]))
+        if process is None:
+            self.world.after(BACK_OFF_S, self.finished)
+            return
+        key, link = self.key(f"left{self.unique()}"), Link(process, self.rng, lambda _: None)
+        link.send(("BRPOP", key, 0))
+        self.world.after(0.1, self._leave, link, key, self.world.now + 2.0)
+
+    def _leave(self, link: Link, key: str, at: float) -> None:
+        if link.process.runtime.paused_until <= self.world.now < at and not self.is_stopped:
+            self.world.after(0.02, self._leave, link, key, at)
+            return
+        self.home, self.loyalty = self._holder_of(key), 1.0
+        link.close()
+        if self.home is None:
+            self.finished()
+        else:
+            self.world.after(0.01, self.perform, "push", key, "job", one_call("LPUSH", key, "job"))
+
+    def _holder_of(self, key: str) -> NodeId | None:
+        """The leader, if the command rests there. A copy that is still on its way may rightly pop."""
+        shard = self.cluster.shard_of(prefix_of(0).decode())
+        process = self.cluster.leader_of(shard)
+        leader = process and process.api.service.redis._runner._leaders.get(shard)
+        task = leader and leader._waiters.behind(prefix_of(0) + layout.key_of(key.encode()), None)
+        if not task or task.must_be_stored:
+            return None
+        is_held = any(call.payload.held_until_s > process.runtime.now() + 1 for call in task.calls)
+        return process.api.service.backend.view.me if is_held else None
+
+    def read_finally(self) -> None:
+        for push in [each for each in self.history.operations if each.outcome == "ok"]:
+            if self.perform_now("rest", push.key, one_call("LLEN", push.key)).result == 0:
+                self.wrong.append(f"the element of {push.key} was popped for a client that had left")
 
 
 class DeadlineClient(RedisCaller):

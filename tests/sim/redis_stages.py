@@ -104,10 +104,12 @@ class RedisScript(Script):
         assert not sent.is_done, sent.replies
         return sent
 
-    def watch(self, name: NodeId) -> int:
+    def watch(self, name: NodeId, key: bytes = b"w", database: int = 0) -> int:
         found: list[int] = []
         process = self.process(name)
-        process.api.service.redis.revision(context_of(process), 0, lambda revision, _: found.append(revision))
+        process.api.service.redis.revision(
+            context_of(process), database, lambda revision, _: found.append(revision), [key]
+        )
         self.run_until(lambda: bool(found), 6.0, "WATCH is answered")
         return found[0]
 

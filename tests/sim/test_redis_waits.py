@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.service.redis.confirmations import CONFIRM_S_MAX
 from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.types import ShardId
@@ -22,6 +23,15 @@ def script():
     yield script
     assert not script.exits
     script.check()
+
+
+def lose_replies_for(script, name):
+    """The leader can still ask whether a client is there."""
+    return script.hold(
+        lambda _, target, message: (
+            target == name and isinstance(message, peer.ForwardReply) and b"\r\n" in message.payload
+        )
+    )
 
 
 def test_waiters_are_served_in_order_before_the_next_command_and_cost_no_entry(script) -> None:
@@ -79,6 +89,41 @@ def test_the_waiter_of_a_dead_node_takes_no_element(script) -> None:
     assert script.replies(alive) == [popped("q", "task")]
 
 
+@pytest.mark.parametrize("frozen_s", [0.1, 1.0, 6.5, 9.0])
+@pytest.mark.parametrize("wants_reply", [False, True])
+def test_a_client_that_leaves_a_frozen_node_takes_no_element(script, frozen_s, wants_reply) -> None:
+    waiter, runtime = script.block(N2, "BRPOP q 0"), script.process(N2).runtime
+    runtime.paused_until = script.world.now + frozen_s
+    runtime.call_soon(waiter.end_wait, wants_reply)
+    script.say(N1, "LPUSH q task")
+    script.run(frozen_s + 3.0)
+    assert (script.say(N3, "LLEN q"), waiter.replies) == (b":1\r\n", [NO_ARRAY] * wants_reply)
+
+
+def test_the_waiters_of_a_frozen_node_delay_others_once_and_are_served_later(script) -> None:
+    frozen = [script.block(N2, "BLPOP q 0") for _ in range(5)]
+    alive = script.block(N3, "BLPOP q 0")
+    began = script.world.now
+    script.process(N2).runtime.paused_until = began + 1.0
+    script.say(N1, "RPUSH q a b c")
+    assert script.replies(alive) == [popped("q", "a")]
+    assert script.world.now - began < 2 * CONFIRM_S_MAX
+    script.run(1.5)
+    assert [each.replies for each in frozen] == [[popped("q", "b")], [popped("q", "c")], [], [], []]
+
+
+def test_a_waiter_behind_a_slow_link_is_served(script) -> None:
+    waiter = script.block(N2, "BLPOP q 0")
+    script.network.delays = {(N1, N2): CONFIRM_S_MAX, (N2, N1): CONFIRM_S_MAX}
+    script.say(N1, "RPUSH q a")
+    assert script.replies(waiter, 2.0) == [popped("q", "a")]
+
+
+def test_the_keys_of_a_wait_are_bounded(script) -> None:
+    with patch("kvstore.service.redis.steps.WAITED_KEYS_MAX", 2):
+        assert b"the limit is 2" in script.say(N2, "BLPOP a b c 0")
+
+
 def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
     script.block(N2, "BRPOP q 0")
     script.part(N2)
@@ -89,7 +134,7 @@ def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
 @pytest.mark.parametrize("leader_dies", [False, True])
 def test_a_pop_whose_answer_is_lost_keeps_its_element(script, leader_dies) -> None:
     waiter = script.block(N2, "BRPOP q 0")
-    lost = script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.ForwardReply))
+    lost = lose_replies_for(script, N2)
     element = "x" * 50_000
     script.say(N1, f"LPUSH q {element} second")
     script.run(0.3)
@@ -175,7 +220,7 @@ def test_waits_outlast_the_loss_of_the_majority_unless_they_are_ended(script, na
 def test_a_pop_before_an_outage_is_asked_for_only_while_the_shard_remembers_it(has_waited, away_s) -> None:
     script = RedisScript(sessions={"lifetime_s": 60})
     waiter = script.block(N2, "BLPOP q 0") if has_waited else None
-    script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.ForwardReply))
+    lose_replies_for(script, N2)
     script.say(N1, "RPUSH q a b")
     waiter = waiter or script.block(N2, "BLPOP q 0")
     assert script.say(N1, "LLEN q") == b":1\r\n"

@@ -16,6 +16,7 @@ from tests.sim.crowd import Stage, probers
 from tests.sim.redis_channels import Publisher, Subscriber
 from tests.sim.redis_clients import (
     DeadlineClient,
+    LeavingClient,
     MoveClient,
     PopClient,
     RedisCaller,
@@ -60,6 +61,7 @@ class ThroughRedis(Scenario):
         for kind in (MoveClient, PopClient, DeadlineClient):
             if not stage.omits(rng, 0.3):
                 self._final_readers.append(add(kind, History(), 0, 0, 0)[0])
+        self._final_readers.append(add(LeavingClient, History(), 0, 0, 0)[0])
         if not stage.omits(rng, 0.6):
             ScriptClient.begin(self.history)
             add(ScriptClient, self.history, 0, other)

@@ -166,6 +166,9 @@ class Connection:
             del self.port.connections[self.id]
             self._input.clear()
             self._output.clear()
+            # The connection is part of reference cycles, so what it holds would wait for the collector.
+            self._parser = Parser(0)
+            self.transaction.clear()
             self.subscriber.clear()
             self.pipeline.cancel()
             self.on_drain()
@@ -339,8 +342,10 @@ class Connection:
         name_of_command = self.last_command = command.name
         self.port.command_counts[name_of_command] += 1
         try:
+            if not self.is_open:
+                return
             if self.transaction.is_open and name_of_command not in _NEVER_QUEUED:
-                await self.transaction.queue(command, words, self._parser.command_bytes)
+                self.transaction.queue(command, words, self._parser.command_bytes)
             elif name_of_command in HANDLERS:
                 if name_of_command not in _WITHOUT_WAITING:
                     await self.pipeline.finish()

@@ -67,13 +67,17 @@ async def auth(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("select")
 async def select(connection: Connection, arguments: Arguments) -> Reply:
-    database = integer(arguments[0])
+    connection.database = database_of(arguments[0])
+    return OK
+
+
+def database_of(word: bytes) -> int:
+    database = integer(word)
     if not -(1 << 31) <= database < 1 << 31:
         raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
     if not 0 <= database <= WINDOW:
         raise CommandError("ERR DB index is out of range")
-    connection.database = database
-    return OK
+    return database
 
 
 @handles("ping")
@@ -92,6 +96,7 @@ async def echo(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("reset")
 async def reset(connection: Connection, arguments: Arguments) -> Reply:
+    await connection.subscriber.catch_up()
     connection.transaction.clear()
     connection.subscriber.clear()
     connection.credentials = (None, *connection.credentials[1:])
@@ -101,6 +106,7 @@ async def reset(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("quit")
 async def close(connection: Connection, arguments: Arguments) -> Answered:
+    await connection.subscriber.catch_up()
     connection.reply(OK)
     connection.close()
     return ANSWERED

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.replies import CommandError, encode
 from kvstore.runtime.promises import Promise
-from kvstore.service.redis.batch import STEPS_MAX, Batch, Multi, Step
-from kvstore.service.redis.checks import may_publish
+from kvstore.service.redis.batch import STEPS_MAX, Batch, Multi, Step, distinct_commands
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.connection import Connection
@@ -83,7 +82,7 @@ class Pipeline:
         if not connection.is_open:
             return []
         context = connection.new_context()
-        batch = Batch(database, connection.protocol, steps, receivers, may_publish(context.caller))
+        batch = Batch(database, connection.protocol, steps, receivers)
         answer: Promise[list[bytes]] = Promise()
         self._answer = answer
         self._cancel = port.service.redis.run(context, batch, answer.resolve)
@@ -91,24 +90,27 @@ class Pipeline:
             self.end_wait()
         replies = await answer
         self._cancel = self._answer = None
+        if receivers:
+            port.subscriptions.on_counted(database)
         if not self.is_blocked:
             port.durations.observe(port.now() - context.started_s)
         return replies
 
     def end_wait(self) -> None:
-        """Make a blocking command answer now, as at its timeout."""
-        if self.is_blocked and self._cancel and self._answer and not self._answer.is_done:
+        """Make a blocking command answer now, as at its timeout. A long read gets less time."""
+        if self._cancel and self._answer and not self._answer.is_done:
             self._cancel(True)
 
     def cancel(self) -> None:
         """The connection is closed."""
+        self._steps, self._replies = [], deque()
         if self._cancel and self._answer and not self._answer.is_done:
             self._cancel()
             self._answer.resolve([])
 
     def _write(self, replies: list[bytes]) -> None:
         waiting, write = self._replies, self._connection.write
-        for reply in replies:
+        for reply in replies if self._connection.is_open else ():
             waiting.popleft()
             write(reply)
             while waiting and (ready := waiting[0]) is not None:
@@ -123,7 +125,7 @@ class Pipeline:
             if reply is None:
                 step = next(steps)
                 try:
-                    self._connection.authorize(commands_of(step))
+                    self._connection.authorize(distinct_commands(step))
                 except CommandError as error:
                     self.add_reply(encode(error.reply, self._connection.protocol))
                 else:
@@ -131,21 +133,23 @@ class Pipeline:
             else:
                 self.add_reply(reply)
 
-    def _channels_of(self, steps: list[Step]) -> dict[bytes, None]:
-        channels: dict[bytes, None] = {}
+    def _channels_of(self, steps: list[Step]) -> Iterator[bytes]:
         bytes_max, byte_count = self._port.backend.limits.key_bytes_max, 0
-        for words in (words for step in steps for words in commands_of(step)):
+        for words in (words for step in steps if _may_publish(step) for words in _commands_of(step)):
             name = words[0].lower()
             if name == b"publish":
-                channels[words[1]] = None
+                yield words[1]
             elif name.startswith(b"eval") and byte_count < FULL_BYTES:
                 guesses = [word for word in words[3 : 3 + SCRIPT_WORDS_MAX] if len(word) <= bytes_max]
-                channels |= dict.fromkeys(guesses)
+                yield from guesses
                 byte_count += sum(map(len, guesses))
-        return channels
 
 
-def commands_of(step: Step) -> Iterator[list[bytes]]:
+def _may_publish(step: Step) -> bool:
+    return any(words[0].lower().startswith((b"publish", b"eval")) for words in distinct_commands(step))
+
+
+def _commands_of(step: Step) -> Iterator[list[bytes]]:
     if isinstance(step, Multi):
         yield from (words for words in step.commands if not isinstance(words, bytes))
     else:

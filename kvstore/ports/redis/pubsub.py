@@ -50,6 +50,11 @@ class Subscriber:
             for name in list(names):
                 self.remove(kind, name)
 
+    async def catch_up(self) -> None:
+        """As in Redis, a message whose PUBLISH has counted this subscriber arrives before it leaves."""
+        if self.count:
+            await self._subscriptions.catch_up(self._connection.new_context().deadline)
+
     def on_message(self, encoded: bytes) -> None:
         connection = self._connection
         if connection.unsent_bytes > UNSENT_BYTES_MAX:
@@ -72,7 +77,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     subscriptions, subscriber = connection.port.subscriptions, connection.subscriber
     subscriptions.check(kind, names)
     connection.flush()
-    after = await subscriptions.present(connection.new_context().deadline)
+    after = await subscriptions.present(connection.new_context())
     for name in names:
         # Each wait lets grants change, and others take the room.
         connection.authorize([[kind.value, name]])
@@ -87,6 +92,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
 
 async def unsubscribe(kind: Kind, connection: Connection, names: Arguments) -> Reply | Answered:
     subscriber = connection.subscriber
+    await subscriber.catch_up()
     names = names or list(subscriber.names[kind])
     for name in names:
         subscriber.remove(kind, name)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from kvstore.ports.redis.greeting import database_of
 from kvstore.ports.redis.handlers import ANSWERED, HANDLERS, Answered, handles
-from kvstore.ports.redis.pipeline import commands_of
 from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply
 from kvstore.redis.requests import ARGUMENT_BYTES
-from kvstore.redis.table import Arguments, Command
+from kvstore.redis.table import Arguments, Command, lookup
 from kvstore.runtime.promises import Promise
 from kvstore.service.redis.batch import WINDOW, Multi, Watch
 
@@ -27,7 +28,9 @@ class Transaction:
     def clear(self) -> None:
         self.is_open = False
         self.commands: list[list[bytes] | bytes] = []
-        """A command that the connection answers itself is here as its reply."""
+        self.own_places: list[int] = []
+        """Of the commands that the connection answers itself."""
+        self._has_writes = False
         self.has_errors = False
         self.watches: dict[tuple[int, bytes], int] = {}
         """The revision of each watched key, by database and key."""
@@ -45,23 +48,31 @@ class Transaction:
             self.is_watch_broken = True
         return error.reply
 
-    async def queue(self, command: Command, words: list[bytes], byte_count: int) -> None:
-        connection = self._connection
-        queued: list[bytes] | bytes = words
+    def queue(self, command: Command, words: list[bytes], byte_count: int) -> None:
         try:
-            if "no_multi" in command.flags:
-                raise CommandError("ERR Command not allowed inside a transaction")
+            self._check(command, words)
             if command.name == "publish":
                 byte_count += len(words[1])  # The batch repeats the channel with its number of receivers.
-            elif command.handler is None:
-                queued = await self._answer(command, words)
-                byte_count = len(queued) + ARGUMENT_BYTES
             self.grow(byte_count)
         except CommandError:
             self.has_errors = True
             raise
-        self.commands.append(queued)
-        connection.pipeline.add_reply(_QUEUED)
+        if command.handler is None:
+            self.own_places.append(len(self.commands))
+        self._has_writes |= "write" in command.flags
+        self.commands.append(words)
+        self._connection.pipeline.add_reply(_QUEUED)
+
+    def _check(self, command: Command, words: list[bytes]) -> None:
+        """Refuses what would change the connection, and what it cannot answer before the others have run."""
+        is_refused = "no_multi" in command.flags
+        if command.name == "select":
+            with suppress(CommandError):
+                is_refused = database_of(words[1]) != self._connection.database
+        if is_refused:
+            raise CommandError("ERR Command not allowed inside a transaction")
+        if command.name == "info" and self._has_writes and b"keyspace" in map(bytes.lower, words):
+            raise CommandError("ERR INFO keyspace is not allowed behind a write in a transaction: use DBSIZE")
 
     def grow(self, byte_count: int) -> None:
         """Raises `CommandError` if the commands and watches would pass their limit."""
@@ -70,8 +81,21 @@ class Transaction:
             raise connection.too_large("transaction", total)
         self.byte_count = total
 
+    async def answer_own(self) -> None:
+        """Replaces the connection's own commands by their replies. They change nothing."""
+        connection = self._connection
+        await connection.pipeline.finish()
+        for place in self.own_places:
+            if not connection.is_open:
+                return
+            commands, words = self.commands, self.commands[place]
+            assert isinstance(words, list)
+            connection.authorize([words])
+            reply = commands[place] = await self._answer(lookup(words), words)
+            self.grow(len(reply) - sum(map(len, words)) - ARGUMENT_BYTES * (len(words) - 1))
+            await connection.pause()
+
     async def _answer(self, command: Command, words: list[bytes]) -> bytes:
-        """Such commands change nothing, or else they would have the flag `no_multi`."""
         connection = self._connection
         try:
             reply = await HANDLERS[command.name](connection, words[command.name_words :])
@@ -101,8 +125,10 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
             return NULL_ARRAY
         if any(database != connection.database for database, _ in transaction.watches):
             raise CommandError(f"{_DISCARDED}: a watched key is in another database")
+        if transaction.own_places:
+            await transaction.answer_own()
         step = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
-        connection.authorize(commands_of(step))
+        connection.authorize(step.distinct)
         connection.pipeline.add(step, transaction.byte_count)
         return ANSWERED
     finally:
@@ -131,7 +157,7 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
             transaction.grow(len(key) + ARGUMENT_BYTES)
             # The keys of the window lie in different shards.
             if revision is None or database == WINDOW:
-                revision = await _revision(connection, key)
+                revision = await _revision(connection, [key] if database == WINDOW else keys)
             transaction.watches[database, key] = revision
     except CommandError:
         transaction.is_watch_broken = True
@@ -139,15 +165,14 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
     return OK
 
 
-def _revision(connection: Connection, key: bytes) -> Promise[int]:
+def _revision(connection: Connection, keys: Arguments) -> Promise[int]:
     promise: Promise[int] = Promise()
 
     def done(revision: int | None, error_reply: bytes | None) -> None:
         promise.settle(revision, CommandError(error_reply[1:-2]) if error_reply else None)
 
-    home = key if connection.database == WINDOW else b""
     connection.flush()
-    connection.port.service.redis.revision(connection.new_context(), connection.database, done, home)
+    connection.port.service.redis.revision(connection.new_context(), connection.database, done, keys)
     return promise
 
 

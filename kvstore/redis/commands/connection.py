@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.redis.database import Database
-from kvstore.redis.replies import CommandError, Reply, Status
+from kvstore.redis.replies import Reply, Status, TooLarge
 from kvstore.redis.table import NO_KEYS, Arguments, command, declare, wrong_arity
 
 
@@ -29,7 +29,7 @@ def time(database: Database, arguments: Arguments) -> Reply:
 def publish(database: Database, arguments: Arguments) -> Reply:
     channel, message = arguments
     if len(channel) > (limit := database.limits.key_bytes_max):
-        raise CommandError(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
+        raise TooLarge(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
     database.count_write(len(channel) + len(message))
     return database.records.publish(channel, message)
 
@@ -38,7 +38,7 @@ declare("hello", -1, "noscript no_auth no_multi")
 declare("auth", -2, "noscript no_auth no_multi")
 declare("quit", -1, "noscript no_auth")
 declare("reset", 1, "noscript no_auth")
-declare("select", 2, "noscript no_multi")
+declare("select", 2, "noscript")
 declare("info", -1, "noscript")
 declare("client|id", 2, "noscript")
 declare("client|setname", 3, "noscript no_multi")

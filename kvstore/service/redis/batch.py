@@ -5,10 +5,14 @@ A batch travels to the shard's leader as it is, so these structs are wire format
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cached_property
 from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
+
+from kvstore.redis.table import has_subcommands
 
 STEPS_MAX: Final = 1000
 WINDOW: Final = 16
@@ -24,7 +28,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What `Redis.revision` gave when the client sent WATCH."""
 
 
-class Multi(msgspec.Struct, frozen=True):
+class Multi(msgspec.Struct, frozen=True, dict=True):
     """The commands between MULTI and EXEC. Its reply is that of EXEC."""
 
     commands: list[Command | bytes]
@@ -32,8 +36,21 @@ class Multi(msgspec.Struct, frozen=True):
     watches: list[Watch] = []
     """Keys of the batch's database."""
 
+    @cached_property
+    def distinct(self) -> list[Command]:
+        by_name = {words[0]: words for words in self.commands if type(words) is list}
+        if names := set(filter(has_subcommands, by_name)):
+            inner = (words for words in self.commands if type(words) is list and words[0] in names)
+            by_name |= {b"|".join(words[:2]): words for words in inner}
+        return list(by_name.values())
+
 
 Step = Command | Multi
+
+
+def distinct_commands(step: Step) -> Sequence[Command]:
+    """One command of each name. A MULTI may have too many to look at each without a pause."""
+    return step.distinct if isinstance(step, Multi) else (step,)
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):

@@ -1,6 +1,8 @@
 """Decides which Redis commands a caller may send. Failed checks raise `CommandError`, with Redis' codes.
 
-A command's keys and sizes are checked where it runs. The window checks `read` and `write` itself.
+The service checks every step. A connection also checks each command when it arrives, as Redis does for those
+that it queues. A command's keys and sizes are checked where it runs. The window checks `read` and `write`
+itself.
 """
 
 from __future__ import annotations
@@ -15,9 +17,9 @@ from kvstore.errors import Denied, KvError, Unauthenticated
 from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.meta.access import Credentials
 from kvstore.redis.replies import CommandError
-from kvstore.redis.table import Command
+from kvstore.redis.table import COMMANDS, Command, lookup
 from kvstore.service.backend import Backend
-from kvstore.service.redis.batch import WINDOW
+from kvstore.service.redis.batch import WINDOW, Multi, Step, distinct_commands
 
 ANY_USER: Final = b"default"
 """The name that clients send with a password if they were given no name."""
@@ -54,6 +56,15 @@ class Checks:
         with suppress(Unauthenticated):
             self._guard.admit(caller)  # Logs the refusal.
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+
+    def check_step(self, caller: Caller, database: int, step: Step) -> None:
+        """In the mode `observe`, the connection has logged what is missing."""
+        if not _is_restricted(caller):
+            return
+        if isinstance(step, Multi):
+            self.check(caller, database, COMMANDS[b"watch" if step.watches else b"exec"])
+        for words in distinct_commands(step):
+            self.check(caller, database, lookup(words))
 
     def check(self, caller: Caller, database: int, command: Command) -> None:
         flags = command.flags

@@ -19,7 +19,7 @@ from kvstore.errors import (
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.service.backend import Backend
-from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Replies, unpack_answer
+from kvstore.service.redis.parcel import Cancel, NotRun, Parcel, Ran, Replies, unpack_answer
 from kvstore.service.redis.runner import Runner
 from kvstore.store import commands
 
@@ -87,17 +87,22 @@ class Delivery:
         self._runner.start(call)
 
     def end_wait(self, wants_reply: bool) -> None:
-        """Ends the wait of a blocking command. Without `wants_reply`, `done` gets an error at once."""
-        identity = self._parcel.identity
-        if self._done is None or identity is None:
+        """See `EndWait`. Without `wants_reply`, a read or a blocking command ends at once: for `done` the
+        batches of a read have not run, and a blocking command has failed. Any other write keeps its place."""
+        parcel = self._parcel
+        if self._done is None:
             return
-        self._parcel.gives_up = True
+        parcel.gives_up = True
+        wants_reply |= parcel.identity is not None and not parcel.may_wait
         if not wants_reply:
             if self._call is not None:
                 self._call.done = None
-            self._finish(OutcomeUnknown("the wait was cancelled"))
-        deadline = self._runtime.now() + self._backend.config.timeouts.request_s
-        self._runner.start(self._runner.call_for(Cancel(identity, wants_reply), self._key, deadline, _ignore))
+            not_run: list[Replies] = [NotRun.NO_ROOM] * len(parcel.batches)
+            self._finish(OutcomeUnknown("the wait was cancelled") if parcel.may_wait else not_run)
+        if parcel.identity is not None:
+            deadline = self._runtime.now() + self._backend.config.timeouts.request_s
+            cancel = Cancel(parcel.identity, wants_reply)
+            self._runner.start(self._runner.call_for(cancel, self._key, deadline, _ignore))
 
     def _on_answer(self, answer: ReadAnswer | None, error: BaseException | None) -> None:
         if answer is None:
@@ -122,7 +127,12 @@ class Delivery:
         parcel.held_until_s = self._runtime.now() + min(WAIT_SLICE_S, self._remembered_s / 4)
         self._safe_until = self._sent_at + self._remembered_s
         self._deadline = min(parcel.held_until_s + WAIT_SLACK_S + config.timeouts.request_s, self._safe_until)
-        self.send()
+        if answer.is_remote:
+            # To ask again confirms that the client is there. This node may have been frozen, so a whole turn
+            # of the loop must first show which connections have ended.
+            self._runtime.call_soon(self._runtime.call_soon, self.send)
+        else:
+            self.send()
 
     def _on_error(self, error: KvError) -> None:
         self._is_doubtful |= self._parcel.identity is not None and not isinstance(error, NotApplied)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
 from typing import Final, Protocol
@@ -13,7 +13,7 @@ from kvstore.errors import DiskFull, KvError, NotApplied, OutcomeUnknown, TooLar
 from kvstore.redis.table import COMMANDS
 from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
-from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
+from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step, distinct_commands
 from kvstore.service.redis.delivery import Delivery
 from kvstore.service.redis.gathering import Answered, Gathering
 from kvstore.service.redis.parcel import BATCHES_MAX, NotRun, Parcel, Replies, pack
@@ -30,8 +30,9 @@ PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05}
 
 class EndWait(Protocol):
     def __call__(self, wants_reply: bool = False, /) -> None:
-        """Ends the wait of a blocking command, as its timeout would. Without `wants_reply`, the batch's
-        callback is not called any more, and an element that is being popped just now is lost."""
+        """The client has left or, with `wants_reply`, may have left. This ends the wait of a blocking
+        command, as its timeout would, and cuts long work short. Without `wants_reply`, the batch's callback
+        is not called any more, and an element that is being popped just now is lost."""
 
 
 class Mode(IntEnum):
@@ -50,18 +51,21 @@ class Job(msgspec.Struct, eq=False):
     deadline: float
     done: Callable[[list[bytes]], None] | None
     delivery: Delivery | None = None
-    """Only that of a command that may wait."""
+    companions: Sequence[Job] = ()
+    """The jobs of its parcel, with itself."""
     gives_up: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
         self.gives_up = True
         if not wants_reply:
             self.done = None
-        if self.delivery is not None:
+        # A write goes on while any client of its parcel is there.
+        is_needed = self.mode is Mode.WRITES and any(job.done for job in self.companions)
+        if self.delivery is not None and not is_needed:
             self.delivery.end_wait(wants_reply)
 
     def answer(self, replies: list[bytes]) -> None:
-        done, self.done, self.delivery = self.done, None, None
+        done, self.done = self.done, None
         if done is not None:
             done(replies)
 
@@ -101,14 +105,19 @@ class Dispatch:
         return job.end_wait
 
     def _gather(self, job: Job) -> None:
-        if job.mode is not Mode.WAITS:
-            self._gatherings[job.mode].add(job)
-        elif job.done is not None:
+        if job.done is None and job.mode is not Mode.WRITES:
+            return
+        if job.mode is Mode.WAITS:
             self._send_wave(job.mode, [job], lambda _: None)
+        else:
+            self._gatherings[job.mode].add(job)
 
     def _send_wave(self, mode: Mode, wave: list[Job], on_answered: Answered) -> None:
         by_key: dict[bytes, list[Job]] = {}
         for job in wave:
+            if job.done is None and mode is Mode.READS:
+                on_answered(1)
+                continue
             batch = job.batch
             by_key.setdefault(
                 batch.home if batch.database == WINDOW else prefix_of(batch.database), []
@@ -125,12 +134,18 @@ class Dispatch:
         delivery = Delivery(self._backend, self._runner, parcel, key, max(job.deadline for job in jobs), done)
         if mode is Mode.WAITS:
             parcel.held_until_s = parcel.began_s
-            parcel.may_wait, parcel.gives_up, jobs[0].delivery = True, jobs[0].gives_up, delivery
+            parcel.may_wait = True
+        if mode is not Mode.WRITES:
+            parcel.gives_up = any(job.gives_up for job in jobs)
+        for job in jobs:
+            job.delivery, job.companions = delivery, jobs
         delivery.send()
 
     def _on_end(
         self, parcel: Parcel, jobs: list[Job], on_answered: Answered, outcome: list[Replies] | KvError
     ) -> None:
+        for job in jobs:
+            job.delivery, job.companions = None, ()
         on_answered(len(jobs))
         if parcel.identity is not None:
             self._identities.release(parcel.identity)
@@ -203,7 +218,7 @@ def _first_run(steps: list[Step]) -> tuple[Mode, int]:
 
 def _mode_of(step: Step) -> Mode:
     if isinstance(step, Multi):
-        only_reads = all(isinstance(each, bytes) or _mode_of(each) is Mode.READS for each in step.commands)
+        only_reads = all(_mode_of(each) is Mode.READS for each in distinct_commands(step))
         return Mode.READS if only_reads and not step.watches else Mode.WRITES
     command = COMMANDS.get(step[0].lower())
     if command is None:

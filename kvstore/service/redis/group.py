@@ -4,35 +4,50 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from kvstore.node.replication.calls import Stage
 from kvstore.redis.outcomes import PAUSE, Blocked, Work
-from kvstore.redis.replies import encode
+from kvstore.redis.replies import NULL_ARRAY, encode
+from kvstore.service.backend import Backend
 from kvstore.service.redis.batch import Batch
-from kvstore.service.redis.parcel import NotRun, Ran, Replies, pack
-from kvstore.service.redis.steps import Steps, error_reply
+from kvstore.service.redis.confirmations import Confirmations
+from kvstore.service.redis.parcel import NotRun, Ran, Replies, Waiting, pack
+from kvstore.service.redis.steps import FULL_S, Steps, error_reply
 from kvstore.service.redis.tasks import Task, Wait, Waiters
 from kvstore.store.redis.ops import KeptReplies, Write, WriteShrink
 from kvstore.store.results import OK
 from kvstore.types import Term
 
 TASKS_MAX: Final = 1000
-_SKIPPED_IN_A_SLICE: Final = 1000
+ABANDONED_S_MAX: Final = 1.0
+"""A write whose client has left may run this long, because some clients send and do not wait."""
+_ANSWER_S: Final = 0.1
+"""A step stops this long before its call ends, so that the client learns that nothing was written."""
+_SKIPPED_IN_A_SLICE: Final = 200
 
 
 class Group:
     """`is_wanted` tells whether somebody can still get a task's answer."""
 
     def __init__(
-        self, steps: Steps, waiters: Waiters, waiters_max: int, is_wanted: Callable[[Task], bool]
+        self,
+        backend: Backend,
+        steps: Steps,
+        waiters: Waiters,
+        confirmations: Confirmations,
+        is_wanted: Callable[[Task], bool],
     ) -> None:
+        self._now = backend.runtime.now
+        self._request_s = backend.config.timeouts.request_s
+        self._confirmations = confirmations
         self.steps = steps
         self._overlay = steps.overlay
         self._waiters = waiters
-        self._waiters_max = waiters_max
+        self._waiters_max = backend.limits.waiting_reads_max
         self._is_wanted = is_wanted
         self.tasks: list[Task] = []
         """Those that the group has taken from the queue or from the waiters."""
@@ -51,6 +66,7 @@ class Group:
     def run(self, queue: deque[Task], on_taken: Callable[[Task], None]) -> Work[None]:
         """Takes only tasks that arrived before the overlay's snapshot was taken."""
         arrived_count = len(queue)
+        self._confirmations.begin_group()
         yield from self._wake()
         for _ in range(arrived_count):
             if self._is_full:
@@ -101,12 +117,36 @@ class Group:
         if task.must_be_stored or self._overlay.mark() > mark:
             self.stored[task] = packed
 
+    def _overrun(self, task: Task | None, ran_s: float) -> str | None:
+        """`task` is None for a waiter that is woken, whose calls come and go."""
+        if ran_s >= self._request_s:
+            return self._too_long("ERR")
+        if task is None or ran_s < FULL_S:
+            return None
+        if task.parcel.gives_up and ran_s >= ABANDONED_S_MAX:
+            return "ERR the client has left; nothing was written"
+        if all(call.deadline - _ANSWER_S <= self._now() for call in task.calls):
+            # It may have spent most of its time in the queue.
+            return self._too_long("ERR" if ran_s >= self._request_s / 2 else "TRYAGAIN")
+        return None
+
+    def _too_long(self, code: str) -> str:
+        return f"{code} the command ran past timeouts.request_s, {self._request_s:g} s; nothing was written"
+
     def _run_task(self, task: Task) -> Work[None]:
         parcel, mark = task.parcel, self._overlay.mark()
         batch = parcel.batches[0]
+        self.steps.overrun = partial(self._overrun, task)
         if task.wait is not None:
             # Only its timeout brings a blocked task into the queue again.
             self._finish(task, [[encode(task.wait.reply, batch.protocol)]], mark)
+        elif parcel.has_waited and parcel.gives_up:
+            self._finish(task, [[encode(NULL_ARRAY, batch.protocol)]], mark)
+        elif parcel.has_waited and parcel.held_until_s <= self._now():
+            # A node that was frozen sends this copy before it has looked at its connections.
+            step = batch.steps[0]
+            assert isinstance(step, list), "nothing blocks inside a MULTI"
+            self.answers[task], task.must_be_stored = pack(Waiting(step)), False
         elif parcel.may_wait:
             outcome = yield from self.steps.run_blocking(batch)
             if not isinstance(outcome, Blocked):
@@ -151,7 +191,8 @@ class Group:
             if task not in self.answers and wait.kind in (None, record[0][0]) and self._is_wanted(task):
                 if len(self.tasks) >= TASKS_MAX or self.steps.has_no_bytes_left:
                     return False
-                yield from self._serve(task, wait)
+                if (yield from self._confirmations.confirm(task, wait, self._waiters.all_behind(key, task))):
+                    yield from self._serve(task, wait)
             if (skipped := skipped + 1) % _SKIPPED_IN_A_SLICE == 0:
                 yield PAUSE
         return True
@@ -160,7 +201,9 @@ class Group:
         mark = self._overlay.mark()
         if not self._replay(task):
             batch: Batch = msgspec.structs.replace(task.parcel.batches[0], steps=[wait.command])
+            overrun, self.steps.overrun = self.steps.overrun, partial(self._overrun, None)
             outcome = yield from self.steps.run_blocking(batch)
+            self.steps.overrun = overrun
             if isinstance(outcome, Blocked | NotRun):
                 return
             self._finish(task, [outcome], mark)

@@ -31,9 +31,11 @@ from kvstore.node.replication.replica import Replica
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.turns import detach
 from kvstore.service.backend import Backend
+from kvstore.service.redis.confirmations import Confirmations
 from kvstore.service.redis.group import Group
 from kvstore.service.redis.parcel import Cancel, Parcel, Ran, Waiting, pack
-from kvstore.service.redis.steps import AskLua, Steps
+from kvstore.service.redis.scripts import Scripts
+from kvstore.service.redis.steps import FULL_RECORDS, Steps
 from kvstore.service.redis.tasks import Task, Waiters
 from kvstore.store import commands
 from kvstore.store.redis.ops import Write, WriteResult
@@ -52,7 +54,7 @@ RETURN_S: Final = 2.0
 
 class Leader:
     def __init__(
-        self, backend: Backend, replica: Replica, ask_lua: AskLua, on_end: Callable[[], Any]
+        self, backend: Backend, replica: Replica, scripts: Scripts, on_end: Callable[[], Any]
     ) -> None:
         assert replica.led_term is not None, "only a leader runs commands that write"
         self._backend = backend
@@ -60,13 +62,14 @@ class Leader:
         self._runtime = backend.runtime
         self._replica = replica
         self._term = replica.led_term
-        self._ask_lua = ask_lua
+        self._scripts = scripts
         self._on_end = on_end
         self._tasks: dict[tuple[bytes, int], Task] = {}
         self._numbers = itertools.count()
         self._queue: deque[Task] = deque()
         self._queue_bytes = 0
         self._waiters = Waiters()
+        self._confirmations = Confirmations(self._runtime, backend.view.me, self._have_asked_again)
         self._group: Group | None = None
         self._is_proposed = False
         self._lost_races = 0
@@ -114,8 +117,14 @@ class Leader:
         task.must_be_stored |= request.is_resent
         if request.gives_up:
             self._hurry(task)
-        elif task.wait is not None and not task.is_in_group:
+        elif (wait := task.wait) is not None and not task.is_in_group:
             self._plan_wait(task)
+            # Otherwise the origin has only repeated an old copy.
+            if request.held_until_s > self._runtime.now():
+                if wait.is_passed_over:
+                    self._waiters.note_written(wait.keys)
+                    self._start()
+                self._confirmations.on_asked_again(task, wait)
 
     def _enqueue(self, task: Task, *, at_front: bool = False) -> None:
         if not task.is_queued:
@@ -148,6 +157,7 @@ class Leader:
         if self._is_held(task):
             del self._tasks[task.name]
         self._waiters.remove(task)
+        self._confirmations.stop_awaiting(task)
         if task.timer is not None:
             task.timer.cancel()
         if error is not None:
@@ -183,10 +193,8 @@ class Leader:
             self._drop(task, error)
 
     async def _run_group(self) -> None:
-        steps = Steps(self._backend, self._replica, self._ask_lua)
-        group = self._group = Group(
-            steps, self._waiters, self._backend.limits.waiting_reads_max, self._is_wanted
-        )
+        steps = Steps(self._backend, self._replica, self._scripts)
+        group = self._group = Group(self._backend, steps, self._waiters, self._confirmations, self._is_wanted)
         failure: KvError | None = None
         is_valid = False
         try:
@@ -234,8 +242,15 @@ class Leader:
             raise self._replica.read_failed(error) from error
 
     async def _commit(self, op: Write) -> bool:
+        is_large = len(op.writes) + len(op.guards) > 2 * FULL_RECORDS
         command = commands.encode(None, [op])
+        if is_large:
+            await self._backend.turns.next()
         commands.check(command)
+        if is_large:
+            await self._backend.turns.next()
+            if not self.check_term():
+                return False
         self._is_proposed = True
         answer = await self._ask(command, None)
         return not WriteResult(*require_ok(answer.result.results[0])).is_void
@@ -293,6 +308,7 @@ class Leader:
 
     def _hurry(self, task: Task) -> None:
         task.parcel.gives_up = True
+        self._confirmations.stop_awaiting(task)
         if task.wait is not None:
             task.wait.until = task.parcel.began_s
             self._plan_wait(task)
@@ -316,10 +332,14 @@ class Leader:
         elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
             self._enqueue(task)
         else:
-            # An origin on this node asks again within this call.
-            task.answer(pack(Waiting(wait.command)), self._replica.known_clock_ms)
-            if task.wait is not None:
-                self._plan_wait(task)
+            self._have_asked_again(task)
+
+    def _have_asked_again(self, task: Task) -> None:
+        assert task.wait is not None
+        # An origin on this node asks again within this call.
+        task.answer(pack(Waiting(task.wait.command)), self._replica.known_clock_ms)
+        if task.wait is not None:
+            self._plan_wait(task)
 
     # ---- time, and the end of the term -----------------------------------------------------------
 

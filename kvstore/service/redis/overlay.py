@@ -46,10 +46,15 @@ class Overlay:
         self.guards: dict[bytes, int] = {}
         """The revisions of the keys that were read."""
         self.byte_count = 0
-        """At least the size of the guards, writes and messages in the log."""
+        """Of all guards, writes and messages so far."""
+        self._replaced_bytes = 0
+        """Of those among them that were overwritten or undone."""
         self._effects: list[tuple[bytes, Record | bool | None]] = []
         """In their order: a written key with its earlier write, or False if it had none; or the key of a
         record of messages with True."""
+        self._merged_to = 0
+        self._merged_keys: set[bytes] = set()
+        """The effects before this place have been merged, and those of the current step have these keys."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
@@ -113,7 +118,6 @@ class Overlay:
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None, /) -> None:
         assert type(value) is bytes, "a value that the log cannot hold"
         self._write(key, (value, None if deadline_ms is None else min(max(0, int(deadline_ms)), INT64_MAX)))
-        self.byte_count += len(value)
 
     def delete(self, key: bytes, /) -> None:
         self._write(key, None)
@@ -125,9 +129,12 @@ class Overlay:
             self._check_ordinary(key, is_write=True)
         stored = self._prefix + key
         assert stored, "an empty key"
-        self._effects.append((stored, self._writes.get(stored, False)))
+        before = self._writes.get(stored, False)
+        self._effects.append((stored, before))
         self.snapshot.write(stored, record)
-        self.byte_count += len(stored) + ENTRY_BYTES
+        self.byte_count += _bytes_of(stored, record)
+        if not isinstance(before, bool):
+            self._replaced_bytes += _bytes_of(stored, before)
 
     def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
         """Only ordinary keys can lie in another shard, or be locked by a transaction."""
@@ -161,13 +168,43 @@ class Overlay:
         while len(self._effects) > mark:
             key, before = self._effects.pop()
             if before is True:
-                self._published[key].pop()
+                self._replaced_bytes += sum(map(len, self._published[key].pop())) + ENTRY_BYTES
             elif before is False:
-                del self._writes[key]
+                self._replaced_bytes += _bytes_of(key, self._writes.pop(key))
             else:
+                self._replaced_bytes += _bytes_of(key, self._writes[key]) - _bytes_of(key, before)
                 self._writes[key] = before
 
+    def merge(self) -> None:
+        effects, seen = self._effects, self._merged_keys
+        fresh = effects[self._merged_to :]
+        del effects[self._merged_to :]
+        for effect in fresh:
+            if effect[0] not in seen or not isinstance(effect[1], tuple):
+                seen.add(effect[0])
+                effects.append(effect)
+        self._merged_to = len(effects)
+
     # ---- for the leader --------------------------------------------------------------------------
+
+    def begin_step(self) -> int:
+        """Returns the mark that undoes the step."""
+        self._merged_to = len(self._effects)
+        self._merged_keys.clear()
+        return self._merged_to
+
+    @property
+    def held_bytes(self) -> int:
+        """At least the size of the guards, writes and messages in the log."""
+        return self.byte_count - self._replaced_bytes
+
+    def hides_a_key(self, mark: int) -> bool:
+        """Whether the step since `mark` has deleted a key that an earlier step has created. One op for both
+        would leave no trace of an ordinary key, which WATCH must see."""
+        return any(
+            isinstance(before, tuple) and self._writes[key] is None and self.snapshot.head(key) is None
+            for key, before in dict(reversed(self._effects[mark:])).items()
+        )
 
     def keys_written(self, mark: int) -> list[bytes]:
         return [key for key, _ in self._effects[mark:]]
@@ -207,3 +244,7 @@ class Overlay:
         return machine.revision == self.snapshot.revision or all(
             revision_of(machine.head(b"h" + key)) == revision for key, revision in self.guards.items()
         )
+
+
+def _bytes_of(key: bytes, record: Record | None) -> int:
+    return len(key) + ENTRY_BYTES + (len(record[0]) if record else 0)

@@ -33,10 +33,16 @@ class Parcel(msgspec.Struct, array_like=True, tag=1):
     held_until_s: float = 0.0
     """Until when the leader may hold the call while that command waits; counted like `began_s`."""
     gives_up: bool = False
-    """That command's wait is to end now, as at its timeout."""
+    """The client may have left. That command's wait is to end now, as at its timeout; other commands get
+    less time."""
     is_resent: bool = False
     """An earlier copy may still arrive. So the replies are stored even if the commands change nothing, or
     else that copy could run and change something after the client has been told otherwise."""
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether a leader has answered an earlier copy with `Waiting`."""
+        return self.may_wait and self.held_until_s > self.began_s
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=2):

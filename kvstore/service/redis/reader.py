@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Final
+
 from kvstore.errors import KvError, Unavailable
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import Replica
@@ -10,6 +13,9 @@ from kvstore.runtime.promises import then
 from kvstore.service.backend import Backend
 from kvstore.service.redis.parcel import Parcel, Ran, Replies, pack
 from kvstore.service.redis.steps import Steps
+
+READ_S_MAX: Final = 60.0
+"""A read holds up no other command. So while its client is there, it may take longer than a request."""
 
 
 def read(backend: Backend, replica: Replica, call: Call) -> None:
@@ -25,6 +31,7 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
             backend.router.dispatch(call)
         else:
             steps = Steps(backend, replica)
+            steps.overrun = partial(_overrun, backend, call)
             then(steps.drive(_run(steps, call.payload)), on_ran)
 
     def on_ran(ran: Ran | None, error: BaseException | None) -> None:
@@ -36,6 +43,16 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
     backend.router.read_then(
         replica.shard, ("revision",), "linearizable", call.deadline, on_read, None, call.key
     )
+
+
+def _overrun(backend: Backend, call: Call, ran_s: float) -> str | None:
+    if call.done is None:
+        return "ERR the client has left"
+    limit_s = backend.config.timeouts.request_s
+    # Another node does not wait longer for its answer.
+    if not (call.is_forwarded or call.payload.gives_up):
+        limit_s = max(limit_s, READ_S_MAX)
+    return f"ERR the command ran longer than its limit of {limit_s:g} s" if ran_s >= limit_s else None
 
 
 def _run(steps: Steps, parcel: Parcel) -> Work[Ran]:

@@ -14,17 +14,17 @@ from kvstore.service.backend import Backend
 from kvstore.service.redis.leader import Leader
 from kvstore.service.redis.parcel import Cancel, Parcel, pack, unpack_request
 from kvstore.service.redis.reader import read
-from kvstore.service.redis.steps import AskLua
+from kvstore.service.redis.scripts import Scripts
 from kvstore.types import ShardId
 from kvstore.wire import peer
 
 
 class Runner:
-    def __init__(self, backend: Backend, ask_lua: AskLua) -> None:
+    def __init__(self, backend: Backend, scripts: Scripts) -> None:
         self._backend = backend
         self._router = backend.router
         self._now = backend.runtime.now
-        self._ask_lua = ask_lua
+        self._scripts = scripts
         self._leaders: dict[ShardId, Leader] = {}
         self._shortcut = Shortcut(self._at_leader, self._message, lambda _: (), _resent, is_deferred=True)
 
@@ -84,7 +84,7 @@ class Runner:
             self._leaders[shard].check_term()
         if shard not in self._leaders:
             self._leaders[shard] = Leader(
-                self._backend, replica, self._ask_lua, partial(self._leaders.pop, shard)
+                self._backend, replica, self._scripts, partial(self._leaders.pop, shard)
             )
         self._leaders[shard].take(call)
 

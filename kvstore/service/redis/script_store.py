@@ -17,8 +17,9 @@ from kvstore.errors import KvError, TooLarge, Unavailable
 from kvstore.redis import stored_scripts
 from kvstore.redis.commands.scripts import has_valid_key_count
 from kvstore.runtime.promises import Promise, then
+from kvstore.runtime.turns import Slices
 from kvstore.service.backend import Backend
-from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
+from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step, distinct_commands
 from kvstore.service.redis.dispatch import PARCEL_BYTES_MAX, Dispatch, EndWait, reply_for
 from kvstore.store.kv.ops import Item
 from kvstore.store.redis.space import prefix_of
@@ -72,6 +73,7 @@ class _Sources:
         self._deadline = deadline
         self._found: dict[bytes, bytes | None] = {}
         self._byte_count = 0
+        self._slices = Slices(backend.turns)
 
     async def put_into(self, steps: list[Step]) -> list[Step]:
         """Returns the first steps, at least one, with their scripts' sources. Raises: NotApplied."""
@@ -95,6 +97,7 @@ class _Sources:
     async def _in_multi(self, words: list[bytes] | bytes) -> list[bytes] | bytes:
         """SCRIPT LOAD and EXISTS run before the MULTI, and their replies take their place. SCRIPT FLUSH must
         not run unless the MULTI does, so it is refused."""
+        await self._slices.pause()
         if _is_eval(words):
             return await self._with_source(words)
         if _is_script_command(words) and words[1].lower() != b"flush":
@@ -146,8 +149,7 @@ class _Sources:
 
 
 def _needs_store(step: Step) -> bool:
-    commands = step.commands if isinstance(step, Multi) else (step,)
-    return any(isinstance(words, list) and words[0].lower() in _USING_STORE for words in commands)
+    return any(words[0].lower() in _USING_STORE for words in distinct_commands(step))
 
 
 def _is_eval(words: list[bytes] | bytes) -> TypeGuard[list[bytes]]:

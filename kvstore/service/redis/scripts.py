@@ -48,6 +48,10 @@ class Scripts:
             return timed.ask(request)
         return spawn(self._start_and_ask(shard, request))
 
+    def overrun(self, shard: ShardId) -> str | None:
+        """Why the script that waits for one of its commands must stop, if it must."""
+        return self._hosted[shard].overrun()
+
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
         interpreter = self._backend.start_interpreter()
         if interpreter is None:
@@ -74,6 +78,7 @@ class _Timed:
         self.is_in_script = True
         self._runtime = runtime
         self._ms_max = ms_max
+        self._too_long = f"the script ran longer than redis.script_ms_max, {ms_max} ms"
         self._deadline_s: float | None = None
         runtime.call_later(IDLE_S_MAX, self._end_if_idle)
 
@@ -94,8 +99,12 @@ class _Timed:
     def _on_answer(self, answer: Promise[LuaAnswer]) -> None:
         self.is_in_script = isinstance(answer.result(), Call)
 
+    def overrun(self) -> str | None:
+        is_late = self._deadline_s is not None and self._runtime.now() >= self._deadline_s
+        return self._too_long if is_late else None
+
     def _on_deadline(self) -> None:
-        self.interpreter.kill(f"the script ran longer than redis.script_ms_max, {self._ms_max} ms")
+        self.interpreter.kill(self._too_long)
 
     def _end_if_idle(self) -> None:
         if self._deadline_s is None or self._runtime.now() > self._deadline_s + IDLE_S_MAX:

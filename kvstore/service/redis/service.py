@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
 
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import ReadAnswer
+from kvstore.redis.replies import CommandError, encode
 from kvstore.reserved import REDIS
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.redis.batch import WINDOW, Batch
+from kvstore.service.redis.checks import Checks, may_publish
 from kvstore.service.redis.dispatch import Dispatch, EndWait, reply_for
 from kvstore.service.redis.runner import Runner
 from kvstore.service.redis.script_store import ScriptStore
@@ -22,8 +26,8 @@ from kvstore.store.redis.space import prefix_of
 class Redis:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self.scripts = Scripts(backend)
-        runner = Runner(backend, self.scripts.ask)
+        self._checks = Checks(backend)
+        runner = self._runner = Runner(backend, Scripts(backend))
         self.on_forwarded = runner.on_forwarded
         dispatch = Dispatch(backend, runner)
         self._script_store = ScriptStore(backend, dispatch)
@@ -36,21 +40,46 @@ class Redis:
         Failures are replies too."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
+            batch = self._permitted(context, batch)
         except KvError as error:
             done([reply_for(error)] * len(batch.steps))
-            return lambda wants_reply=False: None
+            return _nothing_to_end
+        except CommandError as error:
+            done([encode(error.reply, batch.protocol)])
+            return _nothing_to_end
         if batch.database == WINDOW:
             return self._window.run(context, batch, done)
         return self._script_store.run(batch, context.deadline, done)
+
+    def _permitted(self, context: Context, batch: Batch) -> Batch:
+        """The steps before the first that the caller may not run. Raises `CommandError` if there are none."""
+        for count, step in enumerate(batch.steps):
+            try:
+                self._checks.check_step(context.caller, batch.database, step)
+            except CommandError:
+                if not count:
+                    raise
+                batch = replace(batch, steps=batch.steps[:count])
+                break
+        return batch if may_publish(context.caller) else replace(batch, may_publish=False)
 
     def revision(
         self,
         context: Context,
         database: int,
         done: Callable[[int | None, bytes | None], None],
-        home: bytes = b"",
+        keys: Sequence[bytes],
     ) -> None:
-        """Reads the revision for a `Watch`. `done` gets it, or an encoded error. See `Batch.home`."""
+        """Reads the revision for the `Watch` of each key; in the window, of a single one. `done` gets it, or
+        an encoded error."""
+        router, home = self._backend.router, keys[0] if database == WINDOW else prefix_of(database)
+
+        def on_looked_up(replies: list[bytes]) -> None:
+            if replies[0].startswith(b"-"):
+                done(None, replies[0])
+            else:
+                shard = router.shard_of(home)
+                router.read_then(shard, ("revision",), "linearizable", context.deadline, on_read, None, home)
 
         def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
             if answer is not None:
@@ -58,10 +87,9 @@ class Redis:
             elif error is not None:
                 done(None, reply_for(error))
 
-        if database == WINDOW and (refusal := self._window.check_watch(context, home)):
-            done(None, refusal)
-            return
-        router, key = self._backend.router, home if database == WINDOW else prefix_of(database)
-        router.read_then(
-            router.shard_of(key), ("revision",), "linearizable", context.deadline, on_read, None, key
-        )
+        # This checks the grants. It also deletes the keys that are overdue, or that would count as a change.
+        self.run(context, Batch(database, 2, [[b"exists", *keys]]), on_looked_up)
+
+
+def _nothing_to_end(wants_reply: bool = False, /) -> None:
+    pass

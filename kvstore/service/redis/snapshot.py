@@ -31,8 +31,9 @@ class Snapshot:
         self.machine = replica.machine
         self.revision = self._followed_to = replica.machine.revision
         self.writes: dict[bytes, Record | None] = {}
-        self._replaced: dict[bytes, bytes | None] = {}
-        """The heads at `revision` of the keys that have changed since."""
+        self._replaced: dict[bytes, bytes | int | None] = {}
+        """The heads at `revision` of the keys that have changed since. A large one stays in the history, and
+        here is the revision that replaced it."""
         self._differing: SortedSet | None = None
         """All keys that were ever in `writes` or `_replaced`. The first scan makes it."""
 
@@ -47,17 +48,19 @@ class Snapshot:
         for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
             for revision, key, _, _, old in records.unpack_changes(int.from_bytes(record_key[1:]), record):
                 if key != BLANK_KEY and key not in self._replaced:
-                    head = machine.engine.get(keys.old(revision, key)) if old is True else old or None
-                    self._replaced[key] = head
+                    self._replaced[key] = revision if old is True else old or None
                     if self._differing is not None:
                         self._differing.add(key)
         self._followed_to = machine.revision
 
     def head(self, key: bytes) -> bytes | None:
         """The key's head at `revision`, without `writes`."""
-        if key in self._replaced:
-            return self._replaced[key]
-        return self.machine.head(keys.HEAD + key)
+        if key not in self._replaced:
+            return self.machine.head(keys.HEAD + key)
+        head = self._replaced[key]
+        if isinstance(head, int) and (head := self.machine.engine.get(keys.old(head, key))) is None:
+            raise Unavailable(f"shard {self.replica.shard} forgot a value while the command ran")
+        return head
 
     def get(self, key: bytes) -> Record | None:
         return self.writes[key] if key in self.writes else record_of(self.head(key))

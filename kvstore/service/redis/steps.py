@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.replication.replica import Replica
 from kvstore.redis import layout
 from kvstore.redis.database import Database, Limits
 from kvstore.redis.execution import run_command, run_multi
+from kvstore.redis.lua_messages import Call
 from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
-from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, encode
+from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, TooLarge, encode
 from kvstore.redis.table import lookup
 from kvstore.redis.window import WindowDatabase
 from kvstore.reserved import RESERVED
@@ -22,8 +23,8 @@ from kvstore.service.guard import check_duration
 from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
 from kvstore.service.redis.overlay import Overlay, Stopped
 from kvstore.service.redis.parcel import NotRun, Replies
+from kvstore.service.redis.scripts import Scripts
 from kvstore.store.redis.space import FLUSHING
-from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
 
@@ -35,12 +36,16 @@ FULL_RECORDS: Final = 2000
 STEP_BYTES_MAX: Final = 14 << 20
 """Of one step's effects and reply together. With `FULL_BYTES` before them, they fit into a peer frame."""
 REPLY_OVERHEAD_BYTES: Final = 8
+WAITED_KEYS_MAX: Final = 10_000
+"""Of one blocking command. The leader enters them in its index without a pause."""
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+_TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {STEP_BYTES_MAX} bytes"
 _READ_ONLY: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
 
 T = TypeVar("T")
-AskLua = Callable[[ShardId, Any], Promise[Any]]
+Overrun = Callable[[float], str | None]
+"""Gets the seconds for which a step has run. If the step must stop, returns the text of its error."""
 
 
 def error_reply(text: str) -> bytes:
@@ -49,11 +54,16 @@ def error_reply(text: str) -> bytes:
 
 
 class Steps:
-    """Without `ask_lua`, nothing may be written."""
+    """Without `scripts`, nothing may be written."""
 
-    def __init__(self, backend: Backend, replica: Replica, ask_lua: AskLua | None = None) -> None:
+    def __init__(self, backend: Backend, replica: Replica, scripts: Scripts | None = None) -> None:
         self._backend = backend
-        self._ask_lua = ask_lua
+        self._scripts = scripts
+        self.overrun: Overrun = lambda _: None
+        """The time limit. The caller sets it for each parcel."""
+        self._step_began_s: float | None = None
+        self._bytes_before_step = 0
+        self._is_in_script = False
         self._now = backend.runtime.now
         self._full_at = self._now() + FULL_S
         self._reply_bytes = 0
@@ -65,7 +75,7 @@ class Steps:
         )
         self._work = self._freed_work = 0
         self._database_number = 0
-        self.overlay = Overlay(backend, replica, is_writable=ask_lua is not None)
+        self.overlay = Overlay(backend, replica, is_writable=scripts is not None)
         self.is_disk_full = backend.router.is_read_only
 
     @property
@@ -81,7 +91,8 @@ class Steps:
         )
 
     async def drive(self, work: Work[T]) -> T:
-        """Runs `work` to its end, and lets the loop turn where it pauses.
+        """Runs `work` to its end, and lets the loop turn where it pauses. It may also yield a promise, to
+        wait for that. After each pause, a step that has passed a limit gets `TooLarge` thrown into it.
 
         Raises: Unavailable if the replica fails or goes meanwhile."""
         snapshot = self.overlay.snapshot
@@ -90,23 +101,35 @@ class Steps:
             while True:
                 self._check_term(term)
                 snapshot.catch_up()
-                request = work.send(answer)
-                if request is PAUSE:
-                    await self._backend.turns.next()
+                problem = self._passed_limit()
+                request = work.send(answer) if problem is None else work.throw(TooLarge(problem))
+                if request is PAUSE or isinstance(request, Promise):
+                    await (request or self._backend.turns.next())
                     answer = None
                 else:
-                    assert self._ask_lua is not None, "a script in a batch that only reads"
-                    answer = await self._ask_lua(snapshot.replica.shard, request)
+                    assert self._scripts is not None, "a script in a batch that only reads"
+                    answer = await self._scripts.ask(snapshot.replica.shard, request)
+                    self._is_in_script = isinstance(answer, Call)
         except StopIteration as stop:
             result: T = stop.value
             return result
         except Fatal as error:
             raise snapshot.replica.read_failed(error) from error
 
+    def _passed_limit(self) -> str | None:
+        if self._step_began_s is None:
+            return None
+        if self.overlay.held_bytes - self._bytes_before_step > STEP_BYTES_MAX:
+            return f"{_TOO_LARGE}: nothing was written"
+        shard = self.overlay.snapshot.replica.shard
+        if self._is_in_script and self._scripts is not None and (reason := self._scripts.overrun(shard)):
+            return f"ERR {reason}; nothing was written"
+        return self.overrun(self._now() - self._step_began_s)
+
     def _check_term(self, term: int | None) -> None:
         """A group must stop with its term, because one of the next may be using the shard's interpreter."""
         replica = self.overlay.snapshot.replica
-        if self._ask_lua is not None and replica.led_term != term:
+        if self._scripts is not None and replica.led_term != term:
             raise Unavailable(f"this node no longer leads shard {replica.shard}")
 
     def run(
@@ -138,6 +161,8 @@ class Steps:
             reply = yield from self._run_step(self._open(batch), batch.steps[0])
         except Stopped as stop:
             return stop.reason
+        if isinstance(reply, Blocked) and (count := len(reply.keys)) > WAITED_KEYS_MAX:
+            reply = error_reply(f"ERR the command waits for {count} keys, and the limit is {WAITED_KEYS_MAX}")
         return [reply] if isinstance(reply, bytes) else reply
 
     def _open(self, batch: Batch) -> Database:
@@ -164,26 +189,27 @@ class Steps:
             self._backend.guard.check_bytes("the value", "value_bytes_max", value_bytes)
             check_duration(ttl_ms, "the time to live", 0, self._backend.limits.ttl_ms_max)
         except KvError as error:
-            raise CommandError(f"ERR {error}") from error
+            raise TooLarge(f"ERR {error}") from error
 
     def _run_step(self, database: Database, step: Step) -> Work[bytes | Blocked]:
         """A step that fails or is stopped leaves no effects."""
         overlay = self.overlay
         if self._is_flushing[self._database_number]:
             raise Stopped(NotRun.FLUSHING)
-        mark, bytes_before, guard_count = overlay.mark(), overlay.byte_count, len(overlay.guards)
+        mark, guard_count = overlay.begin_step(), len(overlay.guards)
         database.work, database.freed_work = self._work, self._freed_work
         if pause := database.pace(1):
             yield from pause
             overlay.read_clocks()
         self._has_run = True
+        self._step_began_s, self._bytes_before_step = self._now(), overlay.held_bytes
         reply: bytes | Blocked | Unfinished
         try:
             if isinstance(step, Multi):
                 reply = yield from self._run_multi(database, step)
             else:
                 reply = yield from run_command(database, step)
-        except (Stopped, Fatal):
+        except (Stopped, Fatal, Unavailable):
             overlay.undo(mark)
             raise
         except CommandError as error:
@@ -193,7 +219,12 @@ class Steps:
             log.exception("a Redis command failed unexpectedly")
             overlay.undo(mark)
             reply = error_reply(f"ERR internal error ({type(error).__name__}): nothing was written")
+        finally:
+            self._step_began_s, self._is_in_script = None, False
         self._work, self._freed_work = database.work, database.freed_work
+        if mark and self._database_number == WINDOW and overlay.hides_a_key(mark):
+            overlay.undo(mark)
+            raise Stopped(NotRun.NO_ROOM)
         if isinstance(reply, Blocked):
             return reply
         if isinstance(reply, Unfinished):
@@ -201,14 +232,11 @@ class Steps:
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
-        elif overlay.byte_count - bytes_before + len(reply) > STEP_BYTES_MAX:
+        elif overlay.held_bytes - self._bytes_before_step + len(reply) > STEP_BYTES_MAX:
             overlay.undo(mark)
             while len(overlay.guards) > guard_count:
                 overlay.guards.popitem()
-            reply = error_reply(
-                f"ERR the keys, writes and reply together are larger than {STEP_BYTES_MAX} bytes: "
-                "nothing was written"
-            )
+            reply = error_reply(f"{_TOO_LARGE}: nothing was written")
         elif self.is_disk_full and overlay.adds_data(mark):
             overlay.undo(mark)
             reply = error_reply(OOM)

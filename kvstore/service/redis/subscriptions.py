@@ -4,14 +4,16 @@ Channels belong to no database, but a message is written to the database of its 
 a node with subscribers follows that record of every database, each by a tail (`node/watch/tail.py`). Tails
 go on through splits and changes of leader, and neither lose nor repeat a change.
 
-The caller checks grants.
+`present` checks the grant. The port ends a subscription whose grant is removed later.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import Final, Protocol
 
 from kvstore.errors import KvError
@@ -20,10 +22,14 @@ from kvstore.node.watch.events import Event
 from kvstore.node.watch.tail import Tail
 from kvstore.redis import globs
 from kvstore.redis.replies import CommandError, Push, encode
+from kvstore.runtime.promises import Promise
 from kvstore.runtime.turns import Slices, detach
 from kvstore.service.backend import Backend
+from kvstore.service.context import Context
 from kvstore.service.redis import messages
+from kvstore.service.redis.checks import Checks
 from kvstore.service.revisions import read_revisions
+from kvstore.store.kv.ops import Item
 from kvstore.store.redis.space import PREFIXES
 
 PATTERNS_MAX: Final = 10_000
@@ -65,6 +71,10 @@ class Subscriptions:
         self._undelivered: deque[Event] = deque()
         self._on_drain: list[Callable[[], None]] = []
         self._is_delivering = False
+        self._delivered_to: list[int] = []
+        """For each database, the revision up to which the subscribers have its messages."""
+        self._counted: dict[int, object] = {}
+        """The databases in which a PUBLISH has counted receivers, with a token for the last time."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -74,13 +84,14 @@ class Subscriptions:
 
     # ---- subscribing -----------------------------------------------------------------------------
 
-    async def present(self, deadline: float) -> Revisions:
+    async def present(self, context: Context) -> Revisions:
         """Return the revisions after which a new subscription begins. They are read linearizably, so a
         subscriber gets no message whose PUBLISH was answered before it asked. Raises: CommandError."""
+        Checks(self._backend).check_step(context.caller, 0, [b"subscribe", b""])
         router = self._backend.router
         try:
             found = await read_revisions(
-                router, lambda shard_map: sorted({*map(shard_map.shard_of, PREFIXES)}), deadline
+                router, lambda shard_map: sorted({*map(shard_map.shard_of, PREFIXES)}), context.deadline
             )
         except KvError as error:
             raise CommandError(f"TRYAGAIN {error.detail}") from error
@@ -109,7 +120,10 @@ class Subscriptions:
         self._subscribers[kind].setdefault(name, {})[subscriber] = after
         self._held_bytes += _bytes_of(name)
         self._count.value += 1
-        for key, database in () if self._tails else _DATABASE_OF.items():
+        if self._tails:
+            return
+        self._delivered_to = list(after)
+        for key, database in _DATABASE_OF.items():
             tail = Tail(self._backend.watches, Interest(key), self, self, wants_prev=False)
             tail.begin(after[database] + 1, after[database])
             self._tails.append(tail)
@@ -129,6 +143,25 @@ class Subscriptions:
                 tail.close()
             self._undelivered.clear()
 
+    async def catch_up(self, deadline: float) -> None:
+        """Wait until the messages whose receivers this node has counted are delivered, or until `deadline`.
+        Call it before a client unsubscribes."""
+        router, runtime = self._backend.router, self._backend.runtime
+        for database, token in list(self._counted.items()):
+            key = messages.key_of(database)
+            with suppress(KvError):
+                query = ("get", key, None)
+                answer = await router.read(router.shard_of(key), query, "linearizable", deadline, key=key)
+                revision = 0 if answer.value is None else Item(*answer.value).revision
+                while self._tails and self._delivered_to[database] < revision and runtime.now() < deadline:
+                    delivered: Promise[None] = Promise()
+                    timer = runtime.call_later(deadline - runtime.now(), delivered.resolve, None)
+                    self.on_drain(partial(delivered.resolve, None))
+                    await delivered
+                    timer.cancel()
+                if self._counted.get(database) is token:
+                    del self._counted[database]
+
     # ---- counting --------------------------------------------------------------------------------
 
     @property
@@ -143,14 +176,23 @@ class Subscriptions:
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
         """How often this node would deliver a message, for each channel that it would deliver at all."""
-        slices, counts = Slices(self._backend.turns), {}
+        slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
+            await slices.pause()
+            if channel in seen:
+                continue
+            seen.add(channel)
             count = self.subscriber_count(Kind.CHANNEL, channel)
             for pattern in await self._patterns_of(channel, slices):
                 count += self.subscriber_count(Kind.PATTERN, pattern)
             if count:
                 counts[channel] = count
         return counts
+
+    def on_counted(self, database: int) -> None:
+        """Call this when a batch with `receivers` has been answered."""
+        if database < len(PREFIXES):
+            self._counted[database] = object()
 
     async def _patterns_of(self, channel: bytes, slices: Slices) -> list[bytes]:
         found = []
@@ -196,6 +238,8 @@ class Subscriptions:
                     self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload])
                     await slices.pause()
                 await slices.pause()
+            database = _DATABASE_OF[event.key]
+            self._delivered_to[database] = max(self._delivered_to[database], event.revision)
         self._is_delivering = False
         callbacks, self._on_drain = self._on_drain, []
         for callback in callbacks:

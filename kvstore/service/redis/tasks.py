@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 
@@ -81,6 +81,10 @@ class Wait:
         self.reply = blocked.reply
         self.is_confirmed = False
         """The group in which the command found nothing was not void."""
+        self.confirmed_for_group = -1
+        """The number of the last group for which the origin has confirmed that the client is there."""
+        self.is_passed_over = False
+        """It could have been served, but its origin did not answer in time."""
 
 
 class Waiters:
@@ -110,6 +114,10 @@ class Waiters:
 
     def note_written(self, keys: Iterable[bytes]) -> None:
         self.ready.update((key, None) for key in keys if key in self.by_key)
+
+    def all_behind(self, key: bytes, task: Task) -> Iterator[Task]:
+        """Finish with the iterator before waiters come or go."""
+        yield from self.by_key[key].irange_key(task.place, None, (False, True))
 
     def behind(self, key: bytes, task: Task | None) -> Task | None:
         """The waiter after `task`, or the first one. Waiters may come and go between calls."""

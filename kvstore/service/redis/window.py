@@ -73,14 +73,6 @@ class Window:
         detach(answer())
         return cancel
 
-    def check_watch(self, context: Context, key: bytes) -> bytes | None:
-        """The encoded error, if the caller may not watch the key."""
-        try:
-            self._check_key(context, key, writes=False, reads=True)
-        except KvError as error:
-            return _refusal(error)
-        return None
-
     async def _run(self, context: Context, batch: Batch) -> list[bytes]:
         plans: list[_Plan] = []
         key_count = 0

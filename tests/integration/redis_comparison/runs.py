@@ -1,5 +1,6 @@
 """Sends the same random commands to two servers, and compares their replies."""
 
+import time
 from dataclasses import dataclass
 
 from kvstore.redis.table import COMMANDS
@@ -38,7 +39,8 @@ class Run:
     `has_connection` adds what only a real connection does: WATCH, and transactions in the wrong order.
     """
 
-    def __init__(self, real, ours, seed, *, has_connection=False):
+    def __init__(self, real, ours, seed, *, has_connection=False, database=0):
+        self._database = database
         self._has_connection = has_connection
         self._real, self._ours, self._seed = real, ours, seed
         self._draw = Draw(seed)
@@ -57,15 +59,30 @@ class Run:
             assert server.exchange([[b"HELLO", b"%d" % protocol], [b"FLUSHDB"]])[1] == ("+", b"OK")
             server.exchange([[b"SCRIPT", b"FLUSH"]])
         while len(self._history) < command_count:
+            if self._has_connection and self._draw.chance(0.05):
+                self._watch_a_short_life()
             step_count = self._draw.one(1, 1, 5, 30)
             self._exchange([sent for _ in range(step_count) for sent in self._step()])
         self._compare_contents()
+
+    def _watch_a_short_life(self):
+        """The key ends before WATCH, or comes and goes behind it."""
+        key, is_before = b"short", self._draw.chance(0.5)
+        if is_before:
+            self._exchange([Sent([b"SET", key, b"1", b"PX", b"1"])])
+            time.sleep(0.02)
+        between = [] if is_before else [[b"SET", key, b"1"], [b"DEL", key]]
+        self._exchange([Sent(words) for words in ([b"WATCH", key], *between, [b"MULTI"], [b"EXEC"])])
 
     def _step(self):
         if not self._draw.chance(0.1):
             return [self._command()]
         queued = [self._command() for _ in range(self._draw.randint(0, 6))]
         queued = [sent for sent in queued if not b" ".join(sent.words).lower().startswith(_NOT_IN_MULTI)]
+
+        if self._has_connection and self._draw.chance(0.3):
+            own = self._draw.one(f"SELECT {self._database}", "SELECT x", "UNWATCH", "CLIENT GETNAME")
+            queued.insert(self._draw.randint(0, len(queued)), Sent(own.encode().split()))
 
         def normal(reply):
             if reply[0] != "*" or len(reply[1]) != len(queued):

@@ -186,3 +186,28 @@ def test_unpack_takes_what_lua_takes(redis):
 def test_a_script_has_the_limit_on_channels(redis):
     reply = redis.eval("return redis.call('PUBLISH', string.rep('c', 1025), 'm')")
     assert reply.startswith(b"-ERR the channel has 1025 bytes, key_bytes_max is 1024")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "'SADD', 's', string.rep('m', 17000)",
+        "'HSET', 'h', string.rep('f', 17000), 1",
+        "'SET', string.rep('k', 5000), 1",
+        "'PUBLISH', string.rep('c', 5000), 1",
+        "'KEYS', string.rep('?', 2000)",
+        "'SET', 'k', 1, unpack(cjson.decode('[' .. string.rep('\"nx\",', 200) .. '\"nx\"]'))",
+        "'SETRANGE', 'k', 9000000, 'x'",
+        "'SRANDMEMBER', 'full', -9000000",
+    ],
+)
+@pytest.mark.parametrize("how", ["call", "pcall"])
+def test_a_script_that_passes_any_limit_is_undone(redis, how, call):
+    redis("RPUSH", "jobs", "job"), redis("SADD", "full", "m")
+    reply = redis.eval(f"redis.call('LPOP', 'jobs') redis.{how}({call})")
+    assert (reply[:4], b"nothing was written" in reply, redis("LLEN", "jobs")) == (b"-ERR", True, b":1\r\n")
+
+
+def test_the_memory_limit_is_not_caught_around_a_coroutine(redis):
+    reply = redis.eval("pcall(coroutine.wrap(function() return string.rep('x', 2^26) end)) return 1")
+    assert b"redis.script_bytes_max" in reply

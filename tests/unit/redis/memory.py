@@ -78,6 +78,9 @@ class MemoryRecords:
             else:
                 self.rows[key] = record
 
+    def merge(self):
+        pass
+
     def commit(self):
         """Forgets how to undo. Returns the number of writes since the last commit."""
         count = len(self._journal)

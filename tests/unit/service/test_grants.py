@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import inspect
+import pkgutil
 import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 import kvstore
+import kvstore.extensions
+import kvstore.service
 from kvstore.config import Limits
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.watch import Interest
 from kvstore.ports.http.watch_lines import STYLES
+from kvstore.redis.replies import CommandError
 from kvstore.runtime.promises import Promise
 from kvstore.service.etcd.queues import Place
 from kvstore.service.key_ops import Get
 from kvstore.service.locks import Terms
+from kvstore.service.redis.batch import Batch, Multi, Watch
+from kvstore.service.redis.subscriptions import Subscriptions
 from kvstore.service.scans import Freshness, KeyRange
 from kvstore.service.service import Service
 from kvstore.service.watch import WatchPlan
@@ -85,6 +92,41 @@ async def observe(service: Service, context: Any) -> None:
     await service.etcd.queues.observe(context, b"app", Mock(), until)
 
 
+def redis_error(text: bytes) -> KvError | None:
+    return Unauthenticated("") if b"NOAUTH" in text else Denied("") if b"NOPERM" in text else None
+
+
+def redis_replies(service: Service, context: Any, *steps: Any, database: int = 3) -> list[bytes]:
+    """Those that come at once. A batch that passes the checks is only noted, as the reply `sent`."""
+    replies: list[bytes] = []
+
+    def note(dispatch: Any, batch: Batch, deadline: float, done: Any) -> None:
+        done([b"-sent" if batch.may_publish else b"-sent without messages"] * len(batch.steps))
+
+    with patch("kvstore.service.redis.dispatch.Dispatch.run", note):
+        if steps:
+            service.redis.run(context, Batch(database, 2, list(steps)), replies.extend)
+        else:
+            service.redis.revision(context, database, lambda _, error: replies.append(error), [KEY])
+    return replies
+
+
+def in_redis(*steps: Any, database: int = 3) -> Call:
+    """Without steps, WATCH."""
+    return lambda s, c: redis_error(redis_replies(s, c, *steps, database=database)[0])
+
+
+async def subscribe(service: Service, context: Any) -> Any:
+    try:
+        return await Subscriptions(service.backend).present(context)
+    except CommandError as error:
+        return redis_error(error.reply.text) or error
+
+
+PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "Window", "WindowScans"}
+"""Classes that take a context, and that only operations call."""
+OF_EXTENSIONS = {"Documents", "Caches", "Experiments", "RateLimits"}
+"""`tests/unit/extensions/test_grants.py` has a case for each of their operations."""
 PUBLIC = {"etcd.cluster.members", "etcd.logins.authenticate"}
 """The operations that need no credentials."""
 ON_LEASE: dict[str, Call] = {
@@ -149,6 +191,9 @@ CASES: dict[str, Case] = {
     "monitoring.info": Case(ANY_USER, lambda s, c: s.monitoring.info(c)),
     "monitoring.routes": Case(ANY_USER, lambda s, c: s.monitoring.routes(c)),
     "monitoring.locate": Case("read app/", lambda s, c: s.monitoring.locate(c, KEY)),
+    "redis.run": Case("redis 3", in_redis([b"GET", KEY])),
+    "redis.revision": Case("redis 3", in_redis()),
+    "redis.subscriptions.present": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
     "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
     "etcd.imports.put": Case("etcd-write app/", lambda s, c: s.etcd.imports.put(c, [(KEY, b"v")])),
@@ -181,10 +226,49 @@ def wrote(node: ApiNode) -> bool:
 
 
 def test_every_operation_has_a_case() -> None:
-    subjects = {name: each for name, each in vars(ApiNode().api.service).items() if name != "backend"}
+    service = ApiNode().api.service
+    subjects = {
+        name: each for name, each in inspect.getmembers(service) if name[0] != "_" and name != "backend"
+    }
+    subjects["redis.subscriptions"] = Subscriptions(service.backend)
     subjects |= {f"etcd.{name}": each for name, each in vars(subjects["etcd"]).items()}
     operations = {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])}
     assert operations == CASES.keys() | PUBLIC
+    seen = {type(each) for each in subjects.values()}
+    assert {each.__name__ for each in classes_that_take_a_context() - seen} == PARTS | OF_EXTENSIONS
+
+
+def classes_that_take_a_context() -> set[type]:
+    """Found in the source, so that it does not matter how or when a node makes them."""
+    return {
+        each
+        for package in (kvstore.service, kvstore.extensions)
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+        for _, each in inspect.getmembers(pkgutil.resolve_name(module.name), inspect.isclass)
+        if each.__module__ == module.name
+        for name, method in inspect.getmembers(each, inspect.isfunction)
+        if name[0] != "_" and "context" in inspect.signature(method).parameters
+    }
+
+
+@pytest.mark.parametrize(
+    ("step", "grant"),
+    [
+        ([b"GET", KEY], "redis 3"),
+        ([b"FLUSHALL"], "admin"),
+        ([b"PUBLISH", b"c", b"m"], "redis-pubsub"),
+        (Multi([[b"PING"], [b"get", KEY]]), "redis 3"),
+        (Multi([], [Watch(KEY, 0)]), "redis 3"),
+        (Multi([[b"SCRIPT", b"FLUSH"], [b"SCRIPT", b"HELP"]]), "admin"),
+    ],
+)
+def test_each_step_of_a_redis_batch_needs_its_grant(step: Any, grant: str) -> None:
+    node = secured(ann="redis 0")
+    assert called(node, "ann", lambda s, c: redis_replies(s, c, [b"PING"], step)) == [
+        b"-sent without messages"
+    ]
+    [refusal] = called(node, "ann", lambda s, c: redis_replies(s, c, step, [b"PING"]))
+    assert refusal.endswith(b"it needs the grant '%b'\r\n" % grant.encode())
 
 
 @pytest.mark.parametrize("name", CASES)

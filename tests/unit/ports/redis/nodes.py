@@ -50,7 +50,7 @@ class MemoryService:
         run() if self.held is None else self.held.append(run)
         return cancel
 
-    def revision(self, context, database, done, home=b""):
+    def revision(self, context, database, done, keys):
         done(None if self.error else len(self.batches), self.error)
 
     def _run(self, batch, step):

@@ -105,3 +105,9 @@ def test_subscriptions_are_bounded(client, monkeypatch):
     assert "more than 2 patterns" in client("PSUBSCRIBE", "a", "b", "c")
     assert "would pass 4000 bytes" in client("SUBSCRIBE", *range(10))
     assert client("PING") == "+PONG"
+
+
+@pytest.mark.parametrize("ending", ["UNSUBSCRIBE c", "RESET", "QUIT"])
+def test_a_message_that_has_counted_a_subscriber_arrives_before_it_leaves(client, ending):
+    client.send("HELLO 3", "SUBSCRIBE c")
+    assert [b"message", b"c", b"last"] in client.send("PUBLISH c last", ending)[:-1]

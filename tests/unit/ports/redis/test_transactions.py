@@ -1,5 +1,7 @@
 """What a connection makes of MULTI and WATCH. `test_like_redis.py` has the replies that Redis gives too."""
 
+import tracemalloc
+
 from kvstore.service.redis.batch import Watch
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
@@ -48,9 +50,29 @@ def test_questions_to_the_connection_are_answered_in_their_place(client):
 
 def test_a_watch_of_many_keys_ends_with_its_connection(node, client):
     asked = []
-    node.redis.revision = lambda context, database, done, home: asked.append(done)
+    node.redis.revision = lambda context, database, done, keys: asked.append(done)
     client.send("SELECT 16", "WATCH a b c")
     client.connection.on_lost()
     asked.pop()(1, None)
     client.read()
     assert asked == []
+
+
+def test_questions_are_answered_at_exec_and_never_before_a_write_that_they_would_show(node, client):
+    client.send("MULTI", "INFO keyspace", "PUBSUB NUMSUB c")
+    node.client().send("SET a 1", "SUBSCRIBE c")
+    assert client("EXEC") == [b"# Keyspace\r\ndb0:keys=1\r\n", [b"c", 1]]
+    refusal, reply = client.send("MULTI", "SET b 1", "INFO keyspace", "EXEC")[2:]
+    assert ("use DBSIZE" in refusal, reply) == (True, ABORTED)
+
+
+def test_a_closed_connection_frees_its_multi_and_its_half_sent_command_at_once(client):
+    tracemalloc.start()
+    client.send("MULTI", ["SET", "a", bytes(1 << 20)])
+    client.connection.receive(b"*2\r\n$4\r\nECHO\r\n$2000000\r\n" + bytes(1 << 20))
+    client.read()
+    held_bytes, _ = tracemalloc.get_traced_memory()
+    client.connection.on_lost()
+    left_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert held_bytes - left_bytes > 2_000_000

@@ -77,7 +77,6 @@ def test_grants_are_for_one_database_and_name_themselves(node):
     bob = client_of(node, "bob")
     assert bob("GET", "a").endswith("it needs the grant 'redis 0'")
     assert bob.send("SELECT 1", "INCR a", "FLUSHDB") == ["+OK", 1, "+OK"]
-    assert not node.redis.batches[-1].may_publish
     assert bob("PUBLISH", "c", "m").endswith("'redis-pubsub'")
     assert [reply[-7:] for reply in bob.send("FLUSHALL", "SCRIPT FLUSH")] == ["'admin'"] * 2
     assert client_of(node, "root")("FLUSHALL") == "+OK"
