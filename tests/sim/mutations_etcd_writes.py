@@ -1,10 +1,11 @@
-"""Planted bugs in the writes of the etcd port."""
+"""Planted bugs in the writes and reads of the etcd port."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.service.etcd.reading import Line
 from kvstore.service.identities import Identities
 from tests.sim.plant import planted
 
@@ -19,4 +20,15 @@ TESTS = "tests/sim/test_etcd_writes.py::"
 )
 def etcd_write_resent_without_identity() -> Iterator[None]:
     with patch.object(Identities, "take", lambda _: None), patch.object(Identities, "release"):
+        yield
+
+
+@planted(
+    0,
+    "a large read keeps its place in the line after its end",
+    shown_by=TESTS + "test_long_ranges_that_wait_in_line_outlast_their_leader",
+    sign="the line is stuck",
+)
+def etcd_read_never_leaves_the_line() -> Iterator[None]:
+    with patch.object(Line, "leave"):
         yield

@@ -40,9 +40,10 @@ class Ranges:
         self._backend = backend
         self._space = space
         self._counts: dict[tuple[int, bytes, bytes], int] = {}
-        """The number of keys that follow the last row of recent answers, by revision, key and range end.
-        Every answer has the count of its whole range. Without these, a client that pages through a range
-        would have the rest of it counted for each page."""
+        """The number of keys in recent long ranges, and in what follows the last row of their answers, by
+        revision, key and range end. Every answer has the count of its whole range. Without these, a range
+        would be counted for each client that asks at the same time, and for each page of each."""
+        self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
 
     async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
         """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
@@ -66,16 +67,16 @@ class Ranges:
         if len(rows) > SORTED_AT_ONCE and not selection.is_in_key_order(request):
             rows = await _sorted_in_steps(request, rows, reading)
         rows, has_more = selection.finish(request, rows)
-        if has_more and first.rest is not None:
-            self._note_count(request, revision, rows[-1][0] + b"\x00", count - len(rows))
+        if first.rest is not None and len(request.key + request.range_end) <= self._bounds_bytes_max:
+            self._note_count((revision, request.key, request.range_end), count)
+            if has_more and selection.is_in_key_order(request) and not selection.has_filters(request):
+                self._note_count((revision, rows[-1][0] + b"\x00", request.range_end), count - len(rows))
         return Found(first.revision, rows, count, has_more)
 
-    def _note_count(self, request: Range, revision: int, rest: bytes, count: int) -> None:
-        is_small = len(request.range_end) <= self._backend.limits.key_bytes_max
-        if is_small and selection.is_in_key_order(request) and not selection.has_filters(request):
-            self._counts[revision, rest, request.range_end] = count
-            if len(self._counts) > COUNTS_MAX:
-                del self._counts[next(iter(self._counts))]
+    def _note_count(self, counted: tuple[int, bytes, bytes], count: int) -> None:
+        self._counts[counted] = count
+        if len(self._counts) > COUNTS_MAX:
+            del self._counts[next(iter(self._counts))]
 
     async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
         query = ("etcd_page", packed(request), revision)

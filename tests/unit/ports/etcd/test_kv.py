@@ -89,6 +89,15 @@ def test_a_client_that_pages_has_the_range_counted_once(small_pages):
     assert node.call("Range", key=b"k0009\0", range_end=b"l", limit=10).count == 289
 
 
+def test_a_range_is_counted_once_for_each_revision(small_pages):
+    node = filled(100)
+    assert node.call("Range", **ALL, limit=1, min_mod_revision=9).count == 100
+    node.router.calls.clear()
+    assert (node.call("Range", **ALL, count_only=True).count, len(node.router.calls)) == (100, 1)
+    node.call("DeleteRange", key=b"k0099")
+    assert [node.call("Range", **ALL, count_only=True, revision=each).count for each in (0, 2)] == [99, 100]
+
+
 def test_a_range_has_the_time_that_its_client_allows(small_pages, monkeypatch):
     node = filled(200)
     node.runtime.tick_s = 1.0
