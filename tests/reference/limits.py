@@ -132,6 +132,12 @@ GROUPS = {
         ("the time to send a gRPC message", "timeouts.body_s", ENDED),
         ("the time of a write, and of each wait of a read for its shard", "timeouts.request_s", ENDED),
         ("the time of a read, if its client allows so much", "service.etcd.reading:READ_S_MAX", ENDED),
+        (
+            "requests above 64 KiB that a node runs at once",
+            "ports.etcd.large_requests:RUNNING_BYTES_MAX",
+            "the others wait",
+        ),
+        ("their wait", "ports.etcd.large_requests:WAIT_S_MAX", "an error"),
         ("large reads that a node runs at once", "service.etcd.reading:RUNNING_MAX", "the others wait"),
         ("the answer to a Range", "etcd.answer_bytes_max", "an error"),
         (

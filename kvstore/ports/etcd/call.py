@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final, Protocol
 
 from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.etcd.header import Headers
-from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Method
 from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
@@ -49,10 +49,14 @@ class Port(Protocol):
 
     service: Service
     headers: Headers
-    held: HeldBytes
     request_s: float
 
+    @property
+    def is_crowded(self) -> bool: ...
+
     def now(self) -> float: ...
+
+    def count_events(self, byte_count: int) -> None: ...
 
     def start(self, call: Call, request: Message | None = None) -> None: ...
 
@@ -74,7 +78,9 @@ class Call:
         "is_waiting_for_node",
         "method",
         "port",
+        "request_bytes",
         "requires_leader",
+        "runs_since_s",
         "service",
         "shard",
         "started_s",
@@ -102,7 +108,10 @@ class Call:
         self.timeout_s = timeout_s
         self.requires_leader = requires_leader
         """The client has sent `hasleader: true`."""
-        self.started_s = port.now()
+        self.started_s = self.runs_since_s = port.now()
+        """The handler runs once the request has arrived whole, and has had its turn."""
+        self.request_bytes = 0
+        """Of a request that is not built yet. The channel sets it."""
         self.shard: ShardId | None = None
         self.is_open = True
         self.is_waiting_for_node = False
@@ -121,7 +130,7 @@ class Call:
         port = self.port
         if self.method.streams_responses:
             return port.now() + port.request_s
-        return self.started_s + min(port.request_s, self.timeout_s or port.request_s)
+        return min(self.runs_since_s + port.request_s, self.started_s + (self.timeout_s or math.inf))
 
     @property
     def has_room(self) -> bool:
@@ -146,6 +155,9 @@ class Call:
             failure = None if error is None else self.status_of(error)
             self._channel.finish(response, failure)
             self._ended(OK if failure is None else failure.code)
+        if error is not None:
+            # Its frames refer back to it, and would keep the request and its rows until a garbage collection.
+            error.__traceback__ = error.__cause__ = error.__context__ = None
 
     def fail(self, error: BaseException | None) -> None:
         assert error is not None, "a call fails with an error"
@@ -184,7 +196,7 @@ class Call:
     @property
     def is_backed_up(self) -> bool:
         """For a stream that sends unasked. It also pauses while all such streams together hold too much."""
-        return self.is_open and (self._channel.is_backed_up or self.port.held.is_crowded)
+        return self.is_open and (self._channel.is_backed_up or self.port.is_crowded)
 
     def end_without_leader(self) -> None:
         """If the client has asked for it, end the stream when the shard has had no leader for a while."""
@@ -194,7 +206,7 @@ class Call:
     def on_drain(self, callback: Callable[[], None]) -> None:
         """Call back once, when sending may resume or the call has ended."""
         if self.is_backed_up:
-            self.is_waiting_for_node |= self.port.held.is_crowded
+            self.is_waiting_for_node |= self.port.is_crowded
             self._on_wake.append(lambda: self.on_drain(callback))
         else:
             callback()

@@ -10,6 +10,7 @@ from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.large_requests import LARGE_BYTES, LargeRequests
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Handler
 from kvstore.ports.etcd.status import (
@@ -26,6 +27,8 @@ from kvstore.service.service import Service
 _SUBJECTS: Final = (auth, cluster, health, kv, leases, queues, watch)
 OPEN_ENDED_MAX: Final = 32_768
 """Streams and waiting calls of one node."""
+EVENT_BYTES_PER_TURN: Final = 16 << 20
+"""After so many, the other watches pause until the next turn of the loop."""
 
 
 class EtcdPort:
@@ -40,6 +43,8 @@ class EtcdPort:
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
         self._open_ended: dict[Call, None] = {}
+        self._large = LargeRequests(backend.turns)
+        self._event_bytes = 0
         self._is_stopping = False
         self._durations = backend.metrics.histogram(
             "kv_etcd_call_duration_seconds",
@@ -92,7 +97,27 @@ class EtcdPort:
         for call in tuple(self._open_ended):
             if call.timeout_s is not None and now_s > call.started_s + call.timeout_s:
                 call.fail(Status(DEADLINE_EXCEEDED, "context deadline exceeded"))
-            elif call.is_waiting_for_node:
+        self._large.sweep()
+        self._resume_streams()
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether streams that send unasked must pause."""
+        return self._event_bytes >= EVENT_BYTES_PER_TURN or self.held.is_crowded
+
+    def count_events(self, byte_count: int) -> None:
+        if not self._event_bytes:
+            self._backend.runtime.call_soon(self._end_turn)
+        self._event_bytes += byte_count
+
+    def _end_turn(self) -> None:
+        was_crowded, self._event_bytes = self.is_crowded, 0
+        if was_crowded:
+            self._resume_streams()
+
+    def _resume_streams(self) -> None:
+        if not self.is_crowded:
+            for call in [each for each in self._open_ended if each.is_waiting_for_node]:
                 call.wake()
 
     def stop(self) -> None:
@@ -109,12 +134,27 @@ class EtcdPort:
     def _run(self, call: Call, handler: Handler, request: Message | None) -> None:
         if call.caller is not UNRESTRICTED and not handler.is_public:
             self._backend.guard.admit(call.caller)
-        if call.method.streams_requests:
-            work = handler.run(call)
-        else:
-            work = handler.run(call, call.take_request() if request is None else request)
-        if work is not None:
+        if call.request_bytes > LARGE_BYTES and not call.method.is_open_ended:
+            self._large.admit(call, lambda: then(self._run_large(call, handler), call.reply))
+        elif (work := self._begin(call, handler, request)) is not None:
             then(work, call.reply)
+
+    async def _run_large(self, call: Call, handler: Handler) -> None:
+        """Users and roles may have changed while the request has waited."""
+        try:
+            if call.is_open:
+                if not handler.is_public:
+                    self._backend.guard.authenticate_again(call)
+                    self._backend.guard.require_user(call)
+                call.reply(await (self._begin(call, handler, None) or call.closed()))
+        finally:
+            self._large.release(call)
+
+    def _begin(self, call: Call, handler: Handler, request: Message | None) -> Any:
+        call.runs_since_s = self.now()
+        if call.method.streams_requests:
+            return handler.run(call)
+        return handler.run(call, call.take_request() if request is None else request)
 
 
 def _on_failure(call: Call) -> Callable[[None, BaseException | None], None]:

@@ -128,7 +128,7 @@ class _Channel:
         if len(stream.inbox) > size or (stream.is_input_ended and len(stream.inbox) < size):
             raise Status(INTERNAL, f"grpc: {call.method.name} takes exactly one whole message")
         if stream.is_input_ended:
-            stream.waits_since_s = None
+            stream.waits_since_s, call.request_bytes = None, size
             self._start(call)
         else:
             stream.ask_for_more()

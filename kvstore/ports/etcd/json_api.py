@@ -100,7 +100,8 @@ class JsonApi:
         )
         request.on_gone = lambda: call.abandon(status.CANCELLED)
         request.on_end_of_input = channel.on_end_of_input
-        if len(request.body) > SMALL_BODY_BYTES:
+        call.request_bytes = len(request.body)
+        if call.request_bytes > SMALL_BODY_BYTES:
             channel.hold_body()
         port.start(call)
 

@@ -89,6 +89,7 @@ class _Sink:
 
     def events(self, watch: Watch, events: list[Event], revision: int) -> None:
         pieces = [_encoded(event, watch.shows_prev(event)) for event in events]
+        self._call.port.count_events(sum(map(len, pieces)))
         groups = list(_fragments(pieces, self._fragment_bytes)) if watch.wanted.may_fragment else [pieces]
         for group in groups:
             header, has_more = self._call.header(revision), group is not groups[-1]

@@ -62,15 +62,7 @@ class Keys:
             with Reading(self.line, context) as own:
                 return await self.run(context, root, is_serializable=is_serializable, reading=own)
         checks.check(root, self._txn_ops_max)
-        kinds = set()
-        for count, request in enumerate(tree.walk(root) if isinstance(root, Txn) else (root,), 1):
-            if reading is not None and count % STEP_OPS == 0:
-                await reading.pause()
-            kinds.add(type(request))
-            if isinstance(request, Put):
-                self._guard.check_key(request.key)
-            if context.caller is not UNRESTRICTED:
-                self._authorize(context.caller, request)
+        kinds = await self._check_requests(context, root, reading)
         space, deadline = self._space, context.deadline
         if not space.is_open:
             await space.open(deadline)
@@ -87,6 +79,8 @@ class Keys:
         with suppress(MustWait):
             return await self._answer(root, await self._read(query, deadline, is_serializable), reading)
         await reading.wait()
+        self._guard.authenticate_again(context)
+        await self._check_requests(context, root, reading)
         return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
 
     async def compact(self, context: Context, revision: int) -> int:
@@ -95,6 +89,19 @@ class Keys:
         await self._space.open(context.deadline)
         result = await self._space.write(EtcdCompact(revision), context.deadline)
         return RevisionResult(*require_ok(result)).revision
+
+    async def _check_requests(self, context: Context, root: Tree, reading: Reading | None) -> set[type]:
+        """Checks keys and grants, and returns the kinds of the tree's requests."""
+        kinds: set[type] = set()
+        for count, request in enumerate(tree.walk(root) if isinstance(root, Txn) else (root,), 1):
+            if reading is not None and count % STEP_OPS == 0:
+                await reading.pause()
+            kinds.add(type(request))
+            if isinstance(request, Put):
+                self._guard.check_key(request.key)
+            if context.caller is not UNRESTRICTED:
+                self._authorize(context.caller, request)
+        return kinds
 
     def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
         if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:

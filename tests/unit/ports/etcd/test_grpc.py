@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.ports.etcd import frame_meter, grpc, http2
+from kvstore.ports.etcd import dispatch, frame_meter, grpc, http2, large_requests
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import pb
@@ -380,6 +380,43 @@ def test_requests_beyond_the_nodes_memory_fail_one_by_one(node):
     refusal = (14, "kvstore: requests and unread answers take over 450000 bytes (answers_bytes_max)")
     assert Counter(map(peer.status, (1, *streams))) == {None: 1, (0, ""): 4, refusal: 6}
     assert_usable(peer)
+
+
+def test_large_requests_run_a_few_at_a_time_and_then_have_all_their_time(node, monkeypatch):
+    monkeypatch.setattr(large_requests, "RUNNING_BYTES_MAX", 150_000)
+    node.call("Put", PUT)
+    peer, large = Peer(node), pb.PutRequest(key=b"a", value=bytes(100_000))
+    held = node.router.held = []
+    peer.send(b"".join(unary(stream, "Put", large) for stream in range(1, 11, 2)) + unary(11, "Put", PUT))
+    peer.send(reset(1) + reset(5))
+    assert len(held) == 3
+    peer.wait(20)
+    node.router.held = None
+    while held:
+        held.pop()()
+    node.runtime.turn()
+    assert [peer.status(each) for each in (3, 7, 9, 11)] == [(0, "")] * 4
+    assert node.router.deadlines[-2:] == [node.runtime.now() + 5] * 2
+    assert node.call("Range", GET).kvs[0].version == 6
+
+
+def test_a_large_request_does_not_wait_for_ever(node, monkeypatch):
+    monkeypatch.setattr(large_requests, "RUNNING_BYTES_MAX", 0)
+    peer = Peer(node)
+    peer.send(unary(1, "Put", pb.PutRequest(key=b"a", value=bytes(100_000))))
+    peer.wait(31)
+    assert (peer.status(1)[0], "waiting for 30 s" in peer.status(1)[1], peer.held.total) == (8, True, 0)
+
+
+def test_a_large_event_reaches_many_watches_over_several_turns(node, monkeypatch):
+    monkeypatch.setattr(dispatch, "EVENT_BYTES_PER_TURN", 2500)
+    peer, streams, counted = Peer(node), range(1, 41, 2), []
+    peer.send(b"".join(map(watch, streams)))
+    count = node.port.count_events
+    node.port.count_events = lambda size: (counted.append(node.port._event_bytes), count(size))
+    node.call("Put", key=b"a", value=bytes(1000))
+    assert [len(values_of(peer, each)) for each in streams] == [1] * 20
+    assert max(counted) < 2500
 
 
 def test_open_streams_count_as_memory(node):

@@ -3,6 +3,7 @@
 `tests/integration/test_etcd_comparison.py` compares their ordinary answers with etcd's.
 """
 
+import gc
 from functools import partial
 
 import pytest
@@ -14,7 +15,7 @@ from kvstore.ports.etcd.status import Status
 from kvstore.service.etcd import ranges, reading
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import pages, tree
-from tests.support.etcd_calls import EtcdNode, LocalCall
+from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, set_mode, token_of
 
 ALL = {"key": b"k", "range_end": b"l"}
@@ -172,6 +173,19 @@ def test_an_answer_above_the_limit_is_refused_by_name_and_frees_its_memory(small
     assert len(node.call("Range", **ALL, limit=5, sort_order=tree.DESCENDING).kvs) == 5
 
 
+def test_a_read_that_fails_frees_its_rows_without_a_garbage_collection(small_pages):
+    node = filled(100, bytes(100), etcd=EtcdSettings(answer_bytes_max=2_000))
+    gc.disable()
+    try:
+        assert node.open("Range", **ALL).failure.code == 3
+        assert not any(
+            type(each) is reading.Reading and each._backend is node.api.service.backend
+            for each in gc.get_objects()
+        )
+    finally:
+        gc.enable()
+
+
 def test_a_large_answer_is_refused_while_others_fill_the_nodes_budget():
     node = filled(2, bytes(600_000))
     node.api.service.backend.answers.held_bytes = Limits().answers_bytes_max
@@ -255,6 +269,19 @@ def test_every_part_of_a_request_needs_its_grant(name, fields, is_allowed):
         node.call(name, token=token_of("ann"), **fields)
     else:
         assert refusal(node, name, token=token_of("ann"), **fields) == (7, "permission denied")
+
+
+def test_a_read_that_has_waited_needs_its_grant_again():
+    node = secured_etcd(ann=["etcd-read k"])
+    node.call("Put", key=b"k", value=bytes(100_000), token=token_of("root"))
+    held = node.router.held = []
+    waiting = node.open("Range", key=b"k", token=token_of("ann"))
+    waiting.has_room, node.router.held = False, None
+    held.pop()()
+    add_user(node, "ann", "etcd-read other", by="root")
+    waiting.has_room = True
+    node.runtime.run(1)
+    assert waiting.failure.code == 7
 
 
 # ---- identities ----------------------------------------------------------------------------------
