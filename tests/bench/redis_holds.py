@@ -76,6 +76,15 @@ class Bench:
         with self.timed(f"{name} in 10 pipelines of 1,000"), ThreadPoolExecutor(10) as pool:
             list(pool.map(send, range(10)))
 
+    def multi(self, words, count):
+        self.call("MULTI")
+        for _ in range(count // 1000):
+            self._peer.exchange([[word.encode() for word in words]] * 1000)
+        with self.timed(f"EXEC of {count:,} {words[0]}"):
+            kind, text = self.call("EXEC")
+        if kind == "-":
+            print(f"    {text.decode()}")
+
     def once(self, *words):
         with self.timed(" ".join(map(str, words))):
             kind, text = self.call(*words)
@@ -164,6 +173,12 @@ def large_writes(bench):
         bench.fill("SADD", f"large:{size}", step=size, size=size)
 
 
+def large_multis(bench):
+    for words in (["INCR", "n"], ["GET", "n"]):
+        bench.multi(words, 220_000)
+    bench.fill("DEL", step=200_000, size=200_000)
+
+
 def small_writes(bench):
     bench.pipelines("SET", "value", "EX", "1000")
     bench.pipelines("SADD", *"abcde")
@@ -175,6 +190,7 @@ CASES = {
     "emptied-hash": emptied_hash,
     "keys": keys,
     "large-writes": large_writes,
+    "large-multis": large_multis,
     "small-writes": small_writes,
 }
 

@@ -228,6 +228,11 @@ GROUPS = {
         ("keys that a blocking command waits for", "service.redis.steps:WAITED_KEYS_MAX", REFUSED),
         ("blocked commands of a shard", "limits.waiting_reads_max", "`TRYAGAIN`"),
         (
+            "their memory, with about 1 KiB for each key",
+            "service.redis.tasks:WAITERS_BYTES_MAX",
+            "`TRYAGAIN`",
+        ),
+        (
             "a node's time to confirm a blocked client",
             "service.redis.confirmations:CONFIRM_S_MAX",
             "the next waiter is served first",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 from unittest.mock import patch
 
@@ -12,6 +13,8 @@ from kvstore.redis.outcomes import PAUSE
 from kvstore.redis.table import COMMANDS
 from kvstore.runtime.promises import sleep
 from kvstore.service.redis import steps
+from kvstore.service.redis.batch import Batch
+from kvstore.service.redis.overlay import Overlay
 from kvstore.service.redis.reader import READ_S_MAX
 from tests.sim.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, multi
 from tests.sim.script import N1, N2, N3
@@ -83,6 +86,24 @@ def test_a_client_that_leaves_takes_no_other_read_and_no_short_write_with_it(scr
     script.run(0.3)
     left.end_wait(False)
     assert (script.replies(other, 1.0), script.say(N1, "GET a")) == ([NIL], bulk("1"))
+
+
+def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
+    def alive_count() -> int:
+        return sum(isinstance(each, Overlay | Batch) for each in gc.get_objects())
+
+    gc.collect()
+    gc.disable()
+    try:
+        before = alive_count()
+        for name in (N1, N2):
+            script.begin(name, "BLPOP q 0")
+            for step in ("RPUSH q a", "GET a", "NOPE", "SETRANGE a 9000000 x", multi("SET a 1", "SUNION s")):
+                script.say(name, step)
+        script.run(6.0)
+        assert alive_count() == before
+    finally:
+        gc.enable()
 
 
 def test_only_the_last_value_of_a_record_is_held_and_counted(script) -> None:

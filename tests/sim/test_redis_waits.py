@@ -124,6 +124,14 @@ def test_the_keys_of_a_wait_are_bounded(script) -> None:
         assert b"the limit is 2" in script.say(N2, "BLPOP a b c 0")
 
 
+def test_the_memory_of_waiters_is_bounded_and_comes_back(script) -> None:
+    with patch("kvstore.service.redis.tasks.WAITERS_BYTES_MAX", 2000):
+        first = script.block(N2, "BLPOP a b 0")
+        assert script.say(N2, "BLPOP c 0").startswith(b"-TRYAGAIN the commands that wait")
+        first.end_wait(False)
+        script.block(N2, "BLPOP c 0")
+
+
 def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
     script.block(N2, "BRPOP q 0")
     script.part(N2)

@@ -140,10 +140,11 @@ class Connection:
             self.input_bytes += len(piece)
             self._regulate_input()
         else:
+            if not self._parser.is_inside_command:
+                self._slices = Slices(self.port.backend.turns)
             self._parser.feed(piece)
             self.is_serving, self.active_s = True, self.port.now()
             self.is_ending |= self.port.is_stopping
-            self._slices = Slices(self.port.backend.turns)
             spawn(self._serve()).on_done(self._on_served)
 
     def end(self) -> None:
@@ -288,7 +289,11 @@ class Connection:
                     self._regulate_input()
                 await self._slices.pause()
             elif pipeline.is_empty:
-                return
+                # The loop may bring many pieces of a long command in one turn.
+                if parser.held_bytes > READ_AHEAD_BYTES_MAX:
+                    await self._slices.pause()
+                if not self._input:
+                    return
             else:
                 await pipeline.finish()
                 if not self._input:

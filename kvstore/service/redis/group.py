@@ -17,7 +17,7 @@ from kvstore.service.redis.batch import Batch
 from kvstore.service.redis.confirmations import Confirmations
 from kvstore.service.redis.parcel import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.redis.steps import FULL_S, Steps, error_reply
-from kvstore.service.redis.tasks import Task, Wait, Waiters
+from kvstore.service.redis.tasks import WAITERS_BYTES_MAX, Task, Wait, Waiters
 from kvstore.store.redis.ops import KeptReplies, Write, WriteShrink
 from kvstore.store.results import OK
 from kvstore.types import Term
@@ -151,6 +151,9 @@ class Group:
             outcome = yield from self.steps.run_blocking(batch)
             if not isinstance(outcome, Blocked):
                 self._finish(task, [outcome], mark)
+            elif self._waiters.is_full:
+                refusal = f"TRYAGAIN the commands that wait already take {WAITERS_BYTES_MAX} bytes"
+                self._finish(task, [[error_reply(refusal)]], mark)
             elif self._waiters.count < self._waiters_max:
                 self._waiters.add(task, Wait(parcel, outcome))
             else:

@@ -69,7 +69,7 @@ class Leader:
         self._queue: deque[Task] = deque()
         self._queue_bytes = 0
         self._waiters = Waiters()
-        self._confirmations = Confirmations(self._runtime, backend.view.me, self._have_asked_again)
+        self._confirmations = Confirmations(self._runtime, backend.view.me, self._answer_waiting)
         self._group: Group | None = None
         self._is_proposed = False
         self._lost_races = 0
@@ -160,6 +160,7 @@ class Leader:
         self._confirmations.stop_awaiting(task)
         if task.timer is not None:
             task.timer.cancel()
+            task.timer = None
         if error is not None:
             task.fail(OutcomeUnknown(error.detail) if task.is_in_group else error)
 
@@ -332,9 +333,9 @@ class Leader:
         elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
             self._enqueue(task)
         else:
-            self._have_asked_again(task)
+            self._answer_waiting(task)
 
-    def _have_asked_again(self, task: Task) -> None:
+    def _answer_waiting(self, task: Task) -> None:
         assert task.wait is not None
         # An origin on this node asks again within this call.
         task.answer(pack(Waiting(task.wait.command)), self._replica.known_clock_ms)

@@ -44,18 +44,24 @@ class ScriptStore:
         if first := list(takewhile(_is_script_command, batch.steps)):
             return self._dispatch.run(replace(batch, database=0, steps=first), deadline, done)
         is_wanted = True
+        end_run: EndWait | None = None
 
         def end_wait(wants_reply: bool = False, /) -> None:
             nonlocal is_wanted
             is_wanted = is_wanted and wants_reply
+            if end_run is not None:
+                end_run(wants_reply)
 
         def on_replies(replies: list[bytes]) -> None:
+            nonlocal end_run
+            end_run = None
             if is_wanted:
                 done(replies)
 
         def on_steps(steps: list[Step] | None, error: BaseException | None) -> None:
+            nonlocal end_run
             if steps is not None:
-                self._dispatch.run(replace(batch, steps=steps), deadline, on_replies)
+                end_run = self._dispatch.run(replace(batch, steps=steps), deadline, on_replies)
             elif error is not None:
                 on_replies([reply_for(error)] * (1 if isinstance(error, TooLarge) else len(batch.steps)))
 

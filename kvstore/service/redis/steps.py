@@ -53,13 +53,17 @@ def error_reply(text: str) -> bytes:
     return encode(Error(text.encode()), 2)
 
 
+def _never(ran_s: float) -> str | None:
+    return None
+
+
 class Steps:
     """Without `scripts`, nothing may be written."""
 
     def __init__(self, backend: Backend, replica: Replica, scripts: Scripts | None = None) -> None:
         self._backend = backend
         self._scripts = scripts
-        self.overrun: Overrun = lambda _: None
+        self.overrun: Overrun = _never
         """The time limit. The caller sets it for each parcel."""
         self._step_began_s: float | None = None
         self._bytes_before_step = 0
@@ -115,6 +119,9 @@ class Steps:
             return result
         except Fatal as error:
             raise snapshot.replica.read_failed(error) from error
+        finally:
+            # It refers to the caller, and a cycle would keep the overlay until the collector runs.
+            self.overrun = _never
 
     def _passed_limit(self) -> str | None:
         if self._step_began_s is None:

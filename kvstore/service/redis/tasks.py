@@ -21,6 +21,11 @@ from kvstore.store.redis.space import prefix_of
 
 _AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
 """By the family of a blocking command. A key of another kind does not wake it."""
+WAITERS_BYTES_MAX: Final = 128 << 20
+"""Memory for the blocked commands of one shard."""
+_KEY_BYTES: Final = 1000
+_PLACE_BYTES: Final = 150
+"""What a key that is waited for takes beside its name, and what each of its waiters adds."""
 
 
 class Task:
@@ -74,6 +79,7 @@ class Wait:
         self.keys = list(
             dict.fromkeys(prefix_of(batch.database) + layout.key_of(name) for name in blocked.keys)
         )
+        self.byte_count = 2 * parcel.byte_count + _PLACE_BYTES * len(self.keys)
         self.kind = _AWAITED_KINDS.get(lookup(step).family)
         self.until = parcel.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else math.inf
         if parcel.gives_up:
@@ -93,20 +99,29 @@ class Waiters:
     def __init__(self) -> None:
         self.by_key: dict[bytes, SortedKeyList] = {}
         self.count = 0
+        self._byte_count = 0
         self.ready: dict[bytes, None] = {}
         """Keys that were written, and whose waiters have not all been tried since, in order."""
+
+    @property
+    def is_full(self) -> bool:
+        return self._byte_count + _KEY_BYTES * len(self.by_key) >= WAITERS_BYTES_MAX
 
     def add(self, task: Task, wait: Wait) -> None:
         task.wait = wait
         self.count += 1
+        self._byte_count += wait.byte_count
         for key in wait.keys:
-            self.by_key.setdefault(key, SortedKeyList(key=attrgetter("place"))).add(task)
+            if key not in self.by_key:
+                self.by_key[key] = SortedKeyList(key=attrgetter("place"))
+            self.by_key[key].add(task)
 
     def remove(self, task: Task) -> None:
         wait, task.wait = task.wait, None
         if wait is None:
             return
         self.count -= 1
+        self._byte_count -= wait.byte_count
         for key in wait.keys:
             self.by_key[key].remove(task)
             if not self.by_key[key]:

@@ -230,3 +230,12 @@ def test_a_long_reply_is_encoded_in_slices(node, client, monkeypatch):
     monkeypatch.setattr(node.port.backend.turns, "next", lambda: turns.append(1) or take_turn())
     assert client("PUBSUB", "NUMPAT") == [0] * 20_000
     assert len(turns) >= 10
+
+
+def test_the_pieces_of_a_long_command_are_not_all_parsed_in_one_turn(node, client):
+    node.runtime.tick_s = 0.002
+    command = packed(["DEL", *range(40_000)])
+    for at in range(0, len(command), 40_000):
+        client.connection.receive(command[at : at + 40_000])
+    assert (client.is_input_held, node.redis.batches) == (True, [])
+    assert client.read() == [0]
