@@ -17,8 +17,8 @@ WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """Of a hash's field, and of a member of a set: they are part of a record's key."""
 WRITTEN_RECORDS_MAX: Final = 50_000
-"""Of one command, MULTI or script. Replicas apply them without a pause, at about 5 microseconds each, and
-that must stay well below an election timeout."""
+"""Of one command, MULTI or script. Replicas write them to the tablet without a pause, and that must
+stay well below an election timeout."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
 """Between two pauses. A unit of work is one record, or `UNIT_BYTES` of its value: about 10 microseconds."""

@@ -23,6 +23,7 @@ from tests.support.redis_nodes import wait_until_answering
 
 MEMBERS_IN_A_COMMAND = 500
 IDLE_S = 1.0
+PATIENT = {"timeouts": {"request_s": 60}}
 
 
 def main():
@@ -36,7 +37,7 @@ def main():
     sys.setswitchinterval(0.0005)
     with (
         tempfile.TemporaryDirectory() as directory,
-        TimedCluster(Path(directory), options.nodes, shards=1, redis=True) as cluster,
+        TimedCluster(Path(directory), options.nodes, shards=1, redis=True, settings=PATIENT) as cluster,
     ):
         cluster.start()
         cluster.wait_until_served(60)

@@ -32,7 +32,7 @@ FULL_BYTES: Final = 1 << 20
 FULL_S: Final = 0.05
 """No further step begins after this many bytes of effects and replies, or after this time."""
 FULL_RECORDS: Final = 2000
-"""Nor after this many written records, because replicas apply a group without a pause."""
+"""Nor after this many written records, because replicas write a group without a pause."""
 STEP_BYTES_MAX: Final = 14 << 20
 """Of one step's effects and reply together. With `FULL_BYTES` before them, they fit into a peer frame."""
 REPLY_OVERHEAD_BYTES: Final = 8
