@@ -29,6 +29,7 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
             if request.min_mod_revision <= row[_MOD] <= mod_max
             and request.min_create_revision <= row[_CREATE] <= create_max
         ]
+    rows = list(rows)  # The caller counts its own list.
     trim(request, rows)
     if request.keys_only and request.sort_target != BY_VALUE:
         _drop_values(rows)

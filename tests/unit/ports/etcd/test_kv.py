@@ -99,6 +99,11 @@ def test_a_range_is_counted_once_for_each_revision(small_pages):
     assert [node.call("Range", **ALL, count_only=True, revision=each).count for each in (0, 2)] == [99, 100]
 
 
+def test_a_limit_does_not_change_the_count_of_a_range_in_a_txn_that_writes():
+    found = filled(10).call("Txn", success=[put(b"a"), {"request_range": {**ALL, "limit": 2}}])
+    assert found.responses[1].response_range.count == 10
+
+
 def test_a_range_has_the_time_that_its_client_allows(small_pages, monkeypatch):
     node = filled(200)
     node.runtime.tick_s = 1.0
