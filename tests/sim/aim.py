@@ -15,12 +15,18 @@ class Aim(NamedTuple):
     """Kinds of faults (`faults.py`), and any of `split`, `join`, `upgrade`, `idle` and `limp: MANNER`. A
     kind that is named twice comes twice as often."""
     clients: tuple[str, ...] | None = None
-    """Kinds of clients (`crowd.py`)."""
+    """Kinds of clients (`crowd.py`, `through_redis.py`)."""
     fault_s: float = 5.0
+    nodes: int | None = None
+    keeps_little: bool = False
+    """Whether logs, history and unused snapshots are always kept as briefly as any seed keeps them."""
 
     def has(self, fault: str, *, by_seed: bool) -> bool:
         """Whether the run has this fault. `by_seed` is what the seed has drawn."""
         return by_seed if self.faults is None else fault in self.faults
+
+    def has_clients(self, kind: str) -> bool:
+        return self.clients is None or kind in self.clients
 
 
 ANYTHING = Aim()

@@ -12,10 +12,15 @@ from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.service import lease_grants
 from kvstore.store.etcd import leases as etcd_leases
 from kvstore.store.kv.attachments import find_lease
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 
-@planted(24, "a token missing from the node's copy of the users is refused without refreshing the copy")
+@planted(
+    24,
+    "a token missing from the node's copy of the users is refused without refreshing the copy",
+    aim=Aim(faults=(), clients=("users",), fault_s=2),
+)
 def new_token_refused() -> Iterator[None]:
     caller = Access.caller
 
@@ -26,7 +31,11 @@ def new_token_refused() -> Iterator[None]:
         yield
 
 
-@planted(24, "a node loads the users at its start and ignores later changes")
+@planted(
+    24,
+    "a node loads the users at its start and ignores later changes",
+    aim=Aim(faults=(), clients=("users",), fault_s=2),
+)
 def users_not_followed() -> Iterator[None]:
     take = ClusterMap._take
 

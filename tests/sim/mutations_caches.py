@@ -11,10 +11,18 @@ from kvstore.extensions.caches import pools
 from kvstore.extensions.caches.pools import Pools
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
+CACHES = "tests/sim/test_caches.py::"
 
-@planted(6, "entries of a cache survive a change of term")
+
+@planted(
+    6,
+    "entries of a cache survive a change of term",
+    shown_by=CACHES + "test_a_node_that_leads_again_shows_no_entry_of_its_earlier_term",
+    sign="an old entry is shown",
+)
 def entries_survive_the_term() -> Iterator[None]:
     term_prefix = pools.term_prefix
 
@@ -28,13 +36,19 @@ def entries_survive_the_term() -> Iterator[None]:
         yield
 
 
-@planted(23, "a late duplicate of a cache put is applied again")
+@planted(
+    23, "a late duplicate of a cache put is applied again", aim=Aim(faults=(), clients=("caches",), nodes=3)
+)
 def late_put_carried_out() -> Iterator[None]:
     with patch.object(RecentPuts, "record", lambda *_: PutStatus.NEW):
         yield
 
 
-@planted(30, "a leader answers from its cache without confirming its leadership")
+@planted(
+    30,
+    "a leader answers from its cache without confirming its leadership",
+    aim=Aim(faults=("transfer_and_cut",), clients=("caches",), nodes=3),
+)
 def cached_without_lease() -> Iterator[None]:
     at_leader = Router._at_leader
 

@@ -14,7 +14,12 @@ from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 
-@planted(0, "any replica answers a Range from its own state", aim=Aim("etcd"), sign="not linearizable")
+@planted(
+    0,
+    "any replica answers a Range from its own state",
+    aim=Aim("etcd", faults=("slow_link",), clients=(), nodes=3, fault_s=2),
+    sign="not linearizable",
+)
 def etcd_ranges_are_stale() -> Iterator[None]:
     read = Space.read
     with patch.object(
@@ -23,13 +28,22 @@ def etcd_ranges_are_stale() -> Iterator[None]:
         yield
 
 
-@planted(0, "a write of unknown outcome is reported as not applied", aim=Aim("etcd"))
+@planted(
+    0,
+    "a write of unknown outcome is reported as not applied",
+    aim=Aim("etcd", faults=("isolate_leader", "kill"), clients=(), nodes=3),
+)
 def etcd_doubt_is_refusal() -> Iterator[None]:
     with patch.dict(status._BY_ERROR, {errors.OutcomeUnknown: status._BY_ERROR[errors.NotApplied]}):
         yield
 
 
-@planted(0, "a watch begins after its start revision", aim=Aim("etcd"), sign="^watch ")
+@planted(
+    0,
+    "a watch begins after its start revision",
+    aim=Aim("etcd", faults=(), clients=(), nodes=3, fault_s=3),
+    sign="^watch ",
+)
 def etcd_watch_begins_late() -> Iterator[None]:
     begin = Watch.begin
 
@@ -40,7 +54,11 @@ def etcd_watch_begins_late() -> Iterator[None]:
         yield
 
 
-@planted(0, "a progress notice names the next revision, not the last one sent", aim=Aim("etcd"))
+@planted(
+    0,
+    "a progress notice names the next revision, not the last one sent",
+    aim=Aim("etcd", faults=(), clients=(), nodes=3, fault_s=3),
+)
 def etcd_progress_runs_ahead() -> Iterator[None]:
     with patch.object(Tail, "progress", lambda tail: tail.feed.revision + 1):
         yield

@@ -11,8 +11,15 @@ from kvstore.node.boot import identity
 from kvstore.node.features import Features
 from tests.sim.plant import planted
 
+FEATURE_LEVELS = "tests/sim/test_feature_levels.py::"
 
-@planted(2, "a node uses new features as soon as it supports them, whatever the others run")
+
+@planted(
+    2,
+    "a node uses new features as soon as it supports them, whatever the others run",
+    shown_by=FEATURE_LEVELS + "test_upgraded_nodes_write_nothing_new_while_one_node_is_old",
+    sign="that it does not know",
+)
 def levels_ignored() -> Iterator[None]:
     bar = Features._bar
 
@@ -25,7 +32,12 @@ def levels_ignored() -> Iterator[None]:
         yield
 
 
-@planted(2, "a restart forgets the minimum feature level of the data directory")
+@planted(
+    2,
+    "a restart forgets the minimum feature level of the data directory",
+    shown_by=FEATURE_LEVELS + "test_the_old_release_does_not_start_once_the_level_is_raised",
+    sign="the old release starts",
+)
 def pledge_forgotten() -> Iterator[None]:
     encode = identity.encode_identity
 

@@ -19,10 +19,18 @@ from kvstore.store.counters.ops import Charge, GiveBack
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Result
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
+LIMITS = "tests/sim/test_limits.py::"
 
-@planted(23, "a retried check is charged again")
+
+@planted(
+    23,
+    "a retried check is charged again",
+    shown_by=LIMITS + "test_a_request_that_is_evaluated_in_parts_is_charged_once_although_its_leader_dies",
+    sign="charged twice",
+)
 def retry_charged_again() -> Iterator[None]:
     charge = Run.charge
 
@@ -34,7 +42,11 @@ def retry_charged_again() -> Iterator[None]:
         yield
 
 
-@planted(23, "a check that another shard refused is refunded once per attempt")
+@planted(
+    23,
+    "a check that another shard refused is refunded once per attempt",
+    aim=Aim(faults=(), clients=("limits",), nodes=3),
+)
 def given_back_twice() -> Iterator[None]:
     refund = run.refund
 
@@ -46,7 +58,12 @@ def given_back_twice() -> Iterator[None]:
         yield
 
 
-@planted(23, "a delayed check is charged after its retry was refused")
+@planted(
+    23,
+    "a delayed check is charged after its retry was refused",
+    shown_by=LIMITS + "test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refused",
+    sign="the late copy is charged",
+)
 def late_copy_admitted() -> Iterator[None]:
     charge = Run.charge
 
@@ -64,7 +81,12 @@ def late_copy_admitted() -> Iterator[None]:
         yield
 
 
-@planted(25, "a node with a stale policy resets a counter to the old limit")
+@planted(
+    25,
+    "a node with a stale policy resets a counter to the old limit",
+    shown_by=LIMITS + "test_a_node_that_has_missed_a_lower_rate_admits_no_more_than_that",
+    sign="the old rate is back",
+)
 def older_policy_wins() -> Iterator[None]:
     evaluate = algorithms.evaluate
 
@@ -83,14 +105,18 @@ def older_policy_wins() -> Iterator[None]:
         yield
 
 
-@planted(25, "checks are evaluated with the clock of the replica that applies them")
+@planted(
+    25,
+    "checks are evaluated with the clock of the replica that applies them",
+    aim=Aim(faults=(), clients=("limits",), nodes=3, fault_s=2),
+)
 def judged_by_own_clock() -> Iterator[None]:
-    carry_out = counters.apply_charge
+    carry_out, lead_ms = counters.apply_charge, {}
 
     def by_own_clock(batch: Any, op: Charge) -> Result:
         clock_ms = batch.clock_ms
         # Replicas open their tablets at different times.
-        batch.clock_ms += id(batch.sessions) // 64 % 7
+        batch.clock_ms += lead_ms.setdefault(batch.sessions, len(lead_ms) % 7)
         try:
             return carry_out(batch, op)
         finally:

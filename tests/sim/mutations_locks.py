@@ -7,10 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.store.locks.queue import Queue
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 
-@planted(44, "a lock expires after half of its TTL")
+@planted(44, "a lock expires after half of its TTL", aim=Aim(faults=(), clients=("locks",)))
 def lock_ends_early() -> Iterator[None]:
     set_due = Queue.set_due
 
@@ -22,7 +23,11 @@ def lock_ends_early() -> Iterator[None]:
         yield
 
 
-@planted(44, "the fence is the order in the queue, which restarts when the queue is empty")
+@planted(
+    44,
+    "the fence is the order in the queue, which restarts when the queue is empty",
+    aim=Aim(faults=(), clients=("locks",)),
+)
 def fence_begins_anew() -> Iterator[None]:
     result_of = Queue.result_of
 

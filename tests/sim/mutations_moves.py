@@ -15,10 +15,19 @@ from kvstore.node.moves.hosting import Hosting
 from kvstore.raft.membership import Change
 from kvstore.types import NodeId, replica_id
 from kvstore.wire import peer
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
+MOVE_RULES = "tests/sim/test_move_rules.py::"
+LEAVING = "tests/sim/test_leaving.py::"
+JOINING = "tests/sim/test_joining.py::"
 
-@planted(28, "a replica is removed when its successor is added, before the successor votes")
+
+@planted(
+    28,
+    "a replica is removed when its successor is added, before the successor votes",
+    aim=Aim(faults=("move",), clients=(), nodes=4, fault_s=2),
+)
 def dropped_before_another_votes() -> Iterator[None]:
     following = steps.next_change
 
@@ -32,7 +41,11 @@ def dropped_before_another_votes() -> Iterator[None]:
         yield
 
 
-@planted(14, "DestroyReplica destroys the node's replica of the shard, whatever its incarnation")
+@planted(
+    14,
+    "DestroyReplica destroys the node's replica of the shard, whatever its incarnation",
+    shown_by=MOVE_RULES + "test_an_order_to_destroy_is_for_one_incarnation",
+)
 def ended_by_shard() -> Iterator[None]:
     destroy = Hosting._on_destroy
 
@@ -46,7 +59,11 @@ def ended_by_shard() -> Iterator[None]:
         yield
 
 
-@planted(28, "a removed replica is destroyed before a majority has its removal on disk")
+@planted(
+    28,
+    "a removed replica is destroyed before a majority has its removal on disk",
+    shown_by=MOVE_RULES + "test_a_replica_is_destroyed_only_when_a_majority_knows_that_it_has_left",
+)
 def ended_without_proof() -> Iterator[None]:
     def at_once(self: orphans.Orphans, node: NodeId, shard: Any, member: Any) -> None:
         replica = self._host.replicas.get(shard)
@@ -57,7 +74,23 @@ def ended_without_proof() -> Iterator[None]:
         yield
 
 
-@planted(28, "a learner counts as removed from its group")
+@planted(
+    28,
+    "a leader destroys a replica as soon as its own configuration lacks it",
+    shown_by=MOVE_RULES + "test_a_replica_is_destroyed_only_when_a_majority_knows_that_it_has_left",
+)
+def ended_without_another_entry() -> Iterator[None]:
+    def at_once(self: orphans.Orphans, node: NodeId, shard: Any, member: Any) -> None:
+        replica = self._host.replicas.get(shard)
+        is_led = replica is not None and replica.led_term is not None
+        if is_led and orphans.is_left_out(replica.core.configuration, member):
+            self._host.send_control(node, peer.DestroyReplica(shard, member))
+
+    with patch.object(orphans.Orphans, "destroy_if_orphan", at_once):
+        yield
+
+
+@planted(28, "a learner counts as removed from its group", shown_by=MOVE_RULES + "test_a_learner_is_a_member")
 def learners_ended() -> Iterator[None]:
     def without_vote(configuration: Any, replica: Any) -> bool:
         return (
@@ -68,13 +101,17 @@ def learners_ended() -> Iterator[None]:
         yield
 
 
-@planted(19, "a new replica votes before it has the log")
+@planted(19, "a new replica votes before it has the log", aim=Aim(faults=("move",), clients=(), nodes=4))
 def votes_without_log() -> Iterator[None]:
     with patch.object(driver.LeaderView, "keeps_pace", lambda self, learner: True):
         yield
 
 
-@planted(20, "an incarnation is reused once its replica has left")
+@planted(
+    20,
+    "an incarnation is reused once its replica has left",
+    shown_by=MOVE_RULES + "test_no_incarnation_comes_twice",
+)
 def incarnation_given_again() -> Iterator[None]:
     following = steps.next_incarnation
 
@@ -85,19 +122,34 @@ def incarnation_given_again() -> Iterator[None]:
         yield
 
 
-@planted(2, "a node is removed while shards still need it")
+@planted(
+    2,
+    "a node is removed while shards still need it",
+    shown_by=LEAVING + "test_a_node_that_holds_replicas_is_drained_and_not_removed_before_they_are_gone",
+    sign="removed while shards need it",
+)
 def removed_while_needed() -> Iterator[None]:
     with patch.object(removals, "is_free", lambda node, shards, statuses: True):
         yield
 
 
-@planted(20, "a node that has lost its disk comes back under its name")
+@planted(
+    20,
+    "a node that has lost its disk comes back under its name",
+    shown_by=JOINING + "test_an_emptied_node_does_not_come_back_under_its_name",
+    sign="admitted with an empty disk",
+)
 def emptied_node_admitted() -> Iterator[None]:
     with patch.object(membership, "is_expected", lambda record: record.state != REMOVED):
         yield
 
 
-@planted(20, "the id of a removed node is reused")
+@planted(
+    20,
+    "the id of a removed node is reused",
+    shown_by=LEAVING + "test_the_id_of_a_removed_node_is_not_given_again",
+    sign="the id is given again",
+)
 def id_given_again() -> Iterator[None]:
     held = membership.Membership._held
 

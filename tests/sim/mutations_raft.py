@@ -15,18 +15,28 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.raft import candidate, leader, quorum, replication, rounds
 from kvstore.raft.core import Core
-from kvstore.raft.messages import HardState
+from kvstore.raft.messages import AppendReply, HardState
 from kvstore.raft.rounds import confirm_rounds
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex
 from kvstore.wal import HardStateRecord
 from kvstore.wal.segment import Segment
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
+
+SHORTCUTS = "tests/sim/test_shortcuts.py::"
+READS = "tests/sim/test_pitfalls_reads.py::"
+ELECTIONS = "tests/sim/test_pitfalls_elections.py::"
+DISKS = "tests/sim/test_pitfalls_disks.py::"
 
 # --- 2, 16: which configuration is in force
 
 
-@planted(2, "a restart takes the members from the creation record, not from the tablet")
+@planted(
+    2,
+    "a restart takes the members from the creation record, not from the tablet",
+    aim=Aim(faults=("members", "kill"), clients=("groups",), keeps_little=True),
+)
 def configuration_of_creation_after_restart() -> Iterator[None]:
     check = Tablets._check_or_bootstrap
 
@@ -39,7 +49,11 @@ def configuration_of_creation_after_restart() -> Iterator[None]:
         yield
 
 
-@planted(16, "an installed snapshot does not bring its configuration")
+@planted(
+    16,
+    "an installed snapshot does not bring its configuration",
+    aim=Aim(faults=("move",), clients=("registers",), keeps_little=True, nodes=4),
+)
 def snapshot_without_configuration() -> Iterator[None]:
     def installed(self: Core, meta: Any) -> None:
         if meta.index > self.applied_index:
@@ -52,7 +66,12 @@ def snapshot_without_configuration() -> Iterator[None]:
 # --- 5, 6: reads
 
 
-@planted(5, "a leader serves reads before it has committed in its term")
+@planted(
+    5,
+    "a leader serves reads before it has committed in its term",
+    shown_by=READS + "test_pitfall_05_a_lagging_new_leader_answers_reads_only_after_its_first_commit",
+    sign="stale read at a leader that had committed nothing",
+)
 def read_before_first_commit() -> Iterator[None]:
     flush = replication.flush
 
@@ -65,7 +84,11 @@ def read_before_first_commit() -> Iterator[None]:
         yield
 
 
-@planted(6, "a leader serves reads without asking a quorum whether it still leads")
+@planted(
+    6,
+    "a leader serves reads without asking a quorum whether it still leads",
+    aim=Aim(faults=("transfer_and_cut",), clients=("probers",), fault_s=3),
+)
 def read_without_quorum() -> Iterator[None]:
     flush = replication.flush
 
@@ -78,7 +101,11 @@ def read_without_quorum() -> Iterator[None]:
         yield
 
 
-@planted(6, "a follower serves a read before it has applied the confirmed index")
+@planted(
+    6,
+    "a follower serves a read before it has applied the confirmed index",
+    aim=Aim(faults=("slow_disk",), clients=("registers",), fault_s=2),
+)
 def read_below_confirmed_index() -> Iterator[None]:
     answer = Replica.answer_indexed_reads
 
@@ -90,14 +117,24 @@ def read_below_confirmed_index() -> Iterator[None]:
         yield
 
 
-@planted(6, "any follower's answer confirms a leader's reads, whatever its term")
+@planted(
+    6,
+    "any follower's answer confirms a leader's reads, whatever its term",
+    shown_by=SHORTCUTS + "test_followers_of_the_next_term_confirm_no_read_of_a_deposed_leader",
+    sign="stale read",
+)
 def read_with_a_peer_of_any_term() -> Iterator[None]:
     index_with = rounds.index_with
     with patch.object(rounds, "index_with", lambda core, peer, term: index_with(core, peer, core.term)):
         yield
 
 
-@planted(5, "a leader and one follower confirm reads before the leader has committed in its term")
+@planted(
+    5,
+    "a leader and one follower confirm reads before the leader has committed in its term",
+    shown_by=SHORTCUTS + "test_a_follower_gets_no_read_index_before_its_leaders_first_commit",
+    sign="stale read",
+)
 def read_with_a_peer_before_first_commit() -> Iterator[None]:
     def early(core: Core, peer: Any, term: Any) -> Any:
         return core.commit if peer in core.partners and term == core.term else None
@@ -106,7 +143,12 @@ def read_with_a_peer_before_first_commit() -> Iterator[None]:
         yield
 
 
-@planted(6, "a leader and one follower confirm reads in a group of any size")
+@planted(
+    6,
+    "a leader and one follower confirm reads in a group of any size",
+    shown_by=SHORTCUTS + "test_two_of_five_that_are_cut_off_together_confirm_no_read",
+    sign="stale read",
+)
 def read_with_any_peer() -> Iterator[None]:
     rebuild = leader.rebuild_progress
 
@@ -118,7 +160,12 @@ def read_with_any_peer() -> Iterator[None]:
         yield
 
 
-@planted(39, "a follower whose link to the leader breaks stops honouring the leader lease")
+@planted(
+    39,
+    "a follower whose link to the leader breaks stops honouring the leader lease",
+    shown_by=SHORTCUTS + "test_followers_honour_the_lease_when_their_links_are_reset",
+    sign="stale read",
+)
 def broken_link_ends_the_promise() -> Iterator[None]:
     def at_once(self: Core, turn: int) -> None:
         self.promise_left, self.elapsed = 0, self.election_timeout
@@ -127,19 +174,34 @@ def broken_link_ends_the_promise() -> Iterator[None]:
         yield
 
 
-@planted(21, "a leader rests although it hears no quorum")
+@planted(
+    21,
+    "a leader rests although it hears no quorum",
+    shown_by=SHORTCUTS + "test_a_resting_leader_that_is_cut_off_steps_down",
+    sign="it still leads",
+)
 def rest_without_a_quorum() -> Iterator[None]:
     with patch.object(leader, "rest", lambda core: core.quiet):
         yield
 
 
-@planted(22, "writes wait for the previous wave without a timeout")
+@planted(
+    22,
+    "writes wait for the previous wave without a timeout",
+    shown_by=SHORTCUTS + "test_a_wave_that_is_stuck_in_one_shard_holds_up_no_other",
+    sign="it is held up",
+)
 def wave_without_an_end() -> Iterator[None]:
     with patch.object(waves, "HOLD_S", 3600.0):
         yield
 
 
-@planted(6, "a lease lasts as long as the leader believes that it leads")
+@planted(
+    6,
+    "a lease lasts as long as the leader believes that it leads",
+    shown_by=READS + "test_pitfall_06_a_lease_runs_out_while_its_holder_sleeps",
+    sign="stale read at a leader whose lease had run out",
+)
 def lease_never_ends() -> Iterator[None]:
     def holds(self: Replica, now: float) -> bool:
         return self.led_term is not None and self.lease.until > 0
@@ -148,7 +210,12 @@ def lease_never_ends() -> Iterator[None]:
         yield
 
 
-@planted(6, "a lease counts from when the answers arrive, not from when the round was sent")
+@planted(
+    6,
+    "a lease counts from when the answers arrive, not from when the round was sent",
+    shown_by=READS + "test_pitfall_06_a_late_answer_to_a_round_gives_no_new_lease",
+    sign="stale read under a lease from a late answer",
+)
 def lease_from_receipt() -> Iterator[None]:
     receive = Host._on_raft
 
@@ -162,7 +229,12 @@ def lease_from_receipt() -> Iterator[None]:
         yield
 
 
-@planted(6, "a leader keeps its lease after transferring leadership")
+@planted(
+    6,
+    "a leader keeps its lease after transferring leadership",
+    shown_by=READS + "test_pitfall_39_a_lease_stays_off_once_a_timeout_now_has_left",
+    sign="stale read under a lease that came back",
+)
 def lease_kept_after_transfer() -> Iterator[None]:
     send = leader._send_timeout_now
 
@@ -174,7 +246,12 @@ def lease_kept_after_transfer() -> Iterator[None]:
         yield
 
 
-@planted(6, "a lease read does not wait until everything committed is applied")
+@planted(
+    6,
+    "a lease read does not wait until everything committed is applied",
+    shown_by=READS + "test_pitfall_06_a_lease_read_waits_for_what_is_committed_but_not_applied",
+    sign="stale read by lease",
+)
 def lease_read_before_apply() -> Iterator[None]:
     def serve(self: Router, replica: Replica, call: Any) -> bool:
         if not replica.holds_lease(self._now()):
@@ -186,7 +263,12 @@ def lease_read_before_apply() -> Iterator[None]:
         yield
 
 
-@planted(6, "the answer to a node's heartbeat confirms the reads of each of its shards")
+@planted(
+    6,
+    "the answer to a node's heartbeat confirms the reads of each of its shards",
+    shown_by=READS + "test_pitfall_30_a_node_that_is_alive_confirms_no_read_of_a_deposed_leader",
+    sign="stale read confirmed by a node",
+)
 def beat_confirms_reads() -> Iterator[None]:
     hear = Core.hear_follower
 
@@ -201,13 +283,23 @@ def beat_confirms_reads() -> Iterator[None]:
         yield
 
 
-@planted(6, "voters vote while they hear a leader, which breaks its lease")
+@planted(
+    6,
+    "voters vote while they hear a leader, which breaks its lease",
+    shown_by=ELECTIONS + "test_pitfall_21_a_node_that_cannot_see_the_leader_causes_no_election",
+    sign="the leader was disturbed|a write found no leader",
+)
 def votes_while_leader_is_heard() -> Iterator[None]:
     with patch.object(candidate, "_is_bound", lambda core, message: False):
         yield
 
 
-@planted(6, "a restarted voter may vote at once, though it may have supported a lease")
+@planted(
+    6,
+    "a restarted voter may vote at once, though it may have supported a lease",
+    shown_by=READS + "test_pitfall_39_a_restarted_node_votes_only_after_what_it_may_have_promised",
+    sign="stale read under a lease whose supporter had voted",
+)
 def votes_right_after_restart() -> Iterator[None]:
     start = Core._start_clocks
 
@@ -223,7 +315,11 @@ def votes_right_after_restart() -> Iterator[None]:
 # --- 7 to 11: durability
 
 
-@planted(7, "a leader counts its own entries before they are synced")
+@planted(
+    7,
+    "a leader counts its own entries before they are synced",
+    aim=Aim(faults=(), clients=("groups",), fault_s=1),
+)
 def leader_counts_unsynced() -> Iterator[None]:
     flush = replication.flush
 
@@ -237,7 +333,13 @@ def leader_counts_unsynced() -> Iterator[None]:
         yield
 
 
-@planted(8, "entries of older terms commit by counting")
+@planted(
+    8,
+    "entries of older terms commit by counting",
+    shown_by=ELECTIONS
+    + "test_pitfall_08_an_entry_of_an_older_term_is_shown_only_once_it_cannot_be_taken_back",
+    sign="was shown and then taken back",
+)
 def commits_older_terms() -> Iterator[None]:
     def advance(core: Core) -> None:
         index = quorum.agreed([peer.match for peer in core.voter_progress])
@@ -254,7 +356,7 @@ def commits_older_terms() -> Iterator[None]:
         yield
 
 
-@planted(9, "a vote is answered before it is synced")
+@planted(9, "a vote is answered before it is synced", aim=Aim(faults=("transfer",), clients=(), fault_s=2))
 def vote_before_sync() -> Iterator[None]:
     answer = candidate._answer
 
@@ -266,7 +368,11 @@ def vote_before_sync() -> Iterator[None]:
         yield
 
 
-@planted(9, "a candidate counts its own vote before it is synced")
+@planted(
+    9,
+    "a candidate counts its own vote before it is synced",
+    aim=Aim(faults=("transfer",), clients=(), fault_s=2),
+)
 def own_vote_before_sync() -> Iterator[None]:
     become, ask = Core.become_candidate, candidate._ask
 
@@ -283,7 +389,7 @@ def own_vote_before_sync() -> Iterator[None]:
         yield
 
 
-@planted(9, "the vote is never written")
+@planted(9, "the vote is never written", aim=Aim(faults=("transfer",), clients=(), fault_s=2))
 def vote_not_written() -> Iterator[None]:
     records = Host._records
 
@@ -299,7 +405,9 @@ def vote_not_written() -> Iterator[None]:
         yield
 
 
-@planted(9, "term and vote are forgotten by a restart")
+@planted(
+    9, "term and vote are forgotten by a restart", aim=Aim(faults=("kill",), clients=("groups",), fault_s=2)
+)
 def hard_state_lost() -> Iterator[None]:
     restore = Core._restore
 
@@ -311,19 +419,21 @@ def hard_state_lost() -> Iterator[None]:
         yield
 
 
-@planted(10, "a follower acknowledges before its sync")
+@planted(10, "a follower acknowledges before its sync", aim=Aim(faults=(), clients=("groups",), fault_s=1))
 def acknowledges_before_sync() -> Iterator[None]:
     persist = Host._persist
 
     def promise(self: Host, replica: Replica, ready: Any) -> None:
-        self._post_raft(replica, ready.messages_after_sync)
-        persist(self, replica, replace(ready, messages_after_sync=()))
+        waiting = ready.messages_after_sync
+        self._post_raft(replica, [each for each in waiting if isinstance(each, AppendReply)])
+        others = tuple(each for each in waiting if not isinstance(each, AppendReply))
+        persist(self, replica, replace(ready, messages_after_sync=others))
 
     with patch.object(Host, "_persist", promise):
         yield
 
 
-@planted(11, "a failed sync counts as successful")
+@planted(11, "a failed sync counts as successful", aim=Aim(faults=("fail_disk",), clients=("groups",)))
 def failed_sync_ignored() -> Iterator[None]:
     append = Segment.append
 
@@ -341,7 +451,13 @@ def failed_sync_ignored() -> Iterator[None]:
 # --- 19, 20: members
 
 
-@planted(19, "in a joint configuration only the new half is asked")
+@planted(
+    19,
+    "in a joint configuration only the new half is asked",
+    shown_by=ELECTIONS
+    + "test_pitfall_19_a_leader_that_is_to_be_the_only_voter_commits_nothing_alone_before_that",
+    sign="without the old majority",
+)
 def joint_quorum_of_new_half() -> Iterator[None]:
     rebuild, outcome = leader.rebuild_progress, quorum.vote_outcome
 
@@ -359,7 +475,12 @@ def joint_quorum_of_new_half() -> Iterator[None]:
         yield
 
 
-@planted(20, "a quarantined replica is hosted anyway")
+@planted(
+    20,
+    "a quarantined replica is hosted anyway",
+    shown_by=DISKS + "test_pitfall_29_a_damaged_and_a_lagging_replica_do_not_elect_each_other",
+    sign="was acknowledged and is gone",
+)
 def quarantine_ignored() -> Iterator[None]:
     from kvstore.node.node import Node
 
@@ -377,13 +498,22 @@ def quarantine_ignored() -> Iterator[None]:
 # --- 21, 22: leaders that block progress
 
 
-@planted(21, "a leader that hears no quorum goes on leading")
+@planted(
+    21,
+    "a leader that hears no quorum goes on leading",
+    aim=Aim(faults=("limp: deaf",), clients=("groups",), fault_s=1),
+)
 def leader_without_quorum_stays() -> Iterator[None]:
     with patch.object(leader, "_check_quorum", lambda core: True):
         yield
 
 
-@planted(22, "a leader whose disk hangs goes on leading")
+@planted(
+    22,
+    "a leader whose disk hangs goes on leading",
+    shown_by=DISKS + "test_pitfall_22_a_leader_whose_disk_hangs_makes_way",
+    sign="another node leads",
+)
 def leader_with_hung_disk_stays() -> Iterator[None]:
     tick = leader.tick
 

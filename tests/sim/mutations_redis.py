@@ -59,7 +59,11 @@ def redis_term_not_checked() -> Iterator[None]:
         yield
 
 
-@planted(23, "no replies are kept, so a batch that is sent again runs again", aim=Aim("redis"))
+@planted(
+    23,
+    "no replies are kept, so a batch that is sent again runs again",
+    aim=Aim("redis", faults=("transfer", "bad_network"), clients=("registers",), nodes=3),
+)
 def redis_kept_replies_not_used() -> Iterator[None]:
     with patch.object(Sessions, "keep_decided"):
         yield
@@ -82,7 +86,10 @@ def redis_no_read_round() -> Iterator[None]:
 
 
 @planted(
-    0, "any replica answers a reading batch from its own state", aim=Aim("redis"), sign="not linearizable"
+    0,
+    "any replica answers a reading batch from its own state",
+    aim=Aim("redis", faults=(), clients=("registers",), nodes=3, fault_s=2),
+    sign="not linearizable",
 )
 def redis_reads_are_stale() -> Iterator[None]:
     read = runner.read
@@ -100,19 +107,34 @@ def redis_reads_are_stale() -> Iterator[None]:
         yield
 
 
-@planted(0, "EXEC runs although a watched key has changed", aim=Aim("redis"), sign="not linearizable")
+@planted(
+    0,
+    "EXEC runs although a watched key has changed",
+    aim=Aim("redis", faults=(), clients=("registers",), nodes=3, fault_s=3),
+    sign="not linearizable",
+)
 def redis_watch_ignored() -> Iterator[None]:
     with patch.object(Snapshot, "has_changed", lambda *_: False):
         yield
 
 
-@planted(0, "a key is read until the store removes it", aim=Aim("redis"), sign="after its deadline")
+@planted(
+    0,
+    "a key is read until the store removes it",
+    aim=Aim("redis", faults=(), clients=("deadlines",), nodes=3),
+    sign="after its deadline",
+)
 def redis_overdue_key_is_read() -> Iterator[None]:
     with patch.object(Database, "find", lambda database, name: database.records.get(layout.key_of(name))):
         yield
 
 
-@planted(0, "a write of unknown outcome is reported as not applied", aim=Aim("redis"))
+@planted(
+    0,
+    "a write of unknown outcome is reported as not applied",
+    shown_by=TESTS + "test_a_write_that_commits_after_its_timeout_was_not_reported_as_refused",
+    sign="^wrong",
+)
 def redis_doubt_is_refusal() -> Iterator[None]:
     with patch.object(delivery, "OutcomeUnknown", errors.Unavailable):
         yield
@@ -140,7 +162,12 @@ def redis_frozen_waiter_pops() -> Iterator[None]:
         yield
 
 
-@planted(0, "a killed script keeps its writes", aim=Aim("redis"))
+@planted(
+    0,
+    "a killed script keeps its writes",
+    shown_by=TESTS + "test_a_script_that_loops_writes_nothing_and_delays_its_shard_by_its_limit",
+    sign="^wrong",
+)
 def redis_killed_script_keeps_writes() -> Iterator[None]:
     reply_of = scripts._reply_of
 
@@ -151,7 +178,11 @@ def redis_killed_script_keeps_writes() -> Iterator[None]:
         yield
 
 
-@planted(0, "a node goes on using a script after SCRIPT FLUSH", aim=Aim("redis"))
+@planted(
+    0,
+    "a node goes on using a script after SCRIPT FLUSH",
+    aim=Aim("redis", faults=(), clients=("scripts",), nodes=3),
+)
 def redis_flushed_script_stays_cached() -> Iterator[None]:
     find = script_store._Sources._find
 
@@ -164,7 +195,11 @@ def redis_flushed_script_stays_cached() -> Iterator[None]:
         yield
 
 
-@planted(0, "only the last message of a group is published", aim=Aim("redis"))
+@planted(
+    0,
+    "only the last message of a group is published",
+    aim=Aim("redis", faults=("slow_disk",), clients=("channels",), nodes=3, fault_s=10),
+)
 def redis_messages_overwrite_each_other() -> Iterator[None]:
     all_writes = Overlay.all_writes
 
@@ -177,7 +212,10 @@ def redis_messages_overwrite_each_other() -> Iterator[None]:
 
 
 @planted(
-    0, "a subscription begins after the revision at which it was confirmed", aim=Aim("redis"), sign="missed"
+    0,
+    "a subscription begins after the revision at which it was confirmed",
+    aim=Aim("redis", faults=(), clients=("channels",), nodes=3),
+    sign="missed",
 )
 def redis_subscription_begins_late() -> Iterator[None]:
     present = Subscriptions.present

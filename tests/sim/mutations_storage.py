@@ -19,10 +19,16 @@ from kvstore.raft.log import RaftLog
 from kvstore.store import apply
 from kvstore.store.engine.memory import MemoryEngine
 from kvstore.store.format import keys
+from kvstore.store.kv.ops import PUT
 from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Session, Sessions
 from kvstore.wal import Wal, recovery
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
+
+ELECTIONS = "tests/sim/test_pitfalls_elections.py::"
+DISKS = "tests/sim/test_pitfalls_disks.py::"
+CLIENTS = "tests/sim/test_pitfalls_clients.py::"
 
 # --- 1: applied index and data
 
@@ -46,7 +52,11 @@ def _lacks_last_write(method: str) -> Iterator[None]:
         yield
 
 
-@planted(1, "a flush writes the applied index and lacks the last write's data")
+@planted(
+    1,
+    "a flush writes the applied index and lacks the last write's data",
+    aim=Aim(faults=("kill",), clients=("groups",), keeps_little=True),
+)
 def applied_index_ahead_of_data() -> Iterator[None]:
     yield from _lacks_last_write("_save")
 
@@ -54,7 +64,12 @@ def applied_index_ahead_of_data() -> Iterator[None]:
 # --- 12 to 15, 37: log and tablets
 
 
-@planted(12, "damage in the middle of the log is cut off like a torn tail")
+@planted(
+    12,
+    "damage in the middle of the log is cut off like a torn tail",
+    shown_by=DISKS + "test_pitfall_12_a_damaged_replica_is_taken_out_and_the_cluster_goes_on",
+    sign="the damage was passed over in silence",
+)
 def damage_taken_for_torn_tail() -> Iterator[None]:
     with (
         patch.object(recovery, "_is_begun", lambda content, offset, nonce: False),
@@ -63,7 +78,11 @@ def damage_taken_for_torn_tail() -> Iterator[None]:
         yield
 
 
-@planted(12, "a restart forgets the last batch although it was synced")
+@planted(
+    12,
+    "a restart forgets the last batch although it was synced",
+    aim=Aim(faults=("kill",), clients=("groups",), fault_s=2),
+)
 def last_entry_lost_at_restart() -> Iterator[None]:
     opened = Tablets.open
 
@@ -76,7 +95,12 @@ def last_entry_lost_at_restart() -> Iterator[None]:
         yield
 
 
-@planted(12, "temporarily unreadable files are treated as damaged")
+@planted(
+    12,
+    "temporarily unreadable files are treated as damaged",
+    shown_by=DISKS + "test_pitfall_12_a_tablet_that_cannot_be_opened_for_a_while_is_not_damaged",
+    sign="taken for damage",
+)
 def closed_files_taken_for_damage() -> Iterator[None]:
     opened = Tablets.open
 
@@ -93,7 +117,11 @@ def closed_files_taken_for_damage() -> Iterator[None]:
         yield
 
 
-@planted(13, "a batch that found no space counts as written")
+@planted(
+    13,
+    "a batch that found no space counts as written",
+    aim=Aim(faults=("disk_full",), clients=("registers",), fault_s=10, nodes=3),
+)
 def full_disk_ignored() -> Iterator[None]:
     append = Wal.append
 
@@ -107,7 +135,12 @@ def full_disk_ignored() -> Iterator[None]:
         yield
 
 
-@planted(14, "the log reclaims applied entries that the tablet has not flushed")
+@planted(
+    14,
+    "the log reclaims applied entries that the tablet has not flushed",
+    shown_by=DISKS + "test_pitfall_14_the_log_keeps_what_the_tablet_has_not_flushed",
+    sign="the log was reclaimed too early",
+)
 def log_reclaimed_before_flush() -> Iterator[None]:
     def applied(self: Maintenance, replica: Replica, bytes_max: int | None = None) -> None:
         replica.machine.durable_applied = replica.machine.applied
@@ -117,7 +150,11 @@ def log_reclaimed_before_flush() -> Iterator[None]:
         yield
 
 
-@planted(15, "a late snapshot is installed over a newer log")
+@planted(
+    15,
+    "a late snapshot is installed over a newer log",
+    aim=Aim(faults=("late_snapshot",), clients=("groups", "probers"), keeps_little=True),
+)
 def snapshot_over_newer_log() -> Iterator[None]:
     install = follower.install
 
@@ -135,7 +172,11 @@ def snapshot_over_newer_log() -> Iterator[None]:
         yield
 
 
-@planted(15, "a follower keeps conflicting entries behind what a leader sends")
+@planted(
+    15,
+    "a follower keeps conflicting entries behind what a leader sends",
+    aim=Aim(faults=("isolate_leader",), clients=("probers",)),
+)
 def conflict_kept() -> Iterator[None]:
     merge = follower._merge
 
@@ -148,7 +189,11 @@ def conflict_kept() -> Iterator[None]:
         yield
 
 
-@planted(15, "a late append cuts off matching entries behind it")
+@planted(
+    15,
+    "a late append cuts off matching entries behind it",
+    aim=Aim(faults=("bad_network",), clients=("registers",), fault_s=8, nodes=3),
+)
 def late_append_truncates() -> Iterator[None]:
     merge = follower._merge
 
@@ -162,24 +207,41 @@ def late_append_truncates() -> Iterator[None]:
         yield
 
 
-@planted(15, "any log is good enough for a vote")
+@planted(
+    15,
+    "any log is good enough for a vote",
+    shown_by=ELECTIONS + "test_pitfall_15_a_node_that_lacks_a_committed_write_is_not_elected",
+    sign="n3 leads without the write",
+)
 def vote_for_shorter_log() -> Iterator[None]:
     with patch.object(RaftLog, "is_up_to_date", lambda self, last_index, last_term: True):
         yield
 
 
-@planted(17, "a snapshot names an index whose data it lacks")
+@planted(
+    17,
+    "a snapshot names an index whose data it lacks",
+    aim=Aim(faults=("move",), clients=("registers",), keeps_little=True, nodes=4),
+)
 def snapshot_lacks_last_write() -> Iterator[None]:
     yield from _lacks_last_write("checkpoint")
 
 
-@planted(18, "an abandoned snapshot pins the log forever")
+@planted(
+    18,
+    "an abandoned snapshot pins the log forever",
+    aim=Aim(faults=("move",), clients=("registers",), keeps_little=True, nodes=4, fault_s=3),
+)
 def pins_never_end() -> Iterator[None]:
     with patch.object(SnapshotSender, "_sweep", lambda self: None):
         yield
 
 
-@planted(1, "a replica applies committed entries before its own log has synced them")
+@planted(
+    1,
+    "a replica applies committed entries before its own log has synced them",
+    aim=Aim(faults=("slow_disk",), clients=("groups",), fault_s=2),
+)
 def applies_unsynced() -> Iterator[None]:
     with patch.object(output, "_committed_upto", lambda core: core.commit):
         yield
@@ -188,7 +250,12 @@ def applies_unsynced() -> Iterator[None]:
 # --- 23: retries
 
 
-@planted(23, "a repeated request is executed again")
+@planted(
+    23,
+    "a repeated request is executed again",
+    shown_by=CLIENTS + "test_pitfall_23_a_write_tried_again_with_its_identity_counts_once",
+    sign="tried again counted twice",
+)
 def sessions_ignored() -> Iterator[None]:
     def run(batch: Any, command: list[Any]) -> Any:
         return CommandResult(False, (yield from apply.apply_ops(batch, command[1:])))
@@ -197,7 +264,11 @@ def sessions_ignored() -> Iterator[None]:
         yield
 
 
-@planted(23, "a restart loses the recorded results of sessions")
+@planted(
+    23,
+    "a restart loses the recorded results of sessions",
+    aim=Aim(faults=("kill",), clients=("registers",), keeps_little=True),
+)
 def sessions_lost_at_restart() -> Iterator[None]:
     def nothing(self: Sessions, session_id: bytes) -> dict[int, tuple[int, int]]:
         return {}
@@ -206,7 +277,11 @@ def sessions_lost_at_restart() -> Iterator[None]:
         yield
 
 
-@planted(23, "a snapshot does not hold the sessions")
+@planted(
+    23,
+    "a snapshot does not hold the sessions",
+    aim=Aim(faults=("move",), clients=("registers",), keeps_little=True, nodes=4),
+)
 def sessions_not_in_snapshot() -> Iterator[None]:
     def bare(self: MemoryEngine, directory: str) -> None:
         other = MemoryEngine(self.engines, self._files, directory)
@@ -223,7 +298,12 @@ def sessions_not_in_snapshot() -> Iterator[None]:
         yield
 
 
-@planted(23, "a node sends a write without identity again when no answer comes")
+@planted(
+    23,
+    "a node sends a write without identity again when no answer comes",
+    shown_by=CLIENTS + "test_pitfall_23_no_node_does_a_write_without_identity_twice",
+    sign="that nobody repeated counted twice",
+)
 def unidentified_write_repeated() -> Iterator[None]:
     sweep = Forwarder.sweep
 
@@ -236,13 +316,23 @@ def unidentified_write_repeated() -> Iterator[None]:
         yield
 
 
-@planted(23, "a forwarded write that the network repeats is executed twice")
+@planted(
+    23,
+    "a forwarded write that the network repeats is executed twice",
+    shown_by=CLIENTS + "test_pitfall_23_no_node_does_a_write_without_identity_twice",
+    sign="that nobody repeated counted twice",
+)
 def repeated_forward_executed() -> Iterator[None]:
     with patch.object(ForwardReceiver, "_is_first", lambda self, node, number: True):
         yield
 
 
-@planted(23, "a caller gets the result of the entry that replaced its own at the same index")
+@planted(
+    23,
+    "a caller gets the result of the entry that replaced its own at the same index",
+    shown_by=CLIENTS + "test_pitfall_23_a_write_whose_entry_is_replaced_is_not_acknowledged",
+    sign="acknowledged and never applied",
+)
 def answer_of_another_entry() -> Iterator[None]:
     answer = Replica._answer_writers
 
@@ -261,15 +351,17 @@ def answer_of_another_entry() -> Iterator[None]:
 # --- 25: determinism
 
 
-@planted(25, "a replica's own clock flows into the state")
+@planted(
+    25, "a replica's own clock flows into the state", aim=Aim(faults=(), clients=("registers",), fault_s=1)
+)
 def own_clock_in_state() -> Iterator[None]:
-    execute = apply.run_ops
+    execute, clocks = apply.run_ops, {}
 
     def stamped(batch: Any, ops: Any, results: Any) -> Any:
-        directory = batch.engine.directory.encode()
+        own = clocks.setdefault(batch.sessions, len(clocks))
         for op in ops:
-            if op[0] == 1 and len(op[2]) > 3 and directory[-1:] in b"01":
-                op[2] = op[2] + directory[-1:]
+            if op[0] == PUT and op[1].startswith(b"k"):
+                op[2] = op[2] + b"%d" % own
         return execute(batch, ops, results)
 
     with (
@@ -279,7 +371,11 @@ def own_clock_in_state() -> Iterator[None]:
         yield
 
 
-@planted(25, "the cleanup of sessions depends on when this replica flushed")
+@planted(
+    25,
+    "the cleanup of sessions depends on when this replica flushed",
+    aim=Aim(faults=(), clients=("groups",), keeps_little=True, fault_s=2),
+)
 def freed_by_local_flush() -> Iterator[None]:
     settle, flush = Sessions.settle, MemoryEngine.flush
     flushed: set[int] = set()
@@ -298,7 +394,11 @@ def freed_by_local_flush() -> Iterator[None]:
         yield
 
 
-@planted(37, "votes and acknowledgements are sent when their batch is submitted, before the sync")
+@planted(
+    37,
+    "votes and acknowledgements are sent when their batch is submitted, before the sync",
+    aim=Aim(faults=(), clients=("groups",), fault_s=1),
+)
 def promises_at_submit() -> Iterator[None]:
     submit = LogWriter._submit
 

@@ -18,13 +18,15 @@ from kvstore.store.kv.ops import Expire
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.results import Result
+from tests.sim.aim import Aim
 from tests.sim.plant import planted
 
 AHEAD_MS = 600
 FOLLOWING = "tests/sim/test_following.py"
+TIME = "tests/sim/test_pitfalls_time.py::"
 
 
-@planted(3, "expiry runs ahead of the clock of the entry")
+@planted(3, "expiry runs ahead of the clock of the entry", aim=Aim(faults=(), clients=("leases",), nodes=3))
 def expires_early() -> Iterator[None]:
     carry_out = expiry.apply_expire
 
@@ -39,7 +41,11 @@ def expires_early() -> Iterator[None]:
         yield
 
 
-@planted(4, "a new leader resumes the shard clock from its last entry, and loses idle time")
+@planted(
+    4,
+    "a new leader resumes the shard clock from its last entry, and loses idle time",
+    aim=Aim(faults=("idle",), clients=(), fault_s=1),
+)
 def idle_time_forgotten() -> Iterator[None]:
     run_clock = Replica.run_clock
 
@@ -53,13 +59,20 @@ def idle_time_forgotten() -> Iterator[None]:
         yield
 
 
-@planted(4, "a follower ignores drift, so after a long silence a fast clock is ahead")
+@planted(
+    4,
+    "a follower ignores drift, so after a long silence a fast clock is ahead",
+    shown_by=TIME + "test_pitfall_04_a_fast_clock_expires_nothing_early",
+    sign="s early",
+)
 def quick_crystal_believed() -> Iterator[None]:
     with patch.object(replica, "FOLLOWED_PACE", 1000):
         yield
 
 
-@planted(43, "a lease expires at its original deadline despite keepalives")
+@planted(
+    43, "a lease expires at its original deadline despite keepalives", aim=Aim(faults=(), clients=("leases",))
+)
 def renewals_forgotten() -> Iterator[None]:
     def renew(batch: Any, op: lease_commands.Renew) -> Result:
         found = [attachments.find_lease(batch, lease_id) for lease_id in op.lease_ids]
@@ -69,13 +82,21 @@ def renewals_forgotten() -> Iterator[None]:
         yield
 
 
-@planted(43, "only the revoke request notifies the shards of a lease's keys, with no follow-up")
+@planted(
+    43,
+    "only the revoke request notifies the shards of a lease's keys, with no follow-up",
+    aim=Aim(faults=(), clients=("leases",)),
+)
 def ends_not_followed_up() -> Iterator[None]:
     with patch.object(LeaseEnds, "sweep", lambda self: None):
         yield
 
 
-@planted(24, "a watch silently skips compacted changes")
+@planted(
+    24,
+    "a watch silently skips compacted changes",
+    aim=Aim(faults=("pause",), clients=("registers", "watches"), keeps_little=True, fault_s=3),
+)
 def compacted_changes_left_out() -> Iterator[None]:
     def skip(self: Feed, run: LogCursor, oldest: int) -> None:
         run.at = positions.before(oldest)

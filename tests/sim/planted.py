@@ -17,9 +17,7 @@ from typing import NamedTuple
 
 from tests.sim.aim import Aim
 from tests.sim.mutations import MUTATIONS, Mutation
-from tests.sim.verdicts import Accident, Result, Verdict, staged_test_of, try_seed, try_staged
-
-__all__ = ["Finding", "recorded_seeds", "replay", "staged_test_of", "try_without_bug"]
+from tests.sim.verdicts import Accident, Result, Verdict, try_seed, try_staged
 
 SEEDS_FILE = Path(__file__).with_name("planted_seeds.json")
 TRIES = 20
@@ -42,35 +40,31 @@ def recorded_seeds() -> dict[str, int]:
     return json.loads(SEEDS_FILE.read_text())
 
 
-def replay(bug: Mutation, first_seed: int, tries: int = TRIES) -> Finding:
-    """The first verdict. If there is none, the first accident."""
+def replay(bug: Mutation, first_seed: int) -> Finding:
+    """The first verdict. If there is none, the first accident. The same seed must pass without the bug."""
     if bug.shown_by:
         return Finding(try_staged(bug))
     missed = Finding(None)
-    for seed in range(first_seed, first_seed + tries):
+    for seed in range(first_seed, first_seed + TRIES):
         result = try_seed(bug, seed)
         if isinstance(result, Verdict):
-            return Finding(result, seed)
+            failure = _try_without_bug(bug.aim, seed)
+            return Finding(Accident(f"it fails without the bug: {failure.text}") if failure else result, seed)
         if missed.result is None:
             missed = Finding(result, seed)
     return missed
 
 
-def try_without_bug(aim: Aim, seed: int) -> Result:
+def _try_without_bug(aim: Aim, seed: int) -> Result:
     """A run that fails anyway proves nothing about a bug."""
     return try_seed(Mutation("none", 0, "", nullcontext, aim), seed)
 
 
-def _record(bug: Mutation, found: Finding) -> Finding:
-    seeds = {name: seed for name, seed in recorded_seeds().items() if name in MUTATIONS}
-    if found.seed is None:
-        seeds.pop(bug.name, None)
-    elif seeds.get(bug.name) != found.seed:
-        if failure := try_without_bug(bug.aim, found.seed):
-            return Finding(Accident(f"fails without the bug too: {failure.text}"), found.seed)
-        seeds[bug.name] = found.seed
-    SEEDS_FILE.write_text(json.dumps(seeds, indent=2, sort_keys=True) + "\n")
-    return found
+def _record(name: str, seed: int | None) -> None:
+    """Also forgets the seeds of bugs that are gone, or that name a staged test now."""
+    seeds = recorded_seeds() | {name: seed}
+    kept = {each: seeds[each] for each, bug in MUTATIONS.items() if each in seeds and not bug.shown_by}
+    SEEDS_FILE.write_text(json.dumps(kept, indent=2, sort_keys=True) + "\n")
 
 
 def _survey(bug: Mutation, count: int) -> Finding:
@@ -83,8 +77,9 @@ def _survey(bug: Mutation, count: int) -> Finding:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.planted")
     parser.add_argument("names", nargs="*", metavar="NAME", help="only these bugs")
-    parser.add_argument("--record", action="store_true", help="write down the seeds that find the bugs")
-    parser.add_argument("--survey", type=int, metavar="N", help="count how many of seeds 1 to N find each")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--record", action="store_true", help="write down the seeds that find the bugs")
+    modes.add_argument("--survey", type=int, metavar="N", help="count how many of seeds 1 to N find each")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in MUTATIONS]:
         parser.error(f"no such planted bug: {', '.join(unknown)}")
@@ -96,7 +91,7 @@ def main() -> int:
         else:
             found = replay(bug, recorded_seeds().get(name, 1))
         if options.record and isinstance(found.result, Verdict):
-            found = _record(bug, found)
+            _record(name, found.seed)
         missed += not isinstance(found.result, Verdict)
         print(f"{name:40} {time.process_time() - started:5.1f} s  {found}".splitlines()[0][:200], flush=True)
     print(

@@ -73,6 +73,10 @@ CUT_S = 3 * KEEP_S
 """Within this time the last snapshot is removed, and the log that it pinned is compacted."""
 LIMP_SHARE = 0.4
 LARGE_ENTRY_BYTES = 20_000
+SHORT_HISTORY = 40
+SHORT_LOGS = MaintenanceSettings(
+    memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
+)
 
 
 class Outcome(msgspec.Struct):
@@ -146,6 +150,8 @@ class Scenario:
         self.newcomer.is_on = aim.has("join", by_seed=self.newcomer.is_on)
         self.world.on_crash = self.faults.after_crash
         self.cluster.maintenance = _maintenance(Random(f"{seed}/keeper"), self.faults.profile)
+        if aim.keeps_little:
+            self.cluster.maintenance = SHORT_LOGS
         if Random(f"{seed}/trim").random() < 0.25:
             # Any load counts both as a burst and as quiet, so that trims overlap with writes and faults.
             self.cluster.trim = TrimSettings(
@@ -167,11 +173,13 @@ class Scenario:
             self.invariants.on_change = self.states.on_change
 
     def _make_cluster(self) -> SimCluster:
-        nodes = self.rng.choice((3, 3, 3, 4, 5))
+        nodes = self.aim.nodes or self.rng.choice((3, 3, 3, 4, 5))
         # Often keep so little history that a slow watcher finds it compacted.
-        history = Random(f"{self.seed}/history").choice((100_000, 100_000, 40))
+        history = Random(f"{self.seed}/history").choice((100_000, 100_000, SHORT_HISTORY))
+        if self.aim.keeps_little:
+            history = SHORT_HISTORY
         cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
-        cluster.config = _config(cluster.config, Random(f"{self.seed}/config"))
+        cluster.config = _config(cluster.config, Random(f"{self.seed}/config"), self.aim)
         if self._splits:
             # These runs last longer and have more clients.
             cluster.think_s *= 2
@@ -471,13 +479,13 @@ def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:
     )
 
 
-def _config(config: Config, rng: Random) -> Config:
+def _config(config: Config, rng: Random, aim: Aim) -> Config:
     """Vary the settings: slow or short-lived snapshots, and automatic moves on or off."""
     snapshot = msgspec.structs.replace(
         config.snapshot,
         bytes_per_s=rng.choice((100_000, 64 << 20)),
         chunk_bytes=rng.choice((1 << 10, 256 << 10)),
-        keep_s=rng.choice((KEEP_S, 120.0)),
+        keep_s=KEEP_S if aim.keeps_little else rng.choice((KEEP_S, 120.0)),
     )
     placement = msgspec.structs.replace(
         config.placement,

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-
-import pytest
 
 from kvstore.access import tokens
 from tests.sim.access_clients import bearer, hashes
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
 
 JSON = {"Content-Type": "application/json"}
@@ -80,21 +76,6 @@ def test_a_node_that_was_away_hears_of_what_changed() -> None:
     script.restart(N3)
     script.run(3.0)
     assert statuses(script, ANN) == [403, 403, 403]
-
-
-@pytest.mark.parametrize(
-    ("name", "test"),
-    [
-        ("new_token_refused", test_a_node_with_an_old_copy_refuses_no_new_token),
-        (
-            "users_not_followed",
-            test_a_new_token_is_good_at_once_and_a_removed_grant_ends_within_a_second_on_every_node,
-        ),
-    ],
-)
-def test_planted_bugs_show_here_too(name: str, test: Callable[[], None]) -> None:
-    with MUTATIONS[name].plant(), pytest.raises(AssertionError):
-        test()
 
 
 def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:

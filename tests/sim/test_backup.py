@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -13,12 +12,11 @@ from kvstore.config.settings import History
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.meta import access
 from kvstore.store import commands
-from kvstore.store.txn.ops import ASK, DECIDE, Pause
+from kvstore.store.txn.ops import ASK, DECIDE, PAUSE, Pause
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.access_clients import bearer
 from tests.sim.bank import JSON, OPENING, Bank, put
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.test_access import ANN, secured
 from tests.support.shares import few
@@ -59,42 +57,46 @@ def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int
     transfer_on_and_on(bank, 1.0)
     bank.script.run(0.1)
     found = [backed_up(bank, at) for at in (N1, N2, N3)]
-    assert [sum(each.values()) for each in found] == [3 * OPENING] * 3
+    assert [sum(each.values()) for each in found] == [3 * OPENING] * 3, "a backup is torn"
     assert found[0] != found[2], "transfers went on"
     bank.settle()
 
 
-@pytest.mark.slow
-def test_a_cut_that_does_not_pause_is_found_out() -> None:
-    """Validates the test above: without the pause, some backup contains half a transfer."""
-    for seed in range(10):
-        bank = Bank(seed)
-        transfer_on_and_on(bank, 1.0)
-        bank.script.run(0.1)
-        with MUTATIONS["backup_without_pause"].plant():
-            found = [backed_up(bank, at) for at in (N1, N2, N3)]
-        if any(sum(each.values()) != 3 * OPENING for each in found):
-            return
-    pytest.fail("no backup was torn")
+def test_a_transfer_between_the_pauses_of_two_shards_is_backed_up_whole_or_not_at_all() -> None:
+    bank = Bank()
+    script, held = bank.script, []
+
+    def hold_pause(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        if isinstance(message, peer.ForwardWrite) and message.shard == 1 and PAUSE in _codes(message.command):
+            held.append((source, target, message))
+            return None
+        return message
+
+    def release() -> None:
+        script.mend()
+        script.network.inject(*held[0])
+
+    script.network.sift = hold_pause
+    script.world.after(0.1, bank.transfer, N3)
+    script.world.after(0.3, release)
+    assert sum(backed_up(bank, N1).values()) == 3 * OPENING, "a backup is torn"
+    bank.settle()
 
 
-@pytest.mark.parametrize("is_pinned", [True, False])
-def test_only_its_pin_keeps_a_slow_backup_readable_under_the_next_leader(is_pinned: bool) -> None:
+def test_its_pin_keeps_a_slow_backup_readable_under_the_next_leader() -> None:
     short = History(revisions=5, minutes=0.01)
-    with nullcontext() if is_pinned else MUTATIONS["backup_without_pin"].plant():
-        script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, history=short))
-        script.start()
-        script.lead(N1)
-        script.put(N1, "key", "then")
-        (shard,) = _decode(script.ask(N1, "POST", "/v1/backup", b"", ACCEPT).body)["shards"]
-        script.lead(N2)
-        for number in range(60):
-            script.put(N2, "key", str(number))
-            script.run(0.5)
-        page = script.ask(N3, "GET", f"/v1/backup/0?revision={shard['revision']}", b"", ACCEPT)
-    assert page.status == (200 if is_pinned else 410)
-    if is_pinned:
-        assert [item[:2] for item in _decode(page.body)["items"]] == [[b"key", b"then"]]
+    script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, history=short))
+    script.start()
+    script.lead(N1)
+    script.put(N1, "key", "then")
+    (shard,) = _decode(script.ask(N1, "POST", "/v1/backup", b"", ACCEPT).body)["shards"]
+    script.lead(N2)
+    for number in range(60):
+        script.put(N2, "key", str(number))
+        script.run(0.5)
+    page = script.ask(N3, "GET", f"/v1/backup/0?revision={shard['revision']}", b"", ACCEPT)
+    assert page.status == 200, "the backup's revision is compacted"
+    assert [item[:2] for item in _decode(page.body)["items"]] == [[b"key", b"then"]]
 
 
 def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-import pytest
-
 from chaos.checkers.caches import check_hits
 from tests.sim.cache_clients import CACHE, CacheAttempt, CacheClient, is_too_old
 from tests.sim.caller import Ask
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, Script
 
 ROUNDS = 5
@@ -61,11 +58,16 @@ def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
         assert check_hits(history) == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["entries_survive_the_term", "late_put_carried_out", "cached_without_lease"])
-def test_a_planted_bug_is_found(name: str) -> None:
-    with MUTATIONS[name].plant():
-        assert any(busy_cache(seed)[0].check() for seed in range(1, 6))
+def test_a_node_that_leads_again_shows_no_entry_of_its_earlier_term() -> None:
+    script, target = Script(), "/v1/caches/pages/k"
+    script.start()
+    assert script.ask(N1, "PUT", "/v1/caches/pages", b'{"capacity":"64KiB"}').status == 200
+    for name, value in ((N1, b"old"), (N2, b"new")):
+        script.lead(name)
+        script.ask(name, "PUT", target, value)
+        assert script.ask(name, "GET", target).body == value
+    script.lead(N1)
+    assert script.ask(N1, "GET", target).body != b"old", "an old entry is shown"
 
 
 def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:

@@ -85,13 +85,16 @@ def test_a_crash_before_the_node_knew_that_it_is_admitted_does_no_harm(script: S
     assert script.join(N4, N2) == 201
 
 
-def test_an_emptied_node_does_not_come_back_under_its_name(script: Script) -> None:
+def test_an_emptied_node_does_not_come_back_under_its_name() -> None:
+    script = Script()
+    script.start()
+    script.run(1.0)
     assert script.join(N4) == 201
     script.run(2.0)
     script.kill(N4)
     machine = script.cluster.machines[N4]
     machine.files, machine.config = SimFiles(77), None
-    assert script.join(N4) == 409
+    assert script.join(N4) == 409, "it is admitted with an empty disk"
     assert N4 not in script.cluster.processes
 
 

@@ -20,6 +20,10 @@ N4 = NodeId("n4")
 
 @pytest.fixture
 def script() -> Script:
+    return with_n4()
+
+
+def with_n4() -> Script:
     """n4 has just joined, and holds nothing."""
     found = Script()
     found.start()
@@ -64,6 +68,14 @@ def test_a_node_that_holds_nothing_is_removed_stops_and_stays_away(script: Scrip
     assert ask(script, "DELETE", "/v1/nodes/n4") == (200, {"moves": 0}), "asking again does no harm"
 
 
+def test_the_id_of_a_removed_node_is_not_given_again() -> None:
+    script = with_n4()
+    assert ask(script, "DELETE", "/v1/nodes/n4")[0] == 200
+    script.run(3.0)
+    del script.cluster.machines[N4]
+    assert script.join(N4) == 409, "the id is given again"
+
+
 def test_a_node_that_was_removed_as_dead_learns_it_when_it_comes_back(script: Script) -> None:
     script.kill(N4)
     assert ask(script, "DELETE", "/v1/nodes/n4?dead=1") == (200, {"moves": 0})
@@ -74,11 +86,12 @@ def test_a_node_that_was_removed_as_dead_learns_it_when_it_comes_back(script: Sc
     assert [(name, type(error)) for name, error in script.exits] == [(N4, Removed)]
 
 
-def test_a_node_that_holds_replicas_is_drained_and_not_removed_before_they_are_gone(script: Script) -> None:
+def test_a_node_that_holds_replicas_is_drained_and_not_removed_before_they_are_gone() -> None:
+    script = with_n4()
     status, body = ask(script, "DELETE", "/v1/nodes/n3")
     assert (status, body["moves"]) == (202, 2)
     script.run(5.0)
-    assert state_of(script, N3) == "draining"
+    assert state_of(script, N3) == "draining", "it is removed while shards need it"
     script.kill(N3)
     script.run(5.0)
     assert state_of(script, N3) == "draining", "its silence is no reason"

@@ -8,9 +8,8 @@ from unittest.mock import patch
 from chaos.checkers.limits import ADMITTED_SHARE
 from kvstore.extensions.limits.run import Run
 from kvstore.node.replication.parts import Part
-from kvstore.types import NodeId
+from kvstore.types import META_SHARD, NodeId
 from kvstore.wire import peer
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Pending, Script
 
 RATE, PERIOD_S = 20, 5
@@ -45,16 +44,11 @@ def test_three_times_the_demand_gets_nearly_the_whole_limit_while_leaders_die() 
 def test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refused() -> None:
     """A client gets no answer from n2, retries at n1 and is refused. The check that n2 had forwarded arrives
     when the limit has room again, long after the client has gone."""
-    assert spent_by_a_late_copy() == 0
-
-
-def test_a_check_that_was_held_up_is_charged_without_its_guard() -> None:
-    with MUTATIONS["late_copy_admitted"].plant():
-        assert spent_by_a_late_copy() == 1
+    assert spent_by_a_late_copy() == 0, "the late copy is charged"
 
 
 def test_a_request_that_is_evaluated_in_parts_is_charged_once_although_its_leader_dies() -> None:
-    assert left_after_parts() == {100 - 40}
+    assert left_after_parts() == {100 - 40}, "a part is charged twice, or not at all"
 
 
 def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -> None:
@@ -103,6 +97,32 @@ def test_a_shadow_policy_whose_shard_is_down_fails_no_check_and_a_retry_counts_o
         for number in (1, 2, 3):
             check(number, attempt)
     assert check(4) == (5, [5])
+    script.check()
+
+
+def test_a_node_that_has_missed_a_lower_rate_admits_no_more_than_that() -> None:
+    script = Script()
+    script.start()
+    script.lead(N1, 0, META_SHARD)
+
+    def set_rate(rate: int) -> None:
+        policy = json.dumps({"by": "user", "rate": rate, "period": "hour", "algorithm": "fixed-window"})
+        assert script.ask(N1, "PUT", "/v1/limits/policies/api", policy.encode(), JSON).status == 200
+        script.run(0.3)
+
+    def is_allowed(at: NodeId, user: str = "ann") -> bool:
+        answer = script.ask(at, "POST", "/v1/limits/check", json.dumps({"user": user}).encode(), JSON)
+        return json.loads(answer.body)["allowed"]
+
+    set_rate(100)
+    assert is_allowed(N3)
+    script.network.sift = lambda source, target, message: (
+        None if target == N3 and isinstance(message, peer.RaftMessages) else message
+    )
+    set_rate(2)
+    assert [is_allowed(N1), is_allowed(N1)] == [True, False]
+    assert all(is_allowed(N3, "bob") for _ in range(3)), "n3 does not know yet"
+    assert not is_allowed(N3), "the old rate is back"
     script.check()
 
 

@@ -1,6 +1,7 @@
 """Retried and forwarded writes apply once: schedules on whole clusters, and their guards.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import msgspec
 import pytest
 
 from kvstore.config.settings import Limits, Sessions
-from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.guards import execute_every_time
@@ -99,48 +99,31 @@ def unidentified_writes_are_passed_on() -> None:
     script.check()
 
 
-def _take_every_frame(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ForwardReceiver, "_is_first", lambda receiver, node, number: True)
-
-
-def _send_again_whatever_it_is(patch: pytest.MonkeyPatch) -> None:
-    sweep = Forwarder.sweep
-
-    def sweep_eagerly(forwarder: Forwarder, now: float) -> None:
-        sweep(forwarder, now)
-        for number, forward in list(forwarder._forwards.items()):
-            call = forward.call
-            if call.deadline - now < 1.5:
-                del forwarder._forwards[number]
-                call.deadline += 1.0
-                forwarder._dispatch(call)
-
-    patch.setattr(Forwarder, "sweep", sweep_eagerly)
-
-
 def test_pitfall_23_a_write_tried_again_with_its_identity_counts_once() -> None:
     answers_are_lost_and_clients_try_again()
 
 
-@pytest.mark.slow
-def test_pitfall_23_a_repeated_write_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    execute_every_time(monkeypatch)
-    with pytest.raises(AssertionError, match="tried again counted twice"):
-        answers_are_lost_and_clients_try_again()
+def test_pitfall_23_a_write_whose_entry_is_replaced_is_not_acknowledged() -> None:
+    script = Script()
+    script.start()
+    script.lead(N1)
+    script.part(N1)
+    writes = []
+    for _ in range(3):
+        writes.append(_incr(script, N1, "lost", {"KV-Timeout": "20s"}))
+        script.run(0.05)
+    script.run_until(lambda: script.leader() in (N2, N3), 6.0, "another node leads")
+    for _ in range(3):
+        assert script.ask(N2, "POST", "/v1/kv/other?op=incr", b'{"by":1}').status == 200
+    script.mend()
+    script.run_until(lambda: all(write.is_done for write in writes), 21.0, "the writes are answered")
+    acknowledged = sum(write.status == 200 for write in writes)
+    assert acknowledged <= _count(script, "lost"), "a write was acknowledged and never applied"
+    script.check()
 
 
 def test_pitfall_23_no_node_does_a_write_without_identity_twice() -> None:
     unidentified_writes_are_passed_on()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("remove", [_take_every_frame, _send_again_whatever_it_is])
-def test_pitfall_23_a_write_done_twice_by_nodes_is_caught_without_its_guard(
-    remove: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    remove(monkeypatch)
-    with pytest.raises(AssertionError, match="that nobody repeated counted twice"):
-        unidentified_writes_are_passed_on()
 
 
 # --- 38: sequences over shards, many sessions, requests in parts

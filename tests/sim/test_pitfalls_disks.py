@@ -1,18 +1,20 @@
 """Disks that lose power, fail, fill up and hang, under whole clusters: bad schedules and their guards.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
-from kvstore.errors import WalPoisoned
+from kvstore.errors import DiskFailed, WalPoisoned
 from kvstore.node.replication import log_writer
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.raft import Core, output
-from kvstore.raft.log import Flight
 from kvstore.types import NodeId, ShardId
 from kvstore.wal import recovery
 from kvstore.wal.replay import Replay
@@ -226,15 +228,6 @@ def test_pitfall_12_a_damaged_replica_is_taken_out_and_the_cluster_goes_on() -> 
     follower_finds_its_log_damaged()
 
 
-@pytest.mark.slow
-def test_pitfall_12_a_log_cut_at_its_damage_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _cut_damage_off_in_silence(monkeypatch)
-    with pytest.raises(AssertionError, match="the damage was passed over in silence"):
-        follower_finds_its_log_damaged()
-
-
 def test_pitfall_29_a_damaged_and_a_lagging_replica_do_not_elect_each_other() -> None:
     leader_dies_beside_a_damaged_and_a_lagging_follower()
 
@@ -244,6 +237,39 @@ def test_pitfall_29_a_damaged_voter_is_caught_without_its_guard(monkeypatch: pyt
     _cut_damage_off_in_silence(monkeypatch)
     with pytest.raises(AssertionError, match="was acknowledged and is gone"):
         leader_dies_beside_a_damaged_and_a_lagging_follower()
+
+
+def test_pitfall_12_a_tablet_that_cannot_be_opened_for_a_while_is_not_damaged() -> None:
+    script = _led_by_n1()
+    written = script.fill(N1, 3)
+    script.kill(N3)
+    files = script.cluster.machines[N3].files
+    files.refuse("/data/tablets/", errno.EMFILE)
+    script.restart(N3)
+    script.run(0.5)
+    assert not script.damaged(), "a lack of file descriptors was taken for damage"
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, DiskFailed)]
+    files.admit()
+    script.restart(N3)
+    assert script.values(N3, written) == written
+    assert not script.damaged()
+    script.check()
+
+
+# --- 14: the log is reclaimed ahead of the tablet
+
+
+def test_pitfall_14_the_log_keeps_what_the_tablet_has_not_flushed() -> None:
+    script = _led_by_n1(nodes=1)
+    written = script.fill(N1, 10, value="v" * 10_000)
+    assert script.process(N1).node.wal.segment_count > 1
+    script.run(3.0)
+    script.cut_power(N1)
+    refusal = script.try_to_start(N1)
+    script.run(0.5)
+    assert (refusal, script.damaged()) == (None, {}), "the log was reclaimed too early"
+    _assert_kept(script, written)
+    script.check()
 
 
 # --- 13: a full disk (etcd #3591; ra #578)
@@ -355,28 +381,8 @@ def hung_disk_never_comes_back() -> None:
     script.check()
 
 
-def _never_look_at_the_disk(patch: pytest.MonkeyPatch) -> None:
-    create = Flight.__init__
-
-    def create_ageless(flight: Flight, *arguments: object) -> None:
-        create(flight, *arguments)  # type: ignore[arg-type]
-        flight.tick = 1 << 60
-
-    patch.setattr(Flight, "__init__", create_ageless)
-    patch.setattr(Core, "give_way", lambda core: None)
-
-
 def test_pitfall_22_a_leader_whose_disk_hangs_makes_way() -> None:
     another_node_takes_over_from_a_hung_disk()
-
-
-@pytest.mark.slow
-def test_pitfall_22_a_leader_with_a_hung_disk_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _never_look_at_the_disk(monkeypatch)
-    with pytest.raises(AssertionError, match="not within 6.0 s: another node leads"):
-        another_node_takes_over_from_a_hung_disk()
 
 
 def writes_wait_behind_another_shards_write() -> None:

@@ -1,6 +1,7 @@
 """Elections on whole clusters: bad schedules and their guards.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import msgspec
 import pytest
 
 from kvstore.node.replication.heartbeats import Led, NodeHeartbeats
-from kvstore.raft import Core, candidate, leader, quorum
+from kvstore.raft import candidate, leader
+from kvstore.raft.membership import Change
 from kvstore.raft.messages import AppendRequest, Heartbeat, Message, VoteReply, VoteRequest
 from kvstore.types import LogIndex, NodeId, Term
 from tests.sim.guards import promise_before_the_sync
@@ -114,25 +116,8 @@ def figure_8() -> None:
     script.check()
 
 
-def _count_from_any_term(patch: pytest.MonkeyPatch) -> None:
-    def advance_commit(core: Core) -> None:
-        index = quorum.agreed([peer.match for peer in core.voter_progress])
-        if index > core.commit:
-            core.commit_to(LogIndex(index))
-            core.flush_wanted = True
-
-    patch.setattr(leader, "advance_commit", advance_commit)
-
-
 def test_pitfall_08_an_entry_of_an_older_term_is_shown_only_once_it_cannot_be_taken_back() -> None:
     figure_8()
-
-
-@pytest.mark.slow
-def test_pitfall_08_counting_old_entries_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    _count_from_any_term(monkeypatch)
-    with pytest.raises(AssertionError, match="'old' was shown and then taken back"):
-        figure_8()
 
 
 # --- 9: a vote that is not persisted (PySyncObj #84 #98 #202)
@@ -177,6 +162,39 @@ def test_pitfall_09_a_forgotten_vote_is_caught_without_its_guard(monkeypatch: py
     promise_before_the_sync(monkeypatch)
     with pytest.raises(AssertionError, match="n3 gave two votes in term"):
         voter_loses_power_when_its_vote_has_left()
+
+
+# --- 15: a vote for a shorter log
+
+
+def test_pitfall_15_a_node_that_lacks_a_committed_write_is_not_elected() -> None:
+    script = _led_by_n1()
+    script.part(N3)
+    assert script.put(N1, "a", "second").status == 200
+    script.kill(N1)
+    script.mend()
+    script.sift(lambda source, target, message: source == N3 or not isinstance(message, VoteRequest))
+    assert not script.world.run_while(lambda: script.leader() is None, 6.0), "n3 leads without the write"
+    script.mend()
+    assert script.value(N3, "a") == "second"
+    script.check()
+
+
+# --- 19: a joint configuration needs both of its majorities
+
+
+def test_pitfall_19_a_leader_that_is_to_be_the_only_voter_commits_nothing_alone_before_that() -> None:
+    script = _led_by_n1()
+    replica = script.replica(N1)
+    others = tuple(voter for voter in replica.core.configuration.voters if voter != replica.me)
+    replica.core.propose_configuration(Change(learners=others))
+    script.process(N1).node.host.mark_dirty(replica)
+    script.run_until(lambda: replica.core.configuration.is_joint, 1.0, "the change is in force")
+    script.part(N1)
+    write = script.send(N1, "PUT", "/v1/kv/a", b"second")
+    script.run(0.5)
+    assert write.status != 200, "committed without the old majority"
+    script.check()
 
 
 # --- 21: partial partitions (Cloudflare 2020-11-02; hashicorp/raft #524)
@@ -229,10 +247,6 @@ def leader_is_deaf() -> None:
     script.check()
 
 
-def _vote_at_any_time(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(candidate, "_is_bound", lambda _core, _message: False)
-
-
 def _campaign_without_asking_first(patch: pytest.MonkeyPatch) -> None:
     ask = candidate.campaign
     patch.setattr(candidate, "campaign", lambda core, is_transfer: ask(core, is_transfer=True))
@@ -244,15 +258,6 @@ def _never_look_for_a_quorum(patch: pytest.MonkeyPatch) -> None:
 
 def test_pitfall_21_a_node_that_cannot_see_the_leader_causes_no_election() -> None:
     one_node_sees_the_other_follower_but_not_the_leader()
-
-
-@pytest.mark.slow
-def test_pitfall_21_a_node_that_cannot_see_the_leader_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _vote_at_any_time(monkeypatch)
-    with pytest.raises(AssertionError, match="the leader was disturbed|a write found no leader"):
-        one_node_sees_the_other_follower_but_not_the_leader()
 
 
 def test_pitfall_21_a_deaf_node_causes_no_election_when_it_returns() -> None:

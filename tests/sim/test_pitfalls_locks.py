@@ -1,6 +1,7 @@
 """No lock is held by a departed client, and no client waits for a free lock: schedules on whole clusters.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations

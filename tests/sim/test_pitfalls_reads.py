@@ -1,6 +1,7 @@
 """Reads must never be stale: bad schedules on whole clusters, and their guards.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.raft import Core, leader
 from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
@@ -22,8 +22,7 @@ from kvstore.raft.messages import (
     TimeoutNow,
     VoteRequest,
 )
-from kvstore.raft.rounds import confirm_rounds
-from kvstore.types import LogIndex, NodeId, ReplicaId
+from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.script import N1, N2, N3, SHARD, Pending, Script
 
@@ -83,25 +82,8 @@ def read_at_a_leader_that_does_not_know_what_is_committed() -> None:
     script.check()
 
 
-def _serve_reads_from_the_start_of_the_term(patch: pytest.MonkeyPatch) -> None:
-    begin = leader.begin_term
-
-    def begin_without_mark(core: Core) -> None:
-        begin(core)
-        core.term_start = LogIndex(0)
-
-    patch.setattr(leader, "begin_term", begin_without_mark)
-
-
 def test_pitfall_05_a_lagging_new_leader_answers_reads_only_after_its_first_commit() -> None:
     read_at_a_leader_that_does_not_know_what_is_committed()
-
-
-@pytest.mark.slow
-def test_pitfall_05_a_lagging_new_leader_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    _serve_reads_from_the_start_of_the_term(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read at a leader that had committed nothing"):
-        read_at_a_leader_that_does_not_know_what_is_committed()
 
 
 # --- 6: the process sleeps between checking its lease and answering (etcd #20418)
@@ -173,21 +155,8 @@ def leader_wakes_and_is_asked_before_it_hears_anything() -> None:
     script.check()
 
 
-def _lease_without_end(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Replica, "holds_lease", lambda replica, now: replica.lease.until > 0)
-
-
 def test_pitfall_06_a_lease_runs_out_while_its_holder_sleeps() -> None:
     leader_wakes_and_is_asked_before_it_hears_anything()
-
-
-@pytest.mark.slow
-def test_pitfall_06_a_lease_that_runs_out_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _lease_without_end(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read at a leader whose lease had run out"):
-        leader_wakes_and_is_asked_before_it_hears_anything()
 
 
 def leader_wakes_and_takes_a_write_before_it_is_read() -> None:
@@ -232,6 +201,35 @@ def test_pitfall_06_a_lease_given_to_itself_is_caught_without_its_guard(
         leader_wakes_and_takes_a_write_before_it_is_read()
 
 
+def test_pitfall_06_a_late_answer_to_a_round_gives_no_new_lease() -> None:
+    script = _led_by_n1()
+    held: list[peer.PeerMessage] = []
+
+    def holds_answers(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        if (source, target) == (N2, N1) and isinstance(message, peer.RaftMessages) and message.shard == SHARD:
+            held.append(message)
+        return message if target != N1 else None
+
+    script.network.sift = holds_answers
+    script.send(N1, "PUT", "/v1/kv/b", b"1")
+    script.send(N1, "GET", "/v1/kv/a")
+    script.run(0.15)
+    assert held
+    script.process(N1).runtime.paused_until = script.world.now + 5.0
+    script.cut(N1, N2, N3)
+    script.run_until(lambda: bool(_leaders(script)), 4.5, "another leader")
+    _write_at(script, _leaders(script)[0])
+    script.world.run_until(script.process(N1).runtime.paused_until)
+    for message in held:
+        script.network.inject(N2, N1, message)
+    script.run(0.01)
+    assert script.replica(N1).led_term is not None, "n1 does not know yet"
+    read = script.send(N1, "GET", "/v1/kv/a?consistency=lease")
+    script.run(0.02)
+    _assert_not_stale(read, "under a lease from a late answer")
+    script.check()
+
+
 def leader_with_a_slow_disk_is_read_after_its_follower() -> None:
     script = _led_by_n1()
     disk = script.cluster.machines[N1].disk
@@ -249,15 +247,6 @@ def leader_with_a_slow_disk_is_read_after_its_follower() -> None:
 
 def test_pitfall_06_a_lease_read_waits_for_what_is_committed_but_not_applied() -> None:
     leader_with_a_slow_disk_is_read_after_its_follower()
-
-
-@pytest.mark.slow
-def test_pitfall_06_a_leader_that_has_not_applied_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _trust_the_lease_once_looked_at(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read by lease"):
-        leader_with_a_slow_disk_is_read_after_its_follower()
 
 
 # --- 30: a node's heartbeat reply must not confirm a read
@@ -295,23 +284,8 @@ def deposed_leader_hears_that_a_node_is_alive() -> None:
     script.check()
 
 
-def _take_life_for_confirmation(patch: pytest.MonkeyPatch) -> None:
-    def hear_follower(core: Core, replica: ReplicaId) -> None:
-        core.progress[replica].round = core.round
-        confirm_rounds(core)
-
-    patch.setattr(Core, "hear_follower", hear_follower)
-
-
 def test_pitfall_30_a_node_that_is_alive_confirms_no_read_of_a_deposed_leader() -> None:
     deposed_leader_hears_that_a_node_is_alive()
-
-
-@pytest.mark.slow
-def test_pitfall_30_a_living_node_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    _take_life_for_confirmation(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read confirmed by a node"):
-        deposed_leader_hears_that_a_node_is_alive()
 
 
 # --- 39: promises that a lease rests on, forgotten by a restart or called off by a late TimeoutNow
@@ -343,26 +317,8 @@ def supporter_of_a_lease_restarts_and_is_asked_to_vote() -> None:
     script.check()
 
 
-def _start_without_old_promises(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Core, "is_fresh", False)
-    start = Core._start_clocks
-
-    def start_free(core: Core) -> None:
-        start(core)
-        core.promise_left = 0
-
-    patch.setattr(Core, "_start_clocks", start_free)
-
-
 def test_pitfall_39_a_restarted_node_votes_only_after_what_it_may_have_promised() -> None:
     supporter_of_a_lease_restarts_and_is_asked_to_vote()
-
-
-@pytest.mark.slow
-def test_pitfall_39_a_restarted_node_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    _start_without_old_promises(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read under a lease whose supporter had voted"):
-        supporter_of_a_lease_restarts_and_is_asked_to_vote()
 
 
 def timeout_now_arrives_after_the_transfer_was_given_up() -> None:
@@ -395,24 +351,5 @@ def timeout_now_arrives_after_the_transfer_was_given_up() -> None:
     script.check()
 
 
-def _take_the_lease_back(patch: pytest.MonkeyPatch) -> None:
-    tick = leader.tick
-
-    def tick_and_forgive(core: Core) -> None:
-        tick(core)
-        core.lease_forbidden = core.transfer_target is not None
-
-    patch.setattr(leader, "tick", tick_and_forgive)
-
-
 def test_pitfall_39_a_lease_stays_off_once_a_timeout_now_has_left() -> None:
     timeout_now_arrives_after_the_transfer_was_given_up()
-
-
-@pytest.mark.slow
-def test_pitfall_39_a_lease_that_comes_back_is_caught_without_its_guard(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    _take_the_lease_back(monkeypatch)
-    with pytest.raises(AssertionError, match="stale read under a lease that came back"):
-        timeout_now_arrives_after_the_transfer_was_given_up()

@@ -1,6 +1,7 @@
 """Snapshots that reach a lagging node through crashes and changes of leader: schedules and their guards.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Keys expire on time and never early, across changes of leader: schedules on whole clusters.
 
-Each schedule runs twice: on the real code, and with its guard removed, where it must fail.
+Each schedule passes on the real code, and must fail without its guard: here, or with a planted bug that
+names it.
 """
 
 from __future__ import annotations
@@ -261,15 +262,6 @@ def a_quick_crystal_was_cut_off() -> None:
 
 def test_pitfall_04_a_fast_clock_expires_nothing_early() -> None:
     a_quick_crystal_was_cut_off()
-
-
-@pytest.mark.slow
-def test_pitfall_04_shows_when_followers_count_time_as_the_leader_does(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("kvstore.node.replication.replica.FOLLOWED_PACE", 1000)
-    with pytest.raises(AssertionError, match="early"):
-        a_quick_crystal_was_cut_off()
 
 
 # --- 3: a leader that slept expires a key that was renewed meanwhile (etcd #15247 #12528)

@@ -23,7 +23,6 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.bank import OPENING, Bank, get, incr, put
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Pending, unremembered
 
 Remove = Callable[[pytest.MonkeyPatch], None]
@@ -83,13 +82,6 @@ def _forget_what_was_carried_out(patch: pytest.MonkeyPatch) -> None:
 
 def test_pitfall_32_coordinator_learns_what_others_finished_and_a_retry_applies_nothing() -> None:
     one_vote_is_lost_and_a_reader_finishes()
-
-
-@pytest.mark.slow
-def test_pitfall_32_second_application_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    _forget_what_was_carried_out(monkeypatch)
-    with pytest.raises(AssertionError, match="carried out again"):
-        one_vote_is_lost_and_a_reader_finishes()
 
 
 def coordinator_is_cut_off_until_its_commit_is_forgotten(**headers: str) -> int:
@@ -156,14 +148,52 @@ def test_prepares_that_were_lost_until_it_was_too_late_are_tried_again_if_a_shar
     assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
 
 
-@pytest.mark.slow
-def test_pitfall_32_repeated_commit_is_caught_without_its_guard() -> None:
-    planted = MUTATIONS["forgotten_commit_is_a_no"].plant()
-    with planted, pytest.raises(AssertionError, match="carried out twice"):
-        coordinator_is_cut_off_until_its_commit_is_forgotten()
+def test_pitfall_32_a_coordinator_that_gets_no_vote_does_not_report_a_failure() -> None:
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if target == N3 and isinstance(message, peer.ForwardReply) else message
+    )
+    answer = bank.transfer(N3, KV_Timeout="3s", **_identity(1))
+    script.run_until(lambda: answer.is_done, 4.0, "the coordinator answers")
+    script.mend()
+    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING], "recovery commits"
+    assert answer.status == 504, "a committed transfer is reported as not applied"
+    bank.settle()
 
 
-# --- 33: prepares that arrive long after everything about them was forgotten
+def test_pitfall_32_a_coordinator_does_not_commit_without_a_vote() -> None:
+    """The coordinator leads the first shard, and hears nothing from the second until its deadline."""
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if target == N2 and _ops_in(message) else message
+    )
+    answer = bank.transfer(N1, KV_Timeout="1500ms")
+    script.run(2.0)
+    script.mend()
+    script.run(5.0)
+    assert bank.balances() == [OPENING] * 3, "half a transfer is committed"
+    assert answer.status == 504
+    bank.settle()
+
+
+# --- 33: prepares that arrive after their transaction was aborted or forgotten
+
+
+def test_pitfall_33_a_prepare_that_comes_after_its_forced_no_is_refused() -> None:
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if target == N2 and _is(message, txn_commands.PREPARE) else message
+    )
+    answer = bank.transfer(N3, KV_Timeout="9s")
+    bank.wait_until_held(0)
+    script.run_until(lambda: not bank.is_held(0), 6.0, "recovery aborts the transfer")
+    script.mend()
+    script.run_until(lambda: answer.is_done, 9.0, "the coordinator answers")
+    assert sum(bank.balances()) == 3 * OPENING, "half a transfer is committed"
+    bank.settle()
 
 
 def copies_of_the_prepares_arrive_minutes_later() -> None:

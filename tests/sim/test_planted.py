@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import nullcontext
 from functools import partial
 from unittest.mock import patch
 
@@ -10,6 +11,7 @@ import pytest
 
 from kvstore.node.replication.host import Host
 from kvstore.node.txn.coordinator import Transactions
+from kvstore.redis.database import Database
 from kvstore.store.machine import Machine
 from kvstore.wal import Wal
 from tests.sim.aim import Aim
@@ -32,14 +34,40 @@ def test_what_a_planted_bug_patches_is_there(name: str) -> None:
     with MUTATIONS[name].plant():
         pass
     if MUTATIONS[name].shown_by:
-        assert not inspect.signature(staged_test_of(MUTATIONS[name])).parameters
+        test = staged_test_of(MUTATIONS[name])
+        assert test.__name__.startswith("test_"), "pytest must show that it passes without the bug"
+        assert not inspect.signature(test).parameters
+
+
+def test_every_planted_bug_has_one_record() -> None:
+    by_seeds = {name for name, bug in MUTATIONS.items() if not bug.shown_by}
+    assert by_seeds == SEEDS.keys(), "name a staged test, or run python -m tests.sim.planted --record NAME"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.shown_by or name in SEEDS])
+@pytest.mark.parametrize("name", MUTATIONS)
 def test_a_planted_bug_is_found(name: str) -> None:
     found = replay(MUTATIONS[name], SEEDS.get(name, 1))
     assert isinstance(found.result, Verdict), str(found)
+
+
+@pytest.mark.sim_long
+def test_half_of_the_recorded_seeds_find_their_bugs_without_invariants() -> None:
+    """So responses and contents alone, which are all that a chaos run sees, show many bugs."""
+    results = [try_seed(MUTATIONS[name], seed, check_invariants=False) for name, seed in SEEDS.items()]
+    assert 2 * sum(isinstance(result, Verdict) for result in results) >= len(results)
+
+
+def test_a_replay_goes_on_past_seeds_that_miss_the_bug_or_have_an_accident() -> None:
+    results = [None, Accident("TypeError"), Verdict("stale read"), None]
+    with patch("tests.sim.planted.try_seed", side_effect=results):
+        assert replay(Mutation("bug", 0, "", nullcontext), 7) == (Verdict("stale read"), 9)
+
+
+def test_a_seed_that_fails_without_the_bug_too_has_not_found_it() -> None:
+    with patch("tests.sim.planted.try_seed", return_value=Verdict("stale read")):
+        found = replay(Mutation("bug", 0, "", nullcontext), 8)
+    assert found.result == Accident("it fails without the bug: stale read")
 
 
 # ---- what is no find
@@ -69,6 +97,13 @@ def test_a_patch_that_merely_raises_is_not_found(owner: type, method: str) -> No
     for result in (try_staged(bug), try_seed(bug, 2)):
         assert isinstance(result, Accident)
         assert result.text.startswith(("TypeError", "AttributeError"))
+
+
+def test_an_exception_that_the_node_only_logs_is_no_verdict() -> None:
+    bug = bug_that_patches(Database, "find", lambda: None)
+    result = try_seed(bug._replace(aim=Aim("redis", faults=(), clients=("moves",), fault_s=1.0)), 2)
+    assert isinstance(result, Accident)
+    assert result.text.startswith("TypeError")
 
 
 def test_an_assert_of_the_node_is_no_verdict() -> None:

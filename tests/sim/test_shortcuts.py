@@ -8,7 +8,6 @@ from kvstore.node.replication.waves import HOLD_S, WRITES_MIN
 from kvstore.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
 from kvstore.types import NodeId
 from kvstore.wire import peer
-from tests.sim.mutations import MUTATIONS
 from tests.sim.script import N1, N2, N3, Script
 
 N4, N5 = NodeId("n4"), NodeId("n5")
@@ -37,7 +36,7 @@ def assert_no_stale_read(script: Script, name: NodeId, query: str = "") -> None:
     assert read.status != 200 or read.response.body == b"new", "stale read"
 
 
-def deposed_leader_asks_followers_of_the_next_term() -> None:
+def test_followers_of_the_next_term_confirm_no_read_of_a_deposed_leader() -> None:
     script = led_by_n1()
     script.process(N1).runtime.paused_until = script.world.now + 5.0
     script.part(N1)
@@ -49,7 +48,7 @@ def deposed_leader_asks_followers_of_the_next_term() -> None:
     assert_no_stale_read(script, N1)
 
 
-def follower_asks_a_leader_that_does_not_know_what_is_committed() -> None:
+def test_a_follower_gets_no_read_index_before_its_leaders_first_commit() -> None:
     script = led_by_n1()
     new = script.replica(N1).core.last_index + 1
     script.sift(lambda _, __, sent: not (isinstance(sent, AppendRequest | Heartbeat) and sent.commit >= new))
@@ -65,7 +64,7 @@ def follower_asks_a_leader_that_does_not_know_what_is_committed() -> None:
     assert_no_stale_read(script, N3)
 
 
-def two_of_five_are_cut_off_together() -> None:
+def test_two_of_five_that_are_cut_off_together_confirm_no_read() -> None:
     script = led_by_n1(nodes=5, replication=5)
     for name in (N1, N2):
         script.process(name).runtime.paused_until = script.world.now + 5.0
@@ -77,7 +76,7 @@ def two_of_five_are_cut_off_together() -> None:
     assert_no_stale_read(script, N2)
 
 
-def links_are_reset_while_the_leader_holds_its_lease() -> None:
+def test_followers_honour_the_lease_when_their_links_are_reset() -> None:
     script = led_by_n1()
     assert script.value(N1, "a", "lease") == "old"
     script.network.astray |= {pair for name in (N2, N3) for pair in ((N1, name), (name, N1))}
@@ -85,7 +84,7 @@ def links_are_reset_while_the_leader_holds_its_lease() -> None:
     assert_no_stale_read(script, N1, "?consistency=lease")
 
 
-def resting_leader_is_cut_off() -> None:
+def test_a_resting_leader_that_is_cut_off_steps_down() -> None:
     script = led_by_n1()
     script.run_until(lambda: script.replica(N1).rests_since is not None, 3.0, "the leader rests")
     script.part(N1)
@@ -93,7 +92,7 @@ def resting_leader_is_cut_off() -> None:
     assert script.replica(N1).led_term is None, "it still leads"
 
 
-def a_wave_is_stuck_in_one_shard() -> None:
+def test_a_wave_that_is_stuck_in_one_shard_holds_up_no_other() -> None:
     script = led_by_n1(shards=2)
     stuck, healthy = (
         next(key for key in "bcdefgh" if script.cluster.shard_of(key) == shard) for shard in (0, 1)
@@ -107,27 +106,6 @@ def a_wave_is_stuck_in_one_shard() -> None:
     write = script.send(N2, "PUT", f"/v1/kv/{healthy}", b"1")
     script.run(HOLD_S + 0.02)
     assert write.status == 201, "it is held up"
-
-
-SCHEDULES = [
-    (deposed_leader_asks_followers_of_the_next_term, "read_with_a_peer_of_any_term", "stale read"),
-    (
-        follower_asks_a_leader_that_does_not_know_what_is_committed,
-        "read_with_a_peer_before_first_commit",
-        "stale read",
-    ),
-    (two_of_five_are_cut_off_together, "read_with_any_peer", "stale read"),
-    (links_are_reset_while_the_leader_holds_its_lease, "broken_link_ends_the_promise", "stale read"),
-    (resting_leader_is_cut_off, "rest_without_a_quorum", "it still leads"),
-    (a_wave_is_stuck_in_one_shard, "wave_without_an_end", "it is held up"),
-]
-
-
-@pytest.mark.parametrize(("schedule", "bug", "sign"), SCHEDULES, ids=[bug for _, bug, _ in SCHEDULES])
-def test_a_schedule_holds_and_finds_its_planted_bug(schedule, bug, sign) -> None:
-    schedule()
-    with MUTATIONS[bug].plant(), pytest.raises(AssertionError, match=sign):
-        schedule()
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -85,6 +85,15 @@ def test_a_connection_that_is_closed_while_it_waits_takes_no_element() -> None:
     assert script.replies(script.begin(N3, "LPUSH q task", "LLEN q")) == [b":1\r\n"] * 2, "wrong: it is lost"
 
 
+def test_a_write_that_commits_after_its_timeout_was_not_reported_as_refused() -> None:
+    script = RedisScript()
+    script.kill(N2, N3)
+    reply = script.say(N1, "INCR n")
+    script.restart(N2)
+    assert script.say(N1, "GET n") == bulk("1")
+    assert reply.startswith(b"-ERR outcome unknown"), "wrong: it has happened"
+
+
 def test_a_script_that_loops_writes_nothing_and_delays_its_shard_by_its_limit() -> None:
     script = RedisScript()
     slow_once(script, 2, 1e6)
@@ -93,7 +102,7 @@ def test_a_script_that_loops_writes_nothing_and_delays_its_shard_by_its_limit() 
     script.run(0.2)
     assert script.say(N3, "GET a") == NIL
     assert script.world.now - began < 0.3, "a read does not wait"
-    assert script.say(N3, eval_of("return redis.call('INCR', 'a')")) == b":1\r\n"
+    assert script.say(N3, eval_of("return redis.call('INCR', 'a')")) == b":1\r\n", "wrong: its write is kept"
     assert 1.0 < script.world.now - began < 1.2
     assert b"longer than redis.script_ms_max" in script.replies(looping)[0]
 

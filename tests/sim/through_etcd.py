@@ -36,7 +36,7 @@ class ThroughEtcd(Scenario):
             EtcdWatcher(self.cluster, number, self.history, stage.rng_of(f"etcd/{number}"))
             for number in (40, 41, 42)
         ]
-        return [*self._writers, *self._watchers, *probers(stage)]
+        return [*self._writers, *self._watchers, *(probers(stage) if self.aim.has_clients("probers") else ())]
 
     def _check_outcome(self) -> None:
         held = self._writers[0].read_all()

@@ -51,27 +51,33 @@ class ThroughRedis(Scenario):
                 callers.append(kind(self.cluster, number, history, stage.rng_of(f"redis/{number}"), database))
             return callers[-len(databases) :]
 
-        registers = add(RegisterClient, self.history, 0, 0, 0, 0, 0, 0, other, other)
+        def has(kind: str, omitted_share: float) -> bool:
+            return not stage.omits(rng, omitted_share) and self.aim.has_clients(kind)
+
+        registers = []
+        if self.aim.has_clients("registers"):
+            registers = add(RegisterClient, self.history, 0, 0, 0, 0, 0, 0, other, other)
         for client in registers:
             client.is_reader = True
         # A reader that stays with a node after it has lost the leadership exposes stale reads.
         for reader in registers[:2]:
             reader.read_share, reader.loyalty, reader.wants_leader_of = 0.9, 0.95, STORED_PREFIX
         self._final_readers = registers
-        for kind in (MoveClient, PopClient, DeadlineClient):
-            if not stage.omits(rng, 0.3):
+        for name, kind in (("moves", MoveClient), ("pops", PopClient), ("deadlines", DeadlineClient)):
+            if has(name, 0.3):
                 self._final_readers.append(add(kind, History(), 0, 0, 0)[0])
-        self._final_readers.append(add(LeavingClient, History(), 0, 0, 0)[0])
-        if not stage.omits(rng, 0.6):
+        if self.aim.has_clients("leaving"):
+            self._final_readers.append(add(LeavingClient, History(), 0, 0, 0)[0])
+        if has("scripts", 0.6):
             ScriptClient.begin(self.history)
             add(ScriptClient, self.history, 0, other)
-        if not stage.omits(rng, 0.4):
+        if has("channels", 0.4):
             published = History()
             add(Publisher, published, 0, 0)
             crowd = [Subscriber(self.cluster, n, published, stage.rng_of(f"redis/{n}")) for n in (40, 41, 42)]
             crowd[0].crowd = crowd
             callers += crowd
-        return [*callers, *probers(stage)]
+        return [*callers, *probers(stage)] if self.aim.has_clients("probers") else callers
 
     def _check_outcome(self) -> None:
         for client in self._final_readers:

@@ -21,16 +21,14 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.raft.invariants import InvariantViolated
 from kvstore.runtime.promises import Promise
 from tests.sim.__main__ import KINDS
 from tests.sim.cluster import Process
 from tests.sim.plant import Mutation
 from tests.sim.scenario import Scenario
 from tests.sim.world import SimRuntime
+from tests.support.checks import is_check
 from tests.support.sim_files import Crashed
-
-TESTS = Path(__file__).parents[1]
 
 
 @dataclass(frozen=True)
@@ -55,12 +53,12 @@ class _Over(BaseException):
     """Ends a run at its first failure."""
 
 
-def try_seed(bug: Mutation, seed: int) -> Result:
+def try_seed(bug: Mutation, seed: int, *, check_invariants: bool = True) -> Result:
     with _accidents() as accidents:
         try:
             with bug.plant():
                 kind = KINDS[bug.aim.scenario] if bug.aim.scenario else Scenario
-                scenario = kind(seed, fault_s=bug.aim.fault_s, aim=bug.aim)
+                scenario = kind(seed, check_invariants=check_invariants, fault_s=bug.aim.fault_s, aim=bug.aim)
                 _run_until_failure(scenario, accidents)
         except Exception as error:  # noqa: BLE001 - reported as an accident
             accidents.append(_accident(error))
@@ -100,17 +98,8 @@ def try_staged(bug: Mutation) -> Result:
             with bug.plant():
                 test()
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001 - reported as an accident
-            result = _verdict(bug, [str(error) or _place(error)]) if _is_check(error) else _accident(error)
+            result = _verdict(bug, [str(error) or _place(error)]) if is_check(error) else _accident(error)
     return accidents[0] if accidents else result
-
-
-def _is_check(error: BaseException) -> bool:
-    """Whether an invariant or the code of a test raised the error, and not a patch or the node."""
-    if isinstance(error, InvariantViolated | pytest.fail.Exception):
-        return True
-    file = Path(traceback.extract_tb(error.__traceback__)[-1].filename)
-    is_in_test = file.is_relative_to(TESTS) and not file.name.startswith("mutations")
-    return isinstance(error, AssertionError) and is_in_test
 
 
 def _verdict(bug: Mutation, said: list[str]) -> Verdict | Accident:

@@ -9,6 +9,7 @@ from kvstore.raft import Core, candidate, follower, output
 from kvstore.raft.log import RaftLog
 from kvstore.raft.messages import AppendRequest, HardState, VoteRequest
 from kvstore.types import LogIndex, Term
+from tests.support.checks import is_check
 from tests.unit.raft.test_random_network import SETTINGS, Chaos
 
 
@@ -121,6 +122,7 @@ def test_random_network_finds(
     for seed in range(200):
         try:
             Chaos(seed, steps=1000).run()
-        except (AssertionError, Fatal):
-            return
+        except (AssertionError, Fatal) as error:
+            if is_check(error):
+                return
     pytest.fail(f"survives {seed + 1} seeds with {SETTINGS}")
