@@ -1,5 +1,6 @@
 """Rate limits as a FastAPI dependency, which sees the user that other dependencies have authenticated."""
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 from functools import lru_cache
@@ -21,6 +22,8 @@ Dependency = Callable[..., Any] | params.Depends | None
 
 ROUTES_MAX: Final = 4096
 """For how many routes the analysis of the dependencies is kept."""
+
+log = logging.getLogger(__name__)
 
 
 class LimitExceeded(HTTPException):
@@ -92,6 +95,12 @@ def limit_fastapi(
     whole = _Dependency(limited, [*fixed, *dependencies])
     if not (skip and dependencies):
         return whole
+    if _needs_route(_dependant(whole, ())):
+        log.warning(
+            "the limit's dependencies run for skipped endpoints too, because they need a body, background "
+            "tasks or the lifespan: put the limit on a router that does not have those endpoints"
+        )
+        return whole
 
     async def unless_skipped(request: HTTPConnection, response: Response) -> Any:
         if limits.is_skipped(origin_of(request.scope)):
@@ -104,11 +113,10 @@ def limit_fastapi(
 async def _solved(dependency: _Dependency, request: Any, response: Response) -> Any:
     """Run a dependency with those that it needs. FastAPI has no public way to do that on a condition: it runs
     all that a signature names, so one that answers 401 would also reject a probe."""
-    route = request.scope["route"]
     async with AsyncExitStack() as stack:
         solved = await solve_dependencies(
             request=request,
-            dependant=_dependant(dependency, route.path_format),
+            dependant=_dependant(dependency, tuple(request.path_params)),
             response=response,
             dependency_overrides_provider=request.app,
             async_exit_stack=stack,
@@ -121,8 +129,15 @@ async def _solved(dependency: _Dependency, request: Any, response: Response) -> 
 
 
 @lru_cache(ROUTES_MAX)
-def _dependant(dependency: _Dependency, path: str) -> Any:
-    return get_dependant(path=path, call=dependency)
+def _dependant(dependency: _Dependency, path_parameters: tuple[str, ...]) -> Any:
+    return get_dependant(path="".join(f"/{{{each}}}" for each in path_parameters), call=dependency)
+
+
+def _needs_route(dependant: Any) -> bool:
+    """Whether a dependency takes what FastAPI provides only to those that a route names."""
+    is_of_lifespan = getattr(dependant, "scope", None) == "lifespan"
+    takes = dependant.body_params or dependant.background_tasks_param_name
+    return bool(takes) or is_of_lifespan or any(map(_needs_route, dependant.dependencies))
 
 
 def _takes_request(function: Callable[..., Any]) -> bool:

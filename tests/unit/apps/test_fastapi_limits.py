@@ -1,7 +1,10 @@
 """The dependency for FastAPI."""
 
+from typing import Annotated
+
+import httpx
 import pytest
-from fastapi import Depends, FastAPI, Header, HTTPException
+from fastapi import APIRouter, Body, Depends, FastAPI, Header, HTTPException
 from fastapi.responses import PlainTextResponse
 
 from kvstore.apps import AsyncLimiter, LimitASGI, LimitExceeded, limit_fastapi
@@ -113,3 +116,22 @@ async def test_a_skipped_endpoint_runs_no_dependency_of_the_limit():
     assert (await get(app, "ann"))[0] == 200
     app.dependency_overrides[current_user] = lambda missing: "eve"
     assert (await get(app, "ann"))[0] == 422
+
+
+async def test_with_skip_a_dependency_still_gets_the_routers_path_and_the_body(caplog):
+    def from_path(tenant: str):
+        return tenant
+
+    def from_body(tenant: Annotated[str, Body()]):
+        return tenant
+
+    app, router = FastAPI(), APIRouter()
+    router.post("/x")(lambda: "hello")
+    for prefix, user in (("/path/{tenant}", from_path), ("/body", from_body)):
+        limited = limit_fastapi("1/hour", user=user, skip=["/livez"])
+        app.include_router(router, prefix=prefix, dependencies=[limited])
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as client:
+        by_path = [await client.post(f"/path/{each}/x?tenant={n}") for n, each in enumerate("aba")]
+        by_body = [await client.post("/body/x", json=each) for each in "aba"]
+    assert [each.status_code for each in by_path + by_body] == [200, 200, 429] * 2
+    assert caplog.text.count("run for skipped endpoints too") == 1
