@@ -18,6 +18,7 @@ from kvstore.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERSIONS, 
 
 _PERCENT: Final = BUCKETS // 100
 _LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
+_LIKE_A_DATE: Final = re.compile(r"\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?,? \d{4}")
 
 
 def validate_definition(definition: Definition, at: str = "") -> None:
@@ -40,6 +41,10 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
             if wanted == "" and operator in (*AFFIXES, "contains"):
                 yield str(field_error(where, " is empty, so every text meets it"))
+            elif operator in ORDERS and _LIKE_A_DATE.fullmatch(str(wanted)):
+                yield str(
+                    field_error(where, f": {shown(wanted)} is ordered as text: write it like 2027-01-31")
+                )
             elif _is_like_a_number(wanted) and (
                 operator in ORDERS or (operator in ("eq", "ne") and "," in wanted)
             ):

@@ -69,11 +69,12 @@ def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
     ("conditions", "count"),
     [
         *(({"ge": text}, 1) for text in ("1,200", "1 200", "1e3", "$100", "10%", "1.200,50")),
+        *(({"ge": text}, 1) for text in ("31/01/2027", "31.01.2027", "31 Jan 2027", "Jan 31, 2027")),
         *(({"ge": text}, 0) for text in (1200, "01067", "2027-01-31", "12:30", "m")),
         ({"ne": "1,200", "ends_with": ""}, 2),
         ({"eq": "1.2.3"}, 0),
     ],
 )
-def test_text_that_looks_like_a_number_is_a_likely_mistake(conditions, count):
+def test_text_that_looks_like_a_number_or_a_date_is_a_likely_mistake(conditions, count):
     definition = parse_definition({"enabled": True, "target": {"a": conditions}})
     assert len(list(likely_mistakes(definition))) == count
