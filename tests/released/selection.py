@@ -18,6 +18,8 @@ PAGE_TESTS = "tests/integration/test_pages.py"
 PUBLIC = re.compile(r"kvstore(\.(client|apps|apps\.limits_storage|errors|testing))?")
 FOR_HELPERS = re.compile(r"kvstore\.placement|chaos\.(cluster|targets(\.cluster|\.local)?)")
 """What fake nodes and the starters of real ones need."""
+LIVE_CLUSTER = "tests.support.live_cluster"
+"""It assembles nodes from their parts, so a release's tests get today's form of it."""
 NOT_BY_DEFAULT = re.compile(r"mark\.(slow|chaos|compose|soak|bench|programs)\b")
 
 
@@ -123,6 +125,8 @@ def _waits_blindly(node: ast.AST) -> bool:
 
 @cache
 def _may_import(module: str, root: Path) -> bool:
+    if module == LIVE_CLUSTER:
+        return True
     if module.startswith("tests.support."):
         nodes = ast.walk(ast.parse((root / f"{module.replace('.', '/')}.py").read_text()))
         imported = {each for node in nodes for each in _modules_of(node, root)}

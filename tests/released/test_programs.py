@@ -25,6 +25,9 @@ def test_the_tests_and_examples_of_a_release_pass(release, tmp_path_factory):
     assert arguments
     shutil.rmtree(root / "kvstore")
     (root / "kvstore").symlink_to(PROJECT / "kvstore")
+    if (root / "tests/support/live_cluster.py").exists():
+        for folder in ("tests/support", "tests/sim"):
+            shutil.copytree(PROJECT / folder, root / folder, dirs_exist_ok=True)
     options = ["-m", "", "--tb=short", "--junitxml=report.xml", f"--basetemp={tmp_path_factory.mktemp('t')}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
