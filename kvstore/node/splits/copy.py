@@ -104,6 +104,8 @@ class Copy:
         self._attempt(self._copy_slice)
 
     def _copy_slice(self, copier: Copier) -> None:
+        if any(engine.is_stalled() for engine in self.engines.values()):
+            return
         copier.step()
         if copier.is_whole:
             self._flush(copier)

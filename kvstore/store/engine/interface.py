@@ -5,8 +5,8 @@ A tablet is the database of one replica.
 - `write` is atomic and ordered: after a crash, a write is either complete or absent, and if it is complete,
   so are all earlier writes. It is *not* durable; the Raft log replays what a crash has lost.
 - `flush` makes all earlier writes durable. The Raft log may be cut only below what a flush has covered.
-- `flush` and `checkpoint` block, and may run in a thread beside reads and writes. All other methods must be
-  called from one thread.
+- `flush`, `checkpoint` and `rewrite` block, and may run in a thread beside reads and writes. All other
+  methods must be called from one thread.
 
 An engine raises `DiskFull` (nothing was written, and the call may be repeated) or `Fatal`. Among the latter,
 `Corrupt` means that stored data is inconsistent, and `DiskFailed` that the files are inaccessible.
@@ -56,7 +56,20 @@ class Engine(Protocol):
         """Applies all writes atomically. A value of None deletes the key, which need not exist."""
         ...
 
+    def is_stalled(self) -> bool:
+        """Whether `write` would wait for the disk, because earlier writes have piled up."""
+        ...
+
     def flush(self) -> None: ...
+
+    def rewrite(self, start: bytes) -> bytes | None:
+        """Removes deleted records from a piece of the files, which begins at the key `start`.
+        Returns the start of the next piece, or None after the last. Call `flush` before the first piece."""
+        ...
+
+    def deleted_share(self) -> float:
+        """The approximate share of the records in the files that only mark a deletion."""
+        ...
 
     def checkpoint(self, directory: str) -> None:
         """Writes a durable, consistent copy that includes all earlier writes. `directory` must not exist, but

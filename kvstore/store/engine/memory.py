@@ -63,8 +63,18 @@ class MemoryEngine:
                     grown -= len(key) + len(old)
         self._bytes += grown
 
+    def is_stalled(self) -> bool:
+        return False
+
     def flush(self) -> None:
         self._save(self.directory)
+
+    def rewrite(self, start: bytes) -> bytes | None:
+        """A flush has rewritten everything."""
+        return None
+
+    def deleted_share(self) -> float:
+        return 0.0
 
     def checkpoint(self, directory: str) -> None:
         self._save(directory)

@@ -7,8 +7,10 @@ directory. The write-ahead log is off, because the Raft log replays what a crash
 column family: without that log RocksDB flushes families separately, and a crash could leave the data and the
 applied index at different entries (`docs/internals/data_on_disk.md`, Tablets).
 
-The binding holds the GIL during reads and writes, so they run on the event loop in small batches. It releases
-the GIL in `flush`, `checkpoint` and background work. It raises bare `Exception`, so this module catches that.
+The binding releases the GIL while it opens, flushes, compacts or closes a database. It holds the GIL in reads
+and writes, so they run on the event loop in small batches, and no write is made while `is_stalled`. It also
+holds the GIL in its checkpoints, through a flush and several syncs, so this module makes its own. The binding
+raises bare `Exception`, so this module catches that.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import starmap
 from typing import Any, Final
 
@@ -27,7 +29,7 @@ import rocksdict
 from rocksdict import AccessType, BlockBasedOptions, Cache, Options, Rdict, WriteBatch, WriteBufferManager
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
-from kvstore.files import REMEDIES, Files, explained, obstacle_in
+from kvstore.files import REMEDIES, Files, explained, join, obstacle_in, parent
 from kvstore.store.engine.interface import TooManyDeleted
 
 log = logging.getLogger(__name__)
@@ -39,6 +41,8 @@ _UNCOUNTED_FILES: Final = 10
 """RocksDB reserves this many of `max_open_files` for files that are not tables."""
 BUFFER_BYTES_MIN: Final = 16 * KIB
 """With a smaller share of the write buffers, a tablet would be flushed after every few writes."""
+_LAST_LEVEL: Final = 6
+_LINK_TRIES: Final = 3
 _FEW: Final = 16
 """Up to this many records, a plain loop is faster than the bulk path of `write`."""
 _UNPACKED_TIMES: Final = 8
@@ -64,6 +68,7 @@ class RocksEngine:
             raise _translated(error, f"cannot open tablet {directory}") from error
         self._database.set_write_options(engines.log_off)
         self._get = self._database.get
+        self._property = self._database.property_int_value
 
     def get(self, key: bytes) -> bytes | None:
         try:
@@ -130,21 +135,57 @@ class RocksEngine:
         except Exception as error:
             raise _translated(error, f"cannot write tablet {self.directory}") from error
 
+    def is_stalled(self) -> bool:
+        read = self._property
+        return bool(read("rocksdb.actual-delayed-write-rate") or read("rocksdb.is-write-stopped"))
+
     def flush(self) -> None:
         try:
             self._database.flush()
         except Exception as error:
             raise _translated(error, f"cannot flush tablet {self.directory}") from error
 
-    def checkpoint(self, directory: str) -> None:
+    def rewrite(self, start: bytes) -> bytes | None:
+        """A piece is one table that has deletions, with the tables below it. Its live records need room twice
+        until the call ends, so the other tables are left alone."""
         try:
-            rocksdict.Checkpoint(self._database).create_checkpoint(directory)
+            # The counts of a table that was there at the start may be unknown.
+            tables = [
+                each
+                for each in self._database.live_files()
+                if each["num_deletions"] or not each["num_entries"]
+            ]
+            if not start and (newest := next((each for each in tables if each["level"] == 0), None)):
+                # The tables of level 0 span nearly all keys. This sorts them into narrow ones.
+                self._database.compact_range(newest["start_key"], newest["start_key"])
+                return b"\x00"
+            upper = [each for each in tables if 0 < each["level"] < _LAST_LEVEL and each["end_key"] >= start]
+            if not upper:
+                return None
+            table = min(upper, key=lambda each: each["end_key"])
+            end: bytes = table["end_key"]
+            self._database.compact_range(table["start_key"], end)
+        except Exception as error:
+            raise _translated(error, f"cannot rewrite tablet {self.directory}") from error
+        return end + b"\x00"
+
+    def deleted_share(self) -> float:
+        tables = self._database.live_files()
+        deleted_count: int = sum(table["num_deletions"] for table in tables)
+        record_count: int = sum(table["num_entries"] for table in tables)
+        return deleted_count / max(1, record_count)
+
+    def checkpoint(self, directory: str) -> None:
+        self.flush()
+        try:
+            if not any(self.engines.link(self.directory, directory) for _ in range(_LINK_TRIES)):
+                rocksdict.Checkpoint(self._database).create_checkpoint(directory)
         except Exception as error:
             raise _translated(error, f"cannot checkpoint tablet {self.directory}") from error
 
     def byte_count(self) -> int:
         names = ("rocksdb.total-sst-files-size", "rocksdb.cur-size-all-mem-tables")
-        return sum(self._database.property_int_value(name) or 0 for name in names)
+        return sum(self._property(name) or 0 for name in names)
 
     def close(self) -> None:
         try:
@@ -221,6 +262,44 @@ class RocksEngines:
             cursor.status()
         return True
 
+    def link(self, source: str, directory: str) -> bool:
+        """Copies the flushed state of an open tablet by hard links. Returns False, and leaves nothing behind,
+        if that fails: the file system has no hard links, or a compaction has deleted a table too early.
+
+        Raises: OSError if `directory` cannot be created."""
+        files = self._files
+
+        def link_tables() -> None:
+            for name in os.listdir(source):
+                if name.endswith(".sst"):
+                    with suppress(FileExistsError, FileNotFoundError):
+                        os.link(join(source, name), join(directory, name))
+
+        os.mkdir(directory)
+        try:
+            # The manifest names the tables of one state. Link them before it is read, because a compaction
+            # may delete them right afterwards, and again later, for those that were new.
+            link_tables()
+            manifest = files.read(join(source, "CURRENT"))
+            options = max(name for name in os.listdir(source) if re.fullmatch(r"OPTIONS-\d+", name))
+            copied = {name: files.read(join(source, name)) for name in (manifest.decode().strip(), options)}
+            link_tables()
+            for name, content in (*copied.items(), ("CURRENT", manifest)):
+                files.write_atomic(join(directory, name), content)
+            # Opening checks that every table is there. The others are obsolete or still being written.
+            with self._only_reading(directory) as database:
+                live = {table["name"].lstrip("/") for table in database.live_files()}
+            for name in os.listdir(directory):
+                if name.endswith(".sst") and name not in live:
+                    files.remove(join(directory, name))
+            files.sync_dir(directory)
+            files.sync_dir(parent(directory))
+        except (OSError, DiskFull, Fatal) as error:
+            log.debug("tablet %s could not be linked: %s", source, error)
+            files.remove_tree(directory)
+            return False
+        return True
+
     @contextmanager
     def _only_reading(self, directory: str) -> Iterator[Any]:
         try:
@@ -266,6 +345,8 @@ class RocksEngines:
         options.set_max_bytes_for_level_base(64 * MIB)
         options.set_target_file_size_base(16 * MIB)
         options.set_max_background_jobs(2)
+        # Otherwise the end of a scan, on the event loop, deletes the tables that were replaced during it.
+        options.set_avoid_unnecessary_blocking_io(True)
         # Sync tables incrementally, so that a sync of the Raft log never waits behind a complete table.
         options.set_bytes_per_sync(MIB)
         # High triggers: background work shares two cores with the event loop, and a write delay would hold

@@ -1,17 +1,21 @@
 """Specifics of the RocksDB engine: no write-ahead log, little output, and translated errors."""
 
+import errno
 import os
 import resource
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import OsFiles
 from kvstore.store import RocksEngines
+from kvstore.store.engine import rocks
 from kvstore.store.engine.rocks import _translated
 from tests.support.other_user import as_other_user, open_place
 
@@ -237,3 +241,63 @@ def test_a_trim_frees_only_the_cache_that_tablets_cannot_need(engines: RocksEngi
         engines.trim_cache(0)
         assert engines._cache.get_usage() < 50_000
     engine.close()
+
+
+def _table_bytes(directory: Path) -> int:
+    return sum(path.stat().st_size for path in directory.glob("*.sst"))
+
+
+def test_a_rewrite_goes_in_pieces_and_drops_the_deleted_records(engines, tmp_path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    for first in range(0, 300, 100):
+        engine.write({b"%03d" % number: os.urandom(2000) for number in range(first, first + 100)})
+        engine.flush()
+    assert engine.rewrite(b"") is None, "there is nothing to drop"
+    # Too few deletions in their file for RocksDB to compact it by itself.
+    engine.write({b"%03d" % number: None for number in range(290)} | {b"z%d" % n: b"" for n in range(400)})
+    engine.flush()
+    assert engine.deleted_share() == pytest.approx(290 / 990)
+    starts = [b""]
+    while (following := engine.rewrite(starts[-1])) is not None:
+        starts.append(following)
+    assert len(starts) > 1
+    assert len(list(engine.scan(b"", b"z"))) == 10
+    engine.close()
+    assert _table_bytes(tmp_path / "t") < 40_000
+
+
+def test_a_checkpoint_beside_flushes_and_compactions_is_whole_without_the_bindings(engines, tmp_path):
+    engine, is_over = engines.open(str(tmp_path / "t")), threading.Event()
+    names = [b"%03d" % number for number in range(50)]
+
+    def churn() -> None:
+        while not is_over.is_set():
+            engine.write(dict.fromkeys(names, os.urandom(500)))
+            engine._database.compact_range(None, None)
+
+    engine.write(dict.fromkeys(names, b"first"))
+    thread = threading.Thread(target=churn)
+    thread.start()
+    try:
+        linked = [
+            name for name in "abcde" if engine.flush() or engines.link(engine.directory, str(tmp_path / name))
+        ]
+    finally:
+        is_over.set()
+        thread.join()
+    with patch.object(rocks.rocksdict, "Checkpoint", side_effect=AssertionError("it holds the GIL")):
+        engine.checkpoint(str(tmp_path / "last"))
+    engine.close()
+    for name in (*linked, "last"):
+        assert engines.verify(str(tmp_path / name))
+        (value,) = {*engines.read(str(tmp_path / name), names)}
+        assert value is not None
+
+
+def test_without_hard_links_a_checkpoint_is_still_made(engines, tmp_path) -> None:
+    engine = engines.open(str(tmp_path / "t"))
+    engine.write({b"a": b"1"})
+    with patch.object(os, "link", side_effect=OSError(errno.EXDEV, "another file system")):
+        engine.checkpoint(str(tmp_path / "copy"))
+    engine.close()
+    assert engines.read(str(tmp_path / "copy"), [b"a"]) == [b"1"]
