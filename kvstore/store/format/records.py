@@ -9,6 +9,7 @@ A replaced version is stored as the unchanged head record, so keeping history ne
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -147,16 +148,29 @@ def unpack_changes(first_revision: int, record: bytes) -> list[Change]:
     return changes
 
 
-def replaced_at(first_revision: int, record: bytes, revision: int) -> dict[bytes, Replaced]:
-    """Returns what the changes of one revision have replaced, by their keys."""
-    flat = unpack_flat_changes(record)
-    starts = [at for at in range(0, len(flat), CHANGE_FIELDS) if not flat[at + 2] & SAME_REVISION]
-    offset = revision - first_revision
-    if offset >= len(starts):
-        return {}
-    own = flat[starts[offset] : starts[offset + 1] if offset + 1 < len(starts) else None]
-    replaced = zip(own[1::CHANGE_FIELDS], own[3::CHANGE_FIELDS], strict=True)
-    return dict(zip(own[::CHANGE_FIELDS], replaced, strict=True))
+class Replacements:
+    """A decoded change record, for looking up what its changes have replaced."""
+
+    def __init__(self, first_revision: int, record: bytes) -> None:
+        self._first_revision = first_revision
+        flat = self._flat = unpack_flat_changes(record)
+        self._starts: Sequence[int] = range(0, len(flat), CHANGE_FIELDS)
+        """Where the changes of each revision begin."""
+        if max(flat[2::CHANGE_FIELDS]) & SAME_REVISION:
+            self._starts = [at for at in self._starts if not flat[at + 2] & SAME_REVISION]
+        self._known: dict[int, dict[bytes, Replaced]] = {}
+
+    def covers(self, revision: int) -> bool:
+        return 0 <= revision - self._first_revision < len(self._starts)
+
+    def at(self, revision: int) -> dict[bytes, Replaced]:
+        """What the changes of one revision have replaced, by their keys."""
+        if revision not in self._known and self.covers(revision):
+            offset, starts = revision - self._first_revision, self._starts
+            own = self._flat[starts[offset] : starts[offset + 1] if offset + 1 < len(starts) else None]
+            replaced = zip(own[1::CHANGE_FIELDS], own[3::CHANGE_FIELDS], strict=True)
+            self._known[revision] = dict(zip(own[::CHANGE_FIELDS], replaced, strict=True))
+        return self._known.get(revision, {})
 
 
 def without_values(result: list[Any]) -> list[Any]:

@@ -6,22 +6,29 @@ of a key.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from itertools import groupby, islice
 from typing import Final
 
 from kvstore.errors import Compacted, Corrupt, RevisionInFuture
 from kvstore.store.engine.interface import Engine
-from kvstore.store.format import keys, records
-from kvstore.store.format.records import Meta, Replaced, unpack_head
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta, Replaced, Replacements, unpack_head
 
 _STEPS_BEFORE_SEEK: Final = 8
 """The number of version markers of one key that a scan steps over before it seeks to the next key. A step
 costs 0.25 us and a seek 4 us."""
 _SEEK_COST: Final = 4
 _KNOWN_MAX: Final = 8
+_WINDOW_KEYS_MIN: Final = 4
+_WINDOW_KEYS_MAX: Final = 64
+_NO_MORE: Final = None, None
 _RECORD_BYTES_PER_COST: Final = 256
 _RECORD_COST_MAX: Final = 1500
 """A huge change record counts for less than it costs, so that a page that decodes it goes on to use it."""
+
+_Marked = tuple[bytes, list[bytes] | None]
 
 
 def readable(meta: Meta, revision: int | None) -> int:
@@ -59,9 +66,9 @@ class Reader:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._known: dict[int, dict[bytes, Replaced]] = {}
-        """The changes of some revisions. Without them, a scan from before a range delete would decode its
-        change record once for every key."""
+        self._known: deque[Replacements] = deque(maxlen=_KNOWN_MAX)
+        """The latest change records. Without them, a scan from before a range delete or a mass expiry would
+        decode one large record for every key."""
         self.cost = 0
         """The unit is about the time that a scan takes for one small key."""
 
@@ -77,35 +84,60 @@ class Reader:
         self, start: bytes, end: bytes | None, revision: int, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes | None]]:
         """Like `visible`, but also yields the keys that it had to look at in vain, with None."""
-        heads = _heads(self._engine, start, end, reverse)
         # Keys that were deleted after `revision` have no head, but they have a version marker.
         marked = _marked_keys(self._engine, start, end, reverse)
-        head, key = next(heads, None), next(marked, None)
+        count = _WINDOW_KEYS_MIN
+        while not reverse:
+            # The engine steps over deleted heads until it finds one, and after a mass expiry that may be all
+            # of them. So read the heads in windows, which end at the last of a few marked keys.
+            window = list(islice(marked, count))
+            if len(window) < count:
+                marked = iter(window)
+                break
+            until = window[-1][0] + b"\x00"
+            yield from self._merged(
+                _heads(self._engine, start, until, reverse), iter(window), revision, reverse
+            )
+            start, count = until, min(2 * count, _WINDOW_KEYS_MAX)
+        yield from self._merged(_heads(self._engine, start, end, reverse), marked, revision, reverse)
+
+    def _merged(
+        self, heads: Iterator[tuple[bytes, bytes]], marked: Iterator[_Marked], revision: int, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        head = next(heads, None)
+        key, markers = next(marked, _NO_MORE)
         while head is not None or key is not None:
             if head is None or (key is not None and (key > head[0][1:] if reverse else key < head[0][1:])):
                 assert key is not None
-                yield key, self.replaced_after(key, revision, None)
-                key = next(marked, None)
+                yield key, self.replaced_after(key, revision, None, markers)
+                key, markers = next(marked, _NO_MORE)
                 continue
+            own: list[bytes] | None = []
             if key == head[0][1:]:
                 self.cost += _SEEK_COST
-                key = next(marked, None)
+                own = markers
+                key, markers = next(marked, _NO_MORE)
             found: bytes | None = head[1]
             if unpack_head(head[1])[1] > revision:
-                found = self.replaced_after(head[0][1:], revision, found)
+                found = self.replaced_after(head[0][1:], revision, found, own)
             yield head[0][1:], found
             head = next(heads, None)
 
-    def replaced_after(self, key: bytes, revision: int, head: bytes | None) -> bytes | None:
-        """Finds the record that the first change of `key` after `revision` replaced.
+    def replaced_after(
+        self, key: bytes, revision: int, head: bytes | None, markers: list[bytes] | None = None
+    ) -> bytes | None:
+        """Finds the record that the first change of `key` after `revision` replaced. `markers` are all
+        version markers of the key, if the caller has read them.
 
         Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
         deletion has a marker, so the chain never crosses a time at which the key was absent."""
-        engine = self._engine
+        engine, end = self._engine, keys.marker(key, revision)
         self.cost += 2 * _SEEK_COST
+        if markers is None:
+            markers = [each for each, _ in islice(engine.scan(keys.markers_of(key), end, reverse=True), 1)]
         at = 0 if head is None else unpack_head(head)[1]
-        markers = engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
-        at = next((keys.marker_parts(marker)[1] for marker, _ in markers), at)
+        if nearest := max((marker for marker in markers if marker < end), default=None):
+            at = keys.marker_parts(nearest)[1]
         while at:
             replaced, old = self._replaced_at(key, at)
             if replaced <= revision:
@@ -114,17 +146,14 @@ class Reader:
         return None
 
     def _replaced_at(self, key: bytes, revision: int) -> Replaced:
-        changes = self._known.get(revision)
-        if changes is None:
+        known = next((each for each in self._known if each.covers(revision)), None)
+        if known is None:
             found = next(self._engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True), None)
-            changes = {}
             if found is not None:
-                changes = records.replaced_at(int.from_bytes(found[0][1:], "big"), found[1], revision)
+                known = Replacements(int.from_bytes(found[0][1:], "big"), found[1])
+                self._known.appendleft(known)
                 self.cost += _SEEK_COST + min(len(found[1]) // _RECORD_BYTES_PER_COST, _RECORD_COST_MAX)
-            if len(changes) > 1:
-                if len(self._known) == _KNOWN_MAX:
-                    self._known.clear()
-                self._known[revision] = changes
+        changes = {} if known is None else known.at(revision)
         if key not in changes:
             raise Corrupt(f"no change of key {key!r} at revision {revision}")
         return changes[key]
@@ -134,18 +163,17 @@ def _heads(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> It
     return engine.scan(b"h" + start, keys.HEAD_END if end is None else b"h" + end, reverse=reverse)
 
 
-def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[bytes]:
-    """Yields each key in the range that has version markers, once."""
+def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[_Marked]:
+    """Yields each key in the range that has version markers, with these, or with None if they are many."""
     low = keys.MARKER + keys.escaped(start)
     high = keys.MARKER_END if end is None else keys.MARKER + keys.escaped(end)
     while True:
-        steps, prefix = 0, b""
-        for record_key, _ in engine.scan(low, high, reverse=reverse):
-            if record_key[:-8] != prefix:
-                steps, prefix = 0, record_key[:-8]
-                yield keys.unescaped(prefix[1:])
-            steps += 1
-            if steps > _STEPS_BEFORE_SEEK:
+        found = (record_key for record_key, _ in engine.scan(low, high, reverse=reverse))
+        for prefix, group in groupby(found, lambda record_key: record_key[:-8]):
+            markers = list(islice(group, _STEPS_BEFORE_SEEK + 1))
+            are_many = len(markers) > _STEPS_BEFORE_SEEK
+            yield keys.unescaped(prefix[1:]), None if are_many else markers
+            if are_many:
                 break
         else:
             return

@@ -36,9 +36,12 @@ def test_changes_count_revisions_and_share_them_where_flagged() -> None:
         Change(12, b"d", 0, 0, None),
     ]
     for change in changes:
-        assert records.replaced_at(10, record, change.revision)[change.key] == (change.replaced, change.old)
-    assert b"b" not in records.replaced_at(10, record, 10)
-    assert records.replaced_at(10, record, 99) == {}
+        assert records.Replacements(10, record).at(change.revision)[change.key] == (
+            change.replaced,
+            change.old,
+        )
+    assert b"b" not in records.Replacements(10, record).at(10)
+    assert records.Replacements(10, record).at(99) == {}
 
 
 def test_meta_is_read_back_and_another_format_or_length_refused() -> None:
