@@ -24,7 +24,7 @@ groups:
         expr: kv_disk_full == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes that grow: its disk is nearly full"
+          summary: "{{ $labels.instance }} has a nearly full disk"
 
       - alert: KvstoreDiskFillsUp
         expr: predict_linear(kv_disk_free_bytes[6h], 24 * 3600) < 256 * 1024 * 1024 and kv_disk_full == 0

@@ -73,7 +73,7 @@ tests:
         eval_time: 1m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvstore, instance: n1}
-            exp_annotations: {summary: "n1 refuses writes that grow: its disk is nearly full"}
+            exp_annotations: {summary: "n1 has a nearly full disk"}
       - alertname: KvstoreDiskFillsUp
         eval_time: 2h
         exp_alerts:

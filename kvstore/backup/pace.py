@@ -20,12 +20,13 @@ class Pace:
         self._quickest: float | None = None
         """The shortest time seen, in seconds, for a unit of work: one row or `ROW_BYTES`."""
 
-    def rest_s(self, took_s: float, row_count: int, byte_count: int) -> float:
+    def rest_s(self, took_s: float, row_count: int, byte_count: int, cost: int = 0) -> float:
         """Return the pause after a read that took `took_s`. A read at the usual speed needs no pause, except
-        for the bandwidth limit. A slower read suggests other load, and the pause grows with the delay."""
+        for the bandwidth limit. A slower read suggests other load, and the pause grows with the delay.
+        `cost` is the work of reading old versions, in rows, which explains a delay without other load."""
         work = 1 + row_count + byte_count / ROW_BYTES
         self._quickest = min(took_s / work, took_s / work if self._quickest is None else self._quickest)
-        late_s = took_s - USUAL_FACTOR * self._quickest * work
+        late_s = took_s - USUAL_FACTOR * self._quickest * (work + cost)
         rest_s = min(REST_S_MAX, work * ROW_REST_S_MAX, max(0.0, late_s) * REST_FACTOR)
         if self._bytes_per_s is not None:
             rest_s = max(rest_s, byte_count / self._bytes_per_s - took_s)

@@ -26,6 +26,7 @@ LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
 BACKUP_AHEAD_S_MAX = 3600.0
 NAMED_MAX = 5
+RECLAIM_LEVEL = 3
 METRICS: Final = (
     "kv_disk_free_bytes",
     "kv_event_loop_lag_seconds",
@@ -188,13 +189,25 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
-    """A split is stuck if it waits for a node that cannot copy, or for a shard that has no leader."""
-    unable = [each["node"] for each in _all_troubles(now) if _name(each) in ("no_quarantine", "disk_space")]
-    culprits = {*_down(now), *unable, *(["leader"] if _leaderless(now) else [])}
+    """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
+    backup, or if the balancer has seen no progress for long."""
+    placement = [each for each in _all_troubles(now) if _name(each) == "placement"]
+    uncopied = [each for each in placement if "cannot be copied" in _describe(each)]
+    unable = [each for each in _all_troubles(now) if _name(each) in ("no_quarantine", "disk_space")]
+    culprits = {*_down(now), *(each["node"] for each in unable), *(["leader"] if _leaderless(now) else [])}
     waiting = now.cluster.get("waiting") or []
-    if stuck := [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]:
+    stuck = [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]
+    if stuck := stuck or [_describe(each) for each in uncopied]:
         step = "start or repair what it waits for; the split then continues by itself"
         return Finding("splits", WARNING, f"stuck: {_first_few(stuck)}", step)
+    if pinned := [each for each in waiting if each.endswith("backup")]:
+        step = (
+            "let the backup finish; one that was interrupted, or taken by a kvctl before 0.4, holds for 2 min"
+        )
+        return Finding("splits", WARNING, f"held back: {_first_few(pinned)}", step)
+    if any("no split has advanced" in _describe(each) for each in placement):
+        found = f"no progress for long: {_first_few(waiting) or split_progress_of(now.cluster)}"
+        return Finding("splits", WARNING, found, "see the logs of the nodes: docs/operations/growth.md")
     progress = split_progress_of(now.cluster) or "no split is under way"
     return Finding("splits", OK, "; ".join([progress, *waiting[:1]]))
 
@@ -239,8 +252,12 @@ def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     full = _troubles(now, "disk_space")
     if full:
-        step = "free up space or delete keys; writes resume automatically"
-        return Finding("disk space", FAILED, f"writes are refused: {_first_few(full)}", step)
+        step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
+        if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
+            step = "enlarge the disk or remove other files; deleting keys frees nothing below feature level 3"
+        is_refusing = any("only deletes" in each for each in full)
+        outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
+        return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)
     free = {node: metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
     little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]
     if little:

@@ -154,6 +154,7 @@ LEVELS: Final = (
     ),
     Level(
         release="0.4.0",
+        messages=(peer.DiskNearlyFull, peer.ReclaimRequest, peer.ReclaimReply),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
         settings=("browser_hosts",),
@@ -213,6 +214,11 @@ class Features:
     def may_split(self) -> bool:
         """Whether the level allows changing the number of shards and of replicas."""
         return SPLITS_KEY not in self.meta_keys
+
+    @property
+    def may_reclaim(self) -> bool:
+        """Whether the level allows compacting history without writes, and telling peers of a full disk."""
+        return peer.ReclaimRequest not in self.messages
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises Unsupported if the command uses a feature above the current level."""

@@ -158,7 +158,9 @@ class Health:
             return ""
         free = self._node.maintenance.free_bytes or 0
         wanted = self._node.config.storage.free_bytes_min
-        return f"nearly full: only deletes are accepted ({free >> 20} MiB free, expected {wanted >> 20})"
+        refuses = any(map(self._node.router.refuses_growth, self._host.replicas.values()))
+        outcome = "only deletes are accepted" if refuses else "other nodes take the writes"
+        return f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
 
     def _log_disk(self) -> Check:
         """Fails while a log write hangs, because reads at this node would wait for it. Exception: if the disk

@@ -48,6 +48,8 @@ class Observation(msgspec.Struct, frozen=True):
     desired: Mapping[ShardId, tuple[NodeId, ...]]
     """The desired nodes of each shard, including the meta shard."""
     groups: Mapping[ShardId, ObservedShard]
+    full: frozenset[NodeId] = frozenset()
+    """Nodes whose disk is nearly full. They get no leaderships, and replicas only for repairs."""
 
 
 class BalancerSteps(msgspec.Struct, frozen=True):
@@ -132,7 +134,10 @@ def next_steps(
                 waiting.append(f"{name} lacks its replica on {', '.join(group.lost)}")
             elif not able:
                 waiting.append(f"{name} cannot move to {', '.join(coming)}, which does not answer")
+            elif not is_repair and observed.full.issuperset(able):
+                waiting.append(f"{name} cannot move to {', '.join(able)}, whose disk is nearly full")
             else:
+                able = [node for node in able if node not in observed.full] or able
                 if not sources and not is_short:
                     sources = [node for node in leaving if node not in staying] or leaving
                 changed = _exchange(desired, sources, able, hosts)
@@ -167,7 +172,7 @@ def next_transfer(
             led[group.leader] > share[group.leader] * LEADERS_FACTOR_MAX
             and preferred != group.leader
             and preferred in group.live
-            and preferred not in observed.silent
+            and preferred not in observed.silent | observed.full
             and shard not in pinned
             and not is_moving(shard, observed)
         ):

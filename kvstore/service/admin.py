@@ -22,6 +22,7 @@ from kvstore.service.cluster_state import (
     MovesRow,
     NodeRow,
     RebuildRow,
+    ReclaimRow,
     RecoveryRow,
     ShardRow,
     Transferred,
@@ -56,6 +57,12 @@ class Admin:
     async def upgrade(self, context: Context) -> UpgradeRow:
         context.caller.use(ADMIN)
         return UpgradeRow(await self._control.upgrade(context.deadline))
+
+    async def reclaim(self, context: Context, *, keeps_history: bool) -> ReclaimRow:
+        context.caller.use(ADMIN)
+        reclaimed = await self._control.reclaim(context.deadline, keeps_history=keeps_history)
+        audit_change(context, "cluster reclaim", keep_history=keeps_history)
+        return reclaimed
 
     async def recover(self, context: Context, step: Recover) -> RecoveryRow:
         context.caller.use(ADMIN)

@@ -1,7 +1,8 @@
 """The parts of a backup: a consistent cut, which is one revision per shard, and the keys at that cut.
 
 A backup pins the history of each shard until it has copied it, and a pinned shard does not split. If a pin
-has expired and the shard has split, the backup must begin again.
+has expired and the shard has split, the backup must begin again. Only a backup that has given itself an id
+can release its pins; the pins of others expire.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from kvstore.store.etcd.queries import State
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.kv.queries import Row, ScanPage
 from kvstore.store.redis.space import PREFIXES as DATABASES
-from kvstore.store.restore.ops import PinHistory, PinResult
+from kvstore.store.restore.ops import PinHistory, PinNamed, PinResult
 from kvstore.store.results import require_ok
 from kvstore.types import META_SHARD, ShardId
 
@@ -49,6 +50,7 @@ SLICE_ITEMS: Final = 125
 """Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
 SLICE_COST: Final = 10_000
 """The work of a read in the history, where deleted keys count too: about 10 ms (`ScanOptions.cost`)."""
+METERED_LEVEL: Final = 3
 PAGE_SLICES: Final = 16
 """A page ends after this many reads, even if it is empty."""
 PIN_MS: Final = 120_000
@@ -76,13 +78,15 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
     """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
 
 
-class BackupPage(msgspec.Struct, frozen=True):
+class BackupPage(msgspec.Struct, frozen=True, omit_defaults=True):
     """One page of a shard's keys. An item is `[key, value, content_type, lease, deadline_ms]`, or `[key,
     value]` in the meta shard. Format 2 appends `revision, create_revision, version` for etcd's keys."""
 
     items: list[tuple[Any, ...]]
     next: bytes | None
     """The `after` of the next page; None on the last page."""
+    cost: int = 0
+    """The further work of reading old versions, counted in keys. The page took longer by so many keys."""
 
 
 class Backups:
@@ -90,10 +94,17 @@ class Backups:
         self._backend = backend
         self._router = backend.router
 
-    async def begin(self, context: Context, format_max: int = 1, *, is_partial: bool = False) -> Cut:
+    async def begin(
+        self,
+        context: Context,
+        format_max: int = 1,
+        *,
+        is_partial: bool = False,
+        backup_id: bytes | None = None,
+    ) -> Cut:
         """Raises: Unsupported, if the store has keys that the caller's newest format cannot hold."""
         context.caller.use(ADMIN)
-        points, missing = await self._pinned_cut(context.deadline, is_partial)
+        points, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
         shards = [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
         if self._backend.view.feature_level() < RESERVED[ETCD].level:
             return Cut(shards, missing=missing)
@@ -134,7 +145,7 @@ class Backups:
         return next((each for each in shards if home in self._router.shard_map.descendants_of(each.id)), None)
 
     async def _pinned_cut(
-        self, deadline: float, is_partial: bool
+        self, deadline: float, is_partial: bool, backup_id: bytes | None
     ) -> tuple[dict[ShardId, CutPoint], list[int | str]]:
         """Returns the cut, and the shards that it leaves out."""
         router, runtime = self._router, self._backend.runtime
@@ -154,7 +165,7 @@ class Backups:
             meta = spawn(serves(read_meta)) if is_partial else None
             # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
             pinned = await ask_shards(
-                router, router.shards(), lambda shard, _: serves(partial(self._pin, shard, None))
+                router, router.shards(), lambda shard, _: serves(partial(self._pin, backup_id, shard, None))
             )
             serving = [shard for shard, is_pinned in pinned.items() if is_pinned]
             if not serving:
@@ -166,17 +177,27 @@ class Backups:
                 points = await cut(router, runtime, serving, deadline, is_partial=bool(missing))
                 return points, [*missing, "meta"] if lacks_meta else missing
 
-    async def keep_alive(self, context: Context, shard: ShardId, revision: int) -> None:
+    async def keep_alive(
+        self, context: Context, shard: ShardId, revision: int, backup_id: bytes | None = None
+    ) -> None:
         """Keep a revision readable for another `PIN_MS`."""
         await self._authorize(context, shard)
         check_revision(revision, "the revision")
         with _unless_split(shard):
-            answer = await self._pin(shard, revision, context.deadline)
+            answer = await self._pin(backup_id, shard, revision, context.deadline)
         readable = PinResult(*require_ok(answer.result.results[0]))
         if revision < readable.oldest:
             raise Compacted(f"revision {revision} is no longer kept: the oldest is {readable.oldest}")
         if revision > readable.newest:
             raise RevisionInFuture(f"revision {revision} is beyond the shard's, {readable.newest}")
+
+    async def release(self, context: Context, shard: ShardId, backup_id: bytes) -> None:
+        """End the backup's pin, if it has one. Below feature level 3 it has none of its own."""
+        await self._authorize(context, shard)
+        if self._names_pins():
+            with suppress(ShardSealed):
+                command = commands.encode(None, [PinNamed(backup_id, None, 0)])
+                await self._router.write(shard, command, True, context.deadline)
 
     async def keys(
         self, context: Context, shard: ShardId, revision: int, after: bytes | None, backup_format: int = 1
@@ -189,10 +210,15 @@ class Backups:
         bytes_left, has_more = PAGE_BYTES, True
         has_redis = self._backend.view.feature_level() >= RESERVED[REDIS].level
         options: dict[str, object] = {"cost": SLICE_COST} if has_redis else {}
+        if self._backend.view.feature_level() >= METERED_LEVEL:
+            options["metered"] = True
+        cost = 0
         for _ in range(PAGE_SLICES):
             options |= {"limit": min(SLICE_ITEMS, PAGE_ITEMS - len(rows)), "bytes": bytes_left}
             start = {} if after is None else {"after": after}
-            page = await self._scan(context, shard, revision=revision, **options, **start)
+            query = ("scan", b"", None, {"revision": revision, **options, **start})
+            answer = await self._read(shard, query, context.deadline)
+            page, cost = ScanPage(*answer[:4]), cost + sum(answer[4:])
             read = [Row(*row) for row in page.rows]
             rows += read
             bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
@@ -202,7 +228,7 @@ class Backups:
         if has_redis:
             rows = [row for row in rows if row.key not in _PUBLISHED]
         items = [_item(row, backup_format) for row in rows if not row.key.startswith((LOCKS, ELECTIONS))]
-        return BackupPage(items, after if has_more else None)
+        return BackupPage(items, after if has_more else None, cost)
 
     async def records(self, context: Context, after: bytes) -> BackupPage:
         """Return a page of the meta shard's current records that belong in a backup (`IN_BACKUPS`). Records
@@ -219,10 +245,16 @@ class Backups:
         await has_existed(self._router, shard, context.deadline)
         authorize_shard(self._backend, context, shard)
 
-    def _pin(self, shard: ShardId, revision: int | None, deadline: float) -> Promise[Answer]:
-        return self._router.write(
-            shard, commands.encode(None, [PinHistory(revision, PIN_MS)]), True, deadline
-        )
+    def _pin(
+        self, backup_id: bytes | None, shard: ShardId, revision: int | None, deadline: float
+    ) -> Promise[Answer]:
+        op: PinHistory | PinNamed = PinHistory(revision, PIN_MS)
+        if backup_id is not None and self._names_pins():
+            op = PinNamed(backup_id, revision, PIN_MS)
+        return self._router.write(shard, commands.encode(None, [op]), True, deadline)
+
+    def _names_pins(self) -> bool:
+        return self._backend.view.feature_level() >= PinNamed.SPEC.level
 
     async def _scan(self, context: Context, shard: ShardId, **options: object) -> ScanPage:
         return ScanPage(*await self._read(shard, ("scan", b"", None, options), context.deadline))

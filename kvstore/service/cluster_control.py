@@ -30,9 +30,12 @@ from kvstore.raft.quorum import majority
 from kvstore.runtime.promises import sleep
 from kvstore.service.cluster_state import (
     AddedNodeRow,
+    KeptHistoryRow,
     LostShardRow,
     MoveRow,
     RebuildRow,
+    ReclaimedNodeRow,
+    ReclaimRow,
     RecoveryRow,
     TornRow,
 )
@@ -63,6 +66,23 @@ class ClusterControl:
         await self._node.resizing.set(
             deadline, shards=change.shards, replication=change.replication, force=change.force
         )
+
+    async def reclaim(self, deadline: float, *, keeps_history: bool) -> ReclaimRow:
+        self._require_member()
+        before, after, kept = await self._node.reclaim.run(deadline, keeps_history=keeps_history)
+
+        def row(node: NodeId) -> ReclaimedNodeRow:
+            if (now := after.get(node)) is None:
+                is_up = self._node.router.is_connected(node)
+                return ReclaimedNodeRow(node, problem="still working" if is_up else "does not answer")
+            freed = max(0, before[node].used_bytes - now.used_bytes) if node in before else None
+            return ReclaimedNodeRow(
+                node, freed, now.used_bytes, now.free_bytes, now.is_full, now.error or None
+            )
+
+        rows = [row(node) for node in sorted({self._node.me, *self._node.host.peers})]
+        freed_bytes = sum(each.freed_bytes or 0 for each in rows)
+        return ReclaimRow(freed_bytes, rows, [KeptHistoryRow(*each) for each in sorted(kept.items())])
 
     def _require_member(self) -> None:
         if not self._node.is_ready:
@@ -126,6 +146,8 @@ class ClusterControl:
         if to not in (nodes := self._view.nodes_of(shard)):
             raise InvalidArgument(f"{to} holds no voting replica of shard {shard}: try {', '.join(nodes)}")
         while await self._current_leader(shard) != to:
+            if self._node.full_nodes.shuns(to, nodes):
+                raise InvalidArgument(f"the disk of {to} is nearly full, so it leads no shard: free up space")
             if self._runtime.now() > deadline:
                 raise NoLeader(f"shard {shard} was not handed to {to} before the deadline", retry_after=1)
             self._node.ask_transfer(shard, to)

@@ -204,3 +204,27 @@ class RecoveryRow(msgspec.Struct, frozen=True):
 
 class UpgradeRow(msgspec.Struct, frozen=True):
     feature_level: int
+
+
+class ReclaimedNodeRow(msgspec.Struct, frozen=True):
+    node: NodeId
+    freed_bytes: int | None = None
+    """How much smaller the node's tablets and log have become. None if that is not known."""
+    used_bytes: int | None = None
+    free_bytes: int | None = None
+    is_full: bool | None = msgspec.field(default=None, name="full")
+    """The disk still has less than `storage.free_bytes_min` free."""
+    problem: str | None = None
+    """Why the node may not have freed all that it can."""
+
+
+class KeptHistoryRow(msgspec.Struct, frozen=True):
+    shard: ShardId
+    reason: str
+
+
+class ReclaimRow(msgspec.Struct, frozen=True):
+    freed_bytes: int
+    nodes: list[ReclaimedNodeRow]
+    kept: list[KeptHistoryRow]
+    """The shards whose history could not be deleted."""

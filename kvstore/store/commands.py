@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from kvstore.errors import InvalidArgument
+from kvstore.store.etcd.ops import ETCD_LARGE_SHRINK, ETCD_SHRINK
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.kv.ops import (
     DELETE,
@@ -37,6 +38,7 @@ from kvstore.store.kv.ops import (
     SetLimits,
 )
 from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
+from kvstore.store.redis.ops import WRITE_SHRINK
 from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn.ops import GET, Get, transaction_of
@@ -127,6 +129,12 @@ def copies(ops: Iterable[Packed]) -> bool:
         if op[0] in COPYING_CODES or (type(op[-1]) is dict and "prev" in op[-1]):
             return True
     return False
+
+
+def deletes(command: bytes) -> bool:
+    """Whether the command deletes keys at a client's request, which copies their values into the history."""
+    _identity, ops = decode(command)
+    return any(op[0] in (DELETE, DELETE_RANGE, ETCD_SHRINK, ETCD_LARGE_SHRINK, WRITE_SHRINK) for op in ops)
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:

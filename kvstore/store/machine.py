@@ -252,6 +252,7 @@ class Machine:
         caches = (self._deadlines, self._intents, self._sessions, self._restoring, self._ends)
         batch = WriteBatch(self._engine, self._meta, self.limits, *caches, self._heads, work)
         batch.configuration, batch.seal = self.configuration, self.seal
+        batch.compaction = self._compaction
         results: list[list[CommandResult]] = []
         return _Run(entries, batch, self._apply_entries(batch, entries, results, wants_results), results)
 
@@ -411,6 +412,17 @@ class Machine:
             return None
         results = counters.refusals(self._heads.get, ops, now_ms, is_identified=identity is not None)
         return None if results is None else CommandResult(False, results)
+
+    def has_overdue(self, clock_ms: int) -> bool:
+        """Whether history or sessions have ended by this time. Only an entry can delete them.
+
+        Raises: Fatal or Corrupt if the tablet fails."""
+        if self.seal is not None or self.is_closed or self.is_paused:
+            return False
+        first = next(self._engine.scan(keys.EXPIRY, keys.EXPIRY_END), None)
+        if first is not None and keys.expiry_parts(first[0])[0] < clock_ms:
+            return True
+        return self._compaction.is_overdue(self._engine, self._meta._replace(clock_ms=clock_ms), self.limits)
 
     def limits_to_propose(self) -> bytes | None:
         """Returns a command that sets the shard's limits to this node's configuration, or None if they are

@@ -39,6 +39,7 @@ from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
+    from kvstore.store.kv.compaction import Compaction
     from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
@@ -62,6 +63,9 @@ _extend = google_crc32c.extend
 
 class WriteBatch:
     """Holds the pending writes, and the fields of `Meta` as they will be after those writes."""
+
+    compaction: Compaction
+    """Set by the machine."""
 
     def __init__(
         self,

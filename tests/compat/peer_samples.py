@@ -120,6 +120,9 @@ SAMPLES: list[peer.PeerMessage] = [
     ),
     peer.ShardsSealed(5),
     peer.ForwardRedis(7, ShardId(3), b"parcel", 750),
+    peer.DiskNearlyFull(),
+    peer.ReclaimRequest(7, ((ShardId(3), 900),)),
+    peer.ReclaimReply(7, 1 << 20, 1 << 30, False, ""),
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}

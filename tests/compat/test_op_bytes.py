@@ -26,7 +26,7 @@ from kvstore.store.etcd.ops import (
     EtcdTxn,
 )
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
-from kvstore.store.kv.ops import DeleteRange, PutOptions, RangeOptions
+from kvstore.store.kv.ops import CompactHistory, DeleteRange, PutOptions, RangeOptions
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
@@ -194,6 +194,10 @@ OPS = {
     "etcd-revoke-generation": EtcdRevokeGeneration(9, 6),
     "etcd-large-txn": EtcdLargeTxn(tree.Txn([], [tree.Put(b"x", b"1"), tree.Put(b"y", b"2")], [])),
     "etcd-large-shrink": EtcdLargeShrink(tree.Delete(b"x", b"z")),
+    "pin-named": backup_commands.PinNamed(b"backup", None, 120_000),
+    "compact-pinned": CompactHistory(9_000),
+    "pin-released": backup_commands.PinNamed(b"backup", None, 0),
+    "compact-ended": CompactHistory(0),
 }
 
 

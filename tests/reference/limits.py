@@ -76,7 +76,12 @@ GROUPS = {
         ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
         ("unsent responses of a node", "limits.answers_bytes_max", "large responses get 429"),
-        ("free disk space, at least", "storage.free_bytes_min", "writes that add data get 507 `disk-full`"),
+        (
+            "free disk space, at least",
+            "storage.free_bytes_min",
+            "without a majority that has room, writes that add data get 507 `disk-full`",
+        ),
+        ("the id of a backup", "store.restore.ops:BACKUP_ID_BYTES_MAX", "400 `invalid-argument`"),
         ("replicas of a shard", "config.settings:REPLICATION_MAX", "the setting is refused"),
         ("users, roles and tokens together", "access.directory:BYTES_MAX", TOO_LARGE),
         ("grants of a role", "access.directory:GRANTS_MAX", TOO_LARGE),

@@ -8,6 +8,7 @@ staged test that finds it, or has a seed in `planted_seeds.json` (docs/internals
 from tests.sim import (
     mutations_access,
     mutations_caches,
+    mutations_disks,
     mutations_etcd_port,
     mutations_etcd_watches,
     mutations_etcd_writes,
@@ -36,6 +37,7 @@ __all__ = [
     "Mutation",
     "mutations_access",
     "mutations_caches",
+    "mutations_disks",
     "mutations_etcd_port",
     "mutations_etcd_watches",
     "mutations_etcd_writes",

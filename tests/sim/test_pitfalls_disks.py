@@ -278,14 +278,16 @@ def test_pitfall_14_the_log_keeps_what_the_tablet_has_not_flushed() -> None:
 def leaders_disk_is_nearly_full() -> None:
     script = _led_by_n1()
     written = script.fill(N2, 5)
-    files = script.cluster.machines[N1].files
-    files.capacity_bytes = 1 << 20
+    disks = [script.cluster.machines[name].files for name in (N1, N2)]
+    for files in disks:
+        files.capacity_bytes = 1 << 20
     script.run(3.0)
     assert script.put(N2, "more", "v").status == 507, "a write that grows was taken"
     assert script.ask(N2, "DELETE", "/v1/kv/k0").status == 200, "deletes go on"
     del written["k0"]
-    files.capacity_bytes = None
-    script.run(2.0)
+    for files in disks:
+        files.capacity_bytes = None
+    script.run(4.0)
     written |= script.fill(N2, 1, prefix="more")
     _assert_kept(script, written)
     script.check()

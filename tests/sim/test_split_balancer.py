@@ -144,9 +144,7 @@ def test_a_backup_holds_up_a_split_and_a_lower_number_cancels_it() -> None:
     script.set_cluster(shards=2)
     script.run(3.0)
     for name in (N1, N2, N3):
-        assert progress(script, name).waiting == [
-            "the split of shard 0 waits for two minutes without a backup"
-        ]
+        assert progress(script, name).waiting == ["the split of shard 0 waits for the end of a backup"]
     assert not script.replica(N1).machine.intents.pause.id, "transactions were paused in vain"
     script.set_cluster(shards=1)
     assert progress(script).is_done

@@ -17,7 +17,7 @@ from kvstore import __version__
 from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.backup.pace import Pace
 from kvstore.cli.backup.files import PartWriter
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, page, records
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, new_backup_id, page, records, release
 from kvstore.cli.progress import Progress
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
@@ -34,6 +34,7 @@ OpenPart = Callable[[BackupFile], PartWriter]
 class Copier:
     def __init__(self, driver: Driver, pace: Pace, progress: Progress, *, is_partial: bool) -> None:
         self.cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        self._id = new_backup_id(self.cluster)
         self._driver = driver
         self._is_partial = is_partial
         self._pace = pace
@@ -48,6 +49,7 @@ class Copier:
             "/v1/backup",
             format=FORMAT if has_etcd(cluster) else None,
             partial=1 if self._is_partial else None,
+            id=self._id,
         )
         cut = self._driver.call(api_calls.fetch("POST", target), None)
         shards = [
@@ -81,7 +83,7 @@ class Copier:
         shards = []
         while self._unread:
             shards.append(self._copy_shard(self._unread[0], open_part, unfinished.format))
-            self._unread.popleft()
+            release(self._driver, self._unread.popleft().shard, self._id)
         return replace(unfinished, leases=leases, records=kept, shards=shards)
 
     def _sleep(self, seconds: float) -> None:
@@ -99,7 +101,7 @@ class Copier:
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
 
         def renew(part: ShardFile) -> None:
-            target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision)
+            target = codec.query(f"/v1/backup/{part.shard}/keepalive", revision=part.revision, id=self._id)
             # Compacted is harmless if an earlier run has already copied this shard. If not, the error is
             # raised again when the shard is copied.
             with suppress(Compacted):
@@ -144,13 +146,14 @@ class Copier:
             after = None if file.last is None else file.last[0]
             while not file.is_finished:
                 asked_at = time.monotonic()
-                rows, after = self._driver.call(page(part.shard, after, part.revision, backup_format), None)
+                asked = page(part.shard, after, part.revision, backup_format)
+                rows, after, cost = self._driver.call(asked, None)
                 took_s = time.monotonic() - asked_at
                 size = file.add(rows) if rows else 0
                 self._progress.add(len(rows), size)
                 if after is None:
                     file.finish()
-                self._sleep(self._pace.rest_s(took_s, len(rows), size))
+                self._sleep(self._pace.rest_s(took_s, len(rows), size, cost))
             return part.with_sum(file.sum)
 
 

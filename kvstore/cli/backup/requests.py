@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.errors import KvError
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
+BACKUP_ID_LEVEL = 3
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
 
@@ -19,12 +23,25 @@ def has_etcd(cluster: dict[str, Any]) -> bool:
     return bool(cluster.get("feature_level", 0) >= RESERVED[ETCD].level)
 
 
+def new_backup_id(cluster: dict[str, Any]) -> str | None:
+    """None if the feature level in this answer of `/v1/cluster` allows nodes that do not know such ids."""
+    return secrets.token_hex(8) if cluster.get("feature_level", 0) >= BACKUP_ID_LEVEL else None
+
+
+def release(driver: Driver, shard: int, backup_id: str | None) -> None:
+    """Lets the shard compact and split again. If that fails, the backup's pin expires instead."""
+    if backup_id is not None:
+        with suppress(KvError):
+            target = codec.query(f"/v1/backup/{shard}/keepalive", id=backup_id)
+            driver.call(ApiCall(Kind.REPEATABLE, "DELETE", target, codec.content), None)
+
+
 def records(driver: Driver) -> Iterator[list[Any]]:
     """Yields the cluster's own records that belong in a backup, such as its users, as pages of `[key,
     value]`. They are stored in the meta shard, which has no user keys."""
     after: bytes | None = None
     while True:
-        rows, after = driver.call(page("meta", after), None)
+        rows, after, _ = driver.call(page("meta", after), None)
         yield [row[:2] for row in rows]
         if after is None:
             return
@@ -32,19 +49,24 @@ def records(driver: Driver) -> Iterator[list[Any]]:
 
 def redis_records(driver: Driver) -> Iterator[list[Any]]:
     """Yields the present records of Redis' databases as `[key, value, content type]`. No scan shows them."""
-    for shard in driver.call(api_calls.fetch("POST", "/v1/backup?format=2"), None)["shards"]:
+    backup_id = new_backup_id(driver.call(api_calls.fetch("GET", "/v1/cluster"), None))
+    target = codec.query("/v1/backup", format=2, id=backup_id)
+    for shard in driver.call(api_calls.fetch("POST", target), None)["shards"]:
         after: bytes | None = REDIS
         while after is not None and after.startswith(REDIS):
-            rows, after = driver.call(page(shard["id"], after, shard["revision"], 2), None)
+            rows, after, _ = driver.call(page(shard["id"], after, shard["revision"], 2), None)
             yield from (row[:3] for row in rows if row[0].startswith(REDIS))
+        release(driver, shard["id"], backup_id)
 
 
 def page(
     shard: int | str, after: bytes | None, revision: int | None = None, backup_format: int = 1
-) -> ApiCall[tuple[list[Any], bytes | None]]:
-    def decode(reply: Any) -> tuple[list[Any], bytes | None]:
+) -> ApiCall[tuple[list[Any], bytes | None, int]]:
+    """The call returns the items, the `after` of the next page, and the page's `cost`."""
+
+    def decode(reply: Any) -> tuple[list[Any], bytes | None, int]:
         fields = codec.document(reply)
-        return fields["items"], fields["next"]
+        return fields["items"], fields["next"], fields.get("cost", 0)
 
     # Older nodes do not know the parameter.
     named_format = None if backup_format == 1 else backup_format

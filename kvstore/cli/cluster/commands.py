@@ -12,12 +12,13 @@ from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
+_RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
 
-@click.group(cls=LazyGroup, table={"recover": _RECOVER, "set": _SET})
+@click.group(cls=LazyGroup, table={"reclaim": _RECLAIM, "recover": _RECOVER, "set": _SET})
 def cluster() -> None:
-    """Show the cluster's status, resize it, raise its feature level, or recover it."""
+    """Show the cluster's status, resize it, raise its feature level, free disk space, or recover it."""
 
 
 @cluster.command("status", short_help="Show the cluster's health.")

@@ -114,6 +114,8 @@ class Balancer:
     def waits_for(self) -> str:
         """Describe for operators what blocks moves. Empty unless this node leads the meta shard."""
         waiting = self._steps.waiting
+        if self._term is not None and self._have_splits_stalled():
+            waiting = (f"no split has advanced for {self._settings.replace_s:.0f} s", *waiting)
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
         return "; ".join(waiting[:WAITING_SHOWN]) + more
 
@@ -162,6 +164,8 @@ class Balancer:
         shard_map, led = self._router.shard_map, newest_leaders(statuses)
         observed = self._observe(led, statuses)
         auto_shards = self._auto_shards(shard_map, observed)
+        if self._map.splits != self._splits_seen[0] or not self._is_splitting():
+            self._splits_seen = self._map.splits, self._host.runtime.now()
         is_busy = False
         if self._settings.moves_max:
             is_busy = await self._move(term, shard_map, observed, auto_shards)
@@ -250,13 +254,15 @@ class Balancer:
         """Return the shards that move only for repairs. While shards split, these are all, because the counts
         of replicas are about to change. But if the splits have stalled, for example on a full disk, the other
         shards move again."""
-        now, record = self._host.runtime.now(), self._map.splits
-        if record != self._splits_seen[0] or not self._is_splitting():
-            self._splits_seen = record, now
+        record = self._map.splits
         if not self._is_splitting() and auto_shards <= shard_map.count:
             return ()
-        has_stalled = now - self._splits_seen[1] >= self._settings.replace_s
-        return splits.under_way(record, shard_map) if has_stalled else observed.desired.keys()
+        return splits.under_way(record, shard_map) if self._have_splits_stalled() else observed.desired.keys()
+
+    def _have_splits_stalled(self) -> bool:
+        record, since = self._splits_seen
+        is_old = self._host.runtime.now() - since >= self._settings.replace_s
+        return is_old and record == self._map.splits and self._is_splitting()
 
     async def _plan(self, shard_map: ShardMap, observed: Observation) -> Placement:
         settings = self._map.settings

@@ -53,6 +53,7 @@ def observe(
         frozenset(silent),
         {shard: router.desired_nodes.get(shard, ()) for shard in shards},
         {shard: group(led[shard]) for shard in shards if shard in led},
+        frozenset(node for node, status in statuses.items() if "disk_space" in dict(status.troubles)),
     )
 
 

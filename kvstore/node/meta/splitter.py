@@ -50,7 +50,7 @@ POLL_S: Final = 0.01
 OBSTACLES: Final = {
     IS_CLOSED: "the end of a restore or recovery",
     OTHER_MEMBERS: "a change of its members",
-    IS_PINNED: "two minutes without a backup",  # a pin outlasts its backup by `service.backup.PIN_MS`
+    IS_PINNED: "the end of a backup",
     HAS_PREPARED: "the end of a transaction",
 }
 

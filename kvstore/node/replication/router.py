@@ -34,7 +34,10 @@ from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.ops import Packed
-from kvstore.types import NodeId, ShardId, Term, Token
+from kvstore.types import NodeId, ShardId, Term, Token, node_of
+
+HELD_ANSWER_S = 0.5
+"""A delete that waits for disk space is told so this long before its deadline."""
 
 
 class Router:
@@ -72,7 +75,9 @@ class Router:
         """The long polls in progress on this node, from clients and from other nodes, as an ordered set."""
         self.waits_max = waits_max
         self.is_read_only = False
-        """The disk is nearly full, so writes that add data are refused."""
+        """This node's disk is nearly full."""
+        self.holds_deletes = False
+        """Deletes wait, because they have used up part of a nearly full disk (`disk/rewrites.py`)."""
         self._shortcuts: dict[int, Shortcut] = {}
         """The shortcuts for forwarded commands, by the code of the command's first op."""
 
@@ -285,6 +290,17 @@ class Router:
     def set_read_only(self, is_read_only: bool) -> None:
         self.is_read_only = is_read_only
 
+    def refuses_growth(self, replica: Replica) -> bool:
+        """Whether the shard takes no writes that add data, because no majority of its voters has room.
+
+        Were it to go on, a disk that every commit needs would run out, and not even a delete could commit."""
+        full = self._host.full_nodes
+        if not full:
+            return self.is_read_only
+        nodes = [node_of(voter) for voter in replica.core.configuration.voters]
+        roomy = [node for node in nodes if node not in full and self.is_connected(node)]
+        return 2 * len(roomy) <= len(nodes) and not full.isdisjoint(nodes)
+
     # ---- routing ---------------------------------------------------------------------------------
 
     def dispatch(self, call: Call) -> None:
@@ -308,6 +324,9 @@ class Router:
             and replica is not None
             and replica.core.is_voter
             and not self._leaders.has_stale_leader(replica)
+            # A replica whose disk has run out cannot catch up with the read index.
+            and not replica.is_out_of_space
+            and not self._host.log.is_disk_full
         ):
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
@@ -332,8 +351,7 @@ class Router:
             # A forwarded command was validated when it arrived.
             if not call.is_forwarded and self._checked_ops(call) is None:
                 return
-            if self.is_read_only and commands.grows(call.payload):
-                call.fail(DiskFull("this node's disk is nearly full: only deletes are accepted"))
+            if (self.is_read_only or self._host.full_nodes) and self._lacks_room_for(replica, call):
                 return
             if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
                 self._host.propose(replica, call)
@@ -341,6 +359,24 @@ class Router:
             replica.reads.wants_lease |= call.consistency == "lease"
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
+
+    def _lacks_room_for(self, replica: Replica, call: Call) -> bool:
+        """Refuse or park the write and return True, if it must not be proposed now."""
+        if self.refuses_growth(replica) and commands.grows(call.payload):
+            nodes = {node_of(voter) for voter in replica.core.configuration.voters}
+            full = ", ".join(sorted(nodes & self._host.full_nodes)) or self._host.me
+            call.fail(DiskFull(f"the disk of {full} is nearly full: only deletes are accepted"))
+        elif self.holds_deletes and commands.deletes(call.payload):
+            if call.deadline - self._now() > HELD_ANSWER_S:
+                self._park(call)
+            else:
+                detail = (
+                    f"the disk of {self._host.me} is nearly full, and is being made ready for more deletes"
+                )
+                call.fail(Overloaded(detail, retry_after=1))
+        else:
+            return False
+        return True
 
     def _checked_ops(self, call: Call) -> list[Packed] | None:
         """Validate a command and return its ops, or fail the call and return None. A malformed command would

@@ -13,6 +13,7 @@ from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.shards import parse_shard
 from kvstore.service.backup import PIN_MS, BackupPage, Cut
 from kvstore.service.restore import RestoreProgress
+from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
 from kvstore.types import META_SHARD
 from kvstore.wire import api, bodies
 from kvstore.wire.admin_bodies import Restore
@@ -27,6 +28,7 @@ _FORMAT: Final = Parameter(
     "format", "integer", "The newest backup format that the caller writes; 1 by default."
 )
 _PARTIAL: Final = Parameter("partial", "boolean", "Leave out, and name, the shards that do not serve.")
+_ID: Final = Parameter("id", "bytes", "A name that the caller gives its backup, to release its revisions by.")
 _RESTORE_DECODER: Final = msgspec.msgpack.Decoder(Restore)
 
 routes = Routes()
@@ -35,14 +37,15 @@ routes = Routes()
 @routes.add(
     "POST",
     "/v1/backup",
-    parameters=(_FORMAT, _PARTIAL),
+    parameters=(_FORMAT, _PARTIAL, _ID),
     answers={200: ("", Cut)},
     errors=(410, 501, 503, 504),
 )
 async def backup(exchange: Exchange) -> None:
     """Start a backup: choose a revision for each shard, such that no transaction is split."""
     query, backups = exchange.query, exchange.service.backups
-    exchange.reply(await backups.begin(exchange, _format(query), is_partial=api.flag_of(query, "partial")))
+    is_partial = api.flag_of(query, "partial")
+    exchange.reply(await backups.begin(exchange, _format(query), is_partial=is_partial, backup_id=_id(query)))
 
 
 @routes.add(
@@ -67,15 +70,31 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
 @routes.add(
     "PUT",
     "/v1/backup/{shard}/keepalive",
-    parameters=(_REVISION,),
+    parameters=(_REVISION, _ID),
     answers={200: ("The revision stays readable for `ttl_ms`.", Pinned)},
     errors=(404, 410, 501, 503, 504),
 )
 async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     """Keep a revision of the shard readable for two more minutes."""
     shard = parse_shard(encoded_shard)
-    await exchange.service.backups.keep_alive(exchange, shard, _revision(exchange.query))
+    await exchange.service.backups.keep_alive(exchange, shard, _revision(exchange.query), _id(exchange.query))
     exchange.reply(Pinned(ttl_ms=PIN_MS))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/backup/{shard}/keepalive",
+    parameters=(_ID,),
+    answers={200: ("The backup no longer holds the shard's history.", Pinned)},
+    errors=(404, 503, 504),
+)
+async def backup_release(exchange: Exchange, encoded_shard: str) -> None:
+    """Release a shard that the backup has copied, so that it can be compacted and split."""
+    shard, backup_id = parse_shard(encoded_shard), _id(exchange.query)
+    if backup_id is None:
+        raise InvalidArgument("give the id that POST /v1/backup was given", parameter="id")
+    await exchange.service.backups.release(exchange, shard, backup_id)
+    exchange.reply(Pinned(ttl_ms=0))
 
 
 @routes.add(
@@ -94,6 +113,14 @@ async def restore(exchange: Exchange) -> None:
 
 def _format(query: api.Query) -> int:
     return min(api.integer_of(query, "format", 1, api.INT64_MAX) or 1, FORMAT)
+
+
+def _id(query: api.Query) -> bytes | None:
+    backup_id = query.get("id")
+    if backup_id is not None and not 0 < len(backup_id) <= BACKUP_ID_BYTES_MAX:
+        problem = f"id has {len(backup_id)} bytes, expected 1 to {BACKUP_ID_BYTES_MAX}"
+        raise InvalidArgument(problem, parameter="id")
+    return backup_id
 
 
 def _revision(query: api.Query) -> int:

@@ -6,7 +6,15 @@ from typing import Final, TypedDict
 
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
-from kvstore.service.cluster_state import AddedNodeRow, ClusterRow, MovesRow, NodeRow, RecoveryRow, UpgradeRow
+from kvstore.service.cluster_state import (
+    AddedNodeRow,
+    ClusterRow,
+    MovesRow,
+    NodeRow,
+    ReclaimRow,
+    RecoveryRow,
+    UpgradeRow,
+)
 from kvstore.service.overview import Overview
 from kvstore.types import NodeId
 from kvstore.wire import api
@@ -54,6 +62,19 @@ async def cluster_set(exchange: Exchange) -> None:
 async def upgrade(exchange: Exchange) -> None:
     """Enable the new features of the release that all nodes run. Earlier releases cannot run afterwards."""
     exchange.reply(await exchange.service.admin.upgrade(exchange))
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/reclaim",
+    parameters=(Parameter("keep_history", "boolean", "Delete only the history that has ended."),),
+    answers={200: ("What each node has freed by the end of the request's time.", ReclaimRow)},
+    errors=(501, 503),
+)
+async def reclaim(exchange: Exchange) -> None:
+    """Free disk space now: delete the history of all keys, and have every node rewrite its files."""
+    keeps_history = api.flag_of(exchange.query, "keep_history")
+    exchange.reply(await exchange.service.admin.reclaim(exchange, keeps_history=keeps_history))
 
 
 @routes.add("POST", "/v1/cluster/recover", body=Recover, answers={200: ("", RecoveryRow)}, errors=_ERRORS)

@@ -80,7 +80,7 @@ class Steps:
         self._work = self._freed_work = 0
         self._database_number = 0
         self.overlay = Overlay(backend, replica, is_writable=scripts is not None)
-        self.is_disk_full = backend.router.is_read_only
+        self.is_disk_full = backend.router.refuses_growth(replica)
 
     @property
     def has_no_bytes_left(self) -> bool:

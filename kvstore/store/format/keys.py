@@ -9,6 +9,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `ml` | the replicated limits (`bounds.StoreLimits`) |
 | `mr` | the state of a restore or recovery (`restore/apply.py`) |
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
+| `mb` | the same, for backups that have an id |
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
@@ -40,6 +41,7 @@ CONFIGURATION: Final = b"mc"
 ETCD: Final = b"me"
 LIMITS: Final = b"ml"
 PINS: Final = b"mh"
+NAMED_PINS: Final = b"mb"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
 SEAL: Final = b"ms"

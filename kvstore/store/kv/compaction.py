@@ -1,33 +1,48 @@
-"""Deletes old versions, a few with each entry.
+"""Deletes old versions: a few with each entry, and more with the op `CompactHistory`.
 
 A replaced version is stored in the change record of the entry that replaced it. So compaction deletes the
 oldest change records, with the version markers and large versions that they name, and needs no search. It
 depends only on replicated state: all replicas delete the same records at the same index.
 
 A change record is deleted when the next one is older than `history_ms` or more than `history_revisions` back.
-`compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted.
-In the shard of etcd's key space, a record must also be below the floor that etcd's clients have set, or be
-beyond the limits of that key space.
+`compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted, so
+`CompactHistory` puts a blank change behind it if it is large. In the shard of etcd's key space, a record must
+also be below the floor that etcd's clients have set, or be beyond the limits of that key space.
 
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
-so an abandoned backup does not block compaction for long.
+so an abandoned backup does not block compaction for long. A pin with a name can also be released.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Final, NamedTuple
 
 import msgspec
 
+from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.format.records import ChangeHead, KeySpace, Logged, key_space_of
+from kvstore.store.format.records import (
+    BLANK_KEY,
+    CHANGE_PUT,
+    ChangeHead,
+    KeySpace,
+    Logged,
+    Meta,
+    key_space_of,
+)
+from kvstore.store.kv.ops import CompactHistory, CompactResult
+from kvstore.store.ops import applies
+from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
 """An entry compacts this many changes plus twice the number that it made, so compaction keeps up with any
 load."""
+CHANGES_PER_OP: Final = 1000
 _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
 """The most change records that are cached as they are written, so that compaction need not read them again.
@@ -36,7 +51,12 @@ PINS_MAX: Final = 16
 
 Pins = dict[int, int]
 """Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
+NamedPins = dict[bytes, tuple[int, int]]
+"""The revision and the expiry of each pin, by the id of its backup."""
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
+_decode_named_pins = msgspec.msgpack.Decoder(NamedPins).decode
+
+Get = Callable[[bytes], bytes | None]
 
 
 class _Record(msgspec.Struct, gc=False):
@@ -44,24 +64,52 @@ class _Record(msgspec.Struct, gc=False):
     first_revision: int
     head: ChangeHead
 
+    @property
+    def is_large(self) -> bool:
+        head = self.head
+        return head.change_count > CHANGES_PER_ENTRY or any(key.startswith(keys.OLD) for key in head.others)
+
+
+class _Holds(NamedTuple):
+    """What keeps history beyond the shard's own limits."""
+
+    pins: Pins
+    etcd: KeySpace | None
+
+    @classmethod
+    def read(cls, get: Get, clock_ms: int) -> _Holds:
+        return cls(_all_pins(get, clock_ms), key_space_of(get(keys.ETCD)))
+
+    def is_due(
+        self, record: _Record, following: _Record, now: WriteBatch | Meta, limits: StoreLimits, through: int
+    ) -> bool:
+        """Whether `record` may be deleted. `following` is `record` itself if there is no later one."""
+        last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
+        before = last + 1 if following is record else following.first_revision
+        if last > through:
+            if not _is_beyond(before, since_ms, now, limits):
+                return False
+            if etcd and before > etcd.floor and not _is_beyond(before, since_ms, now, etcd):
+                return False
+        return not self.is_pinned(before, now.clock_ms)
+
+    def is_pinned(self, before: int, clock_ms: int) -> bool:
+        pins = self.pins
+        return bool(pins) and any(each < before and clock_ms < until_ms for each, until_ms in pins.items())
+
 
 class Compaction:
     def __init__(self) -> None:
         self._oldest: deque[_Record] = deque()
         """The oldest change records, without gaps."""
-        self._pins: Pins | None = None
-        """None until the pins and `_etcd` are read from the tablet."""
-        self._etcd: KeySpace | None = None
+        self._holds: _Holds | None = None
 
     def reset(self) -> None:
         self._oldest.clear()
-        self._pins = None
+        self._holds = None
 
     def step(self, batch: WriteBatch, logged: Logged | None) -> None:
         """Deletes history beyond the limits. `logged` is the change record of the current entry."""
-        if self._pins is None or keys.PINS in batch.writes or keys.ETCD in batch.writes:
-            self._pins = pins_in_force(batch)
-            self._etcd = key_space_of(batch.get(keys.ETCD))
         budget = CHANGES_PER_ENTRY
         if logged is not None:
             key, first_revision, clock_ms, last_revision, count, others = logged
@@ -70,25 +118,51 @@ class Compaction:
             # Cache the new record only if that leaves no gap.
             if known and known[-1].head.last_revision + 1 == first_revision and len(known) < _RECORDS_KEPT:
                 known.append(_Record(key, first_revision, ChangeHead(clock_ms, last_revision, count, others)))
+        self._delete(batch, budget, 0)
+
+    def catch_up(self, batch: WriteBatch, through: int) -> CompactResult:
+        """See `CompactHistory`."""
+        has_more = self._delete(batch, CHANGES_PER_OP, through)
+        holds, is_pinned = self._holds, False
+        assert holds is not None
+        if not has_more and self._oldest:
+            oldest = self._oldest[0]
+            is_pinned = holds.is_pinned(oldest.head.last_revision + 1, batch.clock_ms)
+            is_newest = len(self._oldest) == 1 and not batch.changes
+            if is_newest and oldest.is_large and holds.is_due(oldest, oldest, batch, batch.limits, through):
+                batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
+                has_more = True
+        return CompactResult(OK, batch.revision, batch.compacted, has_more, is_pinned)
+
+    def is_overdue(self, engine: Engine, now: Meta, limits: StoreLimits) -> bool:
+        """Whether `CompactHistory` would find work at the clock of `now`. Changes nothing."""
+        known = list(islice(self._oldest, 2))
+        if len(known) < 2:
+            start = known[0].key if known else keys.CHANGE
+            known = list(islice(_records(engine.scan(start, keys.CHANGE_END)), 2))
+        if not known or (len(known) == 1 and not known[0].is_large):
+            return False
+        return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, 0)
+
+    def _delete(self, batch: WriteBatch, budget: int, through: int) -> bool:
+        """Deletes about `budget` changes at most. Returns whether the budget has run out."""
+        writes = batch.writes
+        if self._holds is None or keys.PINS in writes or keys.NAMED_PINS in writes or keys.ETCD in writes:
+            self._holds = _Holds.read(batch.get, batch.clock_ms)
         while budget > 0:
             if len(self._oldest) < 2 and not self._read_ahead(batch):
-                return
+                return False
             oldest, following = self._oldest[0], self._oldest[1]
-            if not _is_beyond(batch, following, batch.limits):
-                return
-            etcd = self._etcd
-            if etcd and following.first_revision > etcd.floor and not _is_beyond(batch, following, etcd):
-                return
-            for revision, until_ms in self._pins.items():
-                if revision < following.first_revision and batch.clock_ms < until_ms:
-                    return
+            if not self._holds.is_due(oldest, following, batch, batch.limits, through):
+                return False
             for other in oldest.head.others:
-                batch.writes[other] = None
-            batch.writes[oldest.key] = None
+                writes[other] = None
+            writes[oldest.key] = None
             # After a restore, `compacted` may already be above the remaining records.
             batch.compacted = max(batch.compacted, following.first_revision)
             budget -= oldest.head.change_count
             self._oldest.popleft()
+        return True
 
     def _read_ahead(self, batch: WriteBatch) -> bool:
         """Loads more of the oldest records. Returns False if fewer than two exist."""
@@ -98,31 +172,70 @@ class Compaction:
             if last.head.last_revision == batch.revision:
                 return False
             start = last.key + b"\x00"
-        for key, record in batch.scan(start, keys.CHANGE_END):
-            first_revision = int.from_bytes(key[1:], "big")
-            self._oldest.append(_Record(key, first_revision, records.unpack_change_head(record)))
-            if len(self._oldest) >= _RECORDS_AHEAD:
-                break
+        found = _records(batch.scan(start, keys.CHANGE_END))
+        self._oldest.extend(islice(found, _RECORDS_AHEAD - len(self._oldest)))
         return len(self._oldest) >= 2
 
 
-def _is_beyond(batch: WriteBatch, record: _Record, limits: StoreLimits | KeySpace) -> bool:
-    is_far_back = record.first_revision + limits.history_revisions <= batch.revision
-    return is_far_back or record.head.clock_ms + limits.history_ms < batch.clock_ms
+@applies(CompactHistory)
+def _apply_compact(batch: WriteBatch, op: CompactHistory) -> Result:
+    return batch.compaction.catch_up(batch, op.through).as_list()
+
+
+def _records(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[_Record]:
+    for key, record in pairs:
+        yield _Record(key, int.from_bytes(key[1:], "big"), records.unpack_change_head(record))
+
+
+def _is_beyond(revision: int, since_ms: int, now: WriteBatch | Meta, limits: StoreLimits | KeySpace) -> bool:
+    return revision + limits.history_revisions <= now.revision or since_ms + limits.history_ms < now.clock_ms
+
+
+# ---- pins ----------------------------------------------------------------------------------------
 
 
 def pins_in_force(batch: WriteBatch) -> Pins:
-    record = batch.get(keys.PINS)
+    return _all_pins(batch.get, batch.clock_ms)
+
+
+def _all_pins(get: Get, clock_ms: int) -> Pins:
+    pins = _unnamed_pins(get, clock_ms)
+    for revision, until_ms in _named_pins(get, clock_ms).values():
+        pins[revision] = max(pins.get(revision, 0), until_ms)
+    return pins
+
+
+def _unnamed_pins(get: Get, clock_ms: int) -> Pins:
+    record = get(keys.PINS)
     pins = {} if record is None else _decode_pins(record)
-    return {revision: until_ms for revision, until_ms in pins.items() if batch.clock_ms < until_ms}
+    return {revision: until_ms for revision, until_ms in pins.items() if clock_ms < until_ms}
+
+
+def _named_pins(get: Get, clock_ms: int) -> NamedPins:
+    record = get(keys.NAMED_PINS)
+    pins = {} if record is None else _decode_named_pins(record)
+    return {name: each for name, each in pins.items() if clock_ms < each[1]}
 
 
 def pin(batch: WriteBatch, revision: int, length_ms: int) -> None:
     """Keeps `revision` readable for at least `length_ms`."""
-    pins = pins_in_force(batch)
+    pins = _unnamed_pins(batch.get, batch.clock_ms)
     pins[revision] = max(pins.get(revision, 0), batch.clock_ms + length_ms)
     if len(pins) > PINS_MAX:
         # A pin also keeps all later revisions, so the two highest pins can be merged into the lower.
         lower, highest = sorted(pins)[-2:]
         pins[lower] = max(pins[lower], pins.pop(highest))
     batch.writes[keys.PINS] = msgspec.msgpack.encode(dict(sorted(pins.items())))
+
+
+def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
+    """Like `pin`, but a length of 0 releases the pin. Beyond `PINS_MAX` names, the pin gets none."""
+    pins = _named_pins(batch.get, batch.clock_ms)
+    if not length_ms:
+        pins.pop(name, None)
+    elif name in pins or len(pins) < PINS_MAX:
+        # Never raise the revision: this may be a late copy of the op that pinned the then newest one.
+        pins[name] = min(revision, pins[name][0] if name in pins else revision), batch.clock_ms + length_ms
+    else:
+        pin(batch, revision, length_ms)
+    batch.writes[keys.NAMED_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.ops import BaseOp, Count, Int64, KeyOp, Op, Packed, Positive, Runs, Spec
-from kvstore.store.results import Fields, RevisionResult
+from kvstore.store.results import Fields, Ok, RevisionResult
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -23,6 +23,7 @@ DELETE: Final = 2
 INCR: Final = 3
 DELETE_RANGE: Final = 4
 LIMITS: Final = 5
+COMPACT_HISTORY: Final = 60
 EXPIRE: Final = 6
 
 LEASE_ID_BYTES_MAX: Final = 128
@@ -169,3 +170,20 @@ class Expire(BaseOp, frozen=True, tag=EXPIRE):
     SPEC = Spec(level=0, result=ExpireResult, runs=Runs.ALWAYS)
     term: Positive
     limit: Positive
+
+
+class CompactResult(Ok):
+    revision: int
+    compacted: int
+    has_more: bool
+    """Another such op may delete more."""
+    is_pinned: bool
+    """A backup keeps the oldest history that is left."""
+
+
+class CompactHistory(BaseOp, frozen=True, tag=COMPACT_HISTORY):
+    """Deletes a slice of the history that has ended. It may take a revision, for a change of no key."""
+
+    SPEC = Spec(level=3, result=CompactResult, runs=Runs.ON_FULL_DISK)
+    through: Count
+    """The history up to this revision counts as ended, whatever the limits say. Pins still hold."""

@@ -122,6 +122,8 @@ class ScanOptions(TypedDict, total=False):
     cost: Unsigned | None
     """Bounds the work of a scan at an earlier revision (`history.Reader.cost`), which must also look at the
     keys that were absent then. The page may be empty and have more. Send it from feature level 2 on."""
+    metered: bool
+    """Append that work to the `ScanPage`. Send it from feature level 3 on."""
 
 
 class RangeQuery(Query, frozen=True):
@@ -175,13 +177,18 @@ class ScanPage(Fields):
 @since_level(0)
 class Scan(RangeQuery, frozen=True, tag="scan"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
+        reader = history.Reader(engine)
+        page = self._page(reader, meta)
+        return [*page, reader.cost] if self.options.get("metered") else page
+
+    def _page(self, reader: history.Reader, meta: Meta) -> Packed:
         revision = history.readable(meta, self.options.get("revision"))
         limit = min(self.options.get("limit") or KEYS_MAX, KEYS_MAX)
         bytes_left = min(self.options.get("bytes") or BYTES_MAX, BYTES_MAX)
         keys_only = self.options.get("keys_only", False)
         rows: list[Packed] = []
         last: bytes | None = None
-        reader, cost_max = history.Reader(engine), self.options.get("cost") or math.inf
+        cost_max = self.options.get("cost") or math.inf
         for key, record in self.versions(reader, meta, revision):
             if record is None:
                 if reader.cost >= cost_max:

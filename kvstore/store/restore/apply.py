@@ -26,6 +26,7 @@ from kvstore.store.restore.ops import (
     BeginRestoreResult,
     EndRestore,
     PinHistory,
+    PinNamed,
     PinResult,
     Restore,
     RestoreResult,
@@ -106,6 +107,14 @@ def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
     revision = batch.revision if op.revision is None else op.revision
     if batch.compacted <= revision <= batch.revision:
         compaction.pin(batch, revision, op.length_ms)
+    return PinResult(OK, batch.compacted, batch.revision).as_list()
+
+
+@applies(PinNamed)
+def _apply_pin_named(batch: WriteBatch, op: PinNamed) -> Result:
+    revision = batch.revision if op.revision is None else op.revision
+    if not op.length_ms or batch.compacted <= revision <= batch.revision:
+        compaction.pin_named(batch, op.backup_id, revision, op.length_ms)
     return PinResult(OK, batch.compacted, batch.revision).as_list()
 
 

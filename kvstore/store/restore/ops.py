@@ -15,6 +15,9 @@ BEGIN_RESTORE: Final = 28
 RESTORE: Final = 29
 END_RESTORE: Final = 30
 PIN_HISTORY: Final = 31
+PIN_NAMED: Final = 61
+
+BACKUP_ID_BYTES_MAX: Final = 64
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
@@ -35,6 +38,16 @@ class PinHistory(BaseOp, frozen=True, tag=PIN_HISTORY):
     revision: Count | None
     """None pins the current revision."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
+
+
+class PinNamed(BaseOp, frozen=True, tag=PIN_NAMED):
+    """Like `PinHistory`, for a pin that belongs to one backup and ends with it."""
+
+    SPEC = Spec(level=3, result=PinResult, runs=Runs.ALWAYS)
+    backup_id: Annotated[bytes, Meta(min_length=1, max_length=BACKUP_ID_BYTES_MAX)]
+    revision: Count | None
+    length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
+    """0 releases the pin."""
 
 
 class StateResult(Ok):

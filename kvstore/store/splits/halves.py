@@ -68,7 +68,7 @@ RULES: Final[dict[bytes, Rule]] = {
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
     # A child gets new ones.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM), NEITHER),
-    **dict.fromkeys((keys.SEAL, keys.PINS, keys.PAUSE), NEITHER),
+    **dict.fromkeys((keys.SEAL, keys.PINS, keys.NAMED_PINS, keys.PAUSE), NEITHER),
     # For these the rule applies only to deletions. `Halves` rewrites their values.
     keys.LEASE: _lease_home,
     **dict.fromkeys((keys.CHANGE, keys.LEASE_SHARD, keys.ENDED_GENERATION), BOTH),

@@ -3,7 +3,8 @@
     python -m tests.sim --bad-day --seeds 1-40
 
 One client writes new keys throughout, and links are reset. `changes.py` leads up to the loss, `emergency.py`
-has the operator's procedures, and `oracle.py` says what must be left afterwards.
+has the operator's procedures, and `oracle.py` says what must be left afterwards. In some runs the
+disks fill up instead (`full_disks.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from kvstore.types import META_SHARD, NodeId
 from tests.sim.at_rest import unrest
 from tests.sim.bad_day import emergency
 from tests.sim.bad_day.changes import Changes
+from tests.sim.bad_day.full_disks import FullDisks
 from tests.sim.bad_day.oracle import Oracle
 from tests.sim.caller import Caller
 from tests.sim.cluster import Process, SimCluster
@@ -37,11 +39,12 @@ WRITE_GAP_S = 0.25
 RESET_GAP_S = 3.0
 REST_S = 90.0
 LOOK_S = 0.25
+FULL_DISKS_SHARE = 0.25
 
 
 class BadDay(Scenario):
-    """An aim's `faults` may name `join`, `move`, `split`, `absence`, `crash`, `old repair`, `damage` and
-    `late return`."""
+    """An aim's `faults` may name `join`, `move`, `split`, `absence`, `crash`, `old repair`, `damage`,
+    `late return` and `full disk`."""
 
     def __init__(self, seed: int, **how: Any) -> None:
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
@@ -58,6 +61,8 @@ class BadDay(Scenario):
         """Nothing is written, and no link is reset."""
         self._names = (NodeId(f"n{number}") for number in count(len(self.cluster.machines) + 1))
         self._keys = (f"k{number}" for number in count())
+        has_full_disks = self.aim.has("full disk", by_seed=Random(f"{seed}/full").random() < FULL_DISKS_SHARE)
+        self._full_disks = FullDisks(self) if has_full_disks else None
 
     def _make_cluster(self) -> SimCluster:
         cluster = SimCluster(self.world, self.rng.choice((3, 3, 3, 4)), self.rng.choice((1, 1, 2)))
@@ -93,6 +98,11 @@ class BadDay(Scenario):
         self._write(Random(f"{self.seed}/writes"))
         self._reset_links(Random(f"{self.seed}/resets"))
         self.sleep(1.0)
+        if self._full_disks is not None:
+            self._full_disks.run()
+            if not self.failures and self.come_to_rest():
+                self._check_outcome()
+            return
         for part in (self._repair_long_before, Changes(self).run, self._lose_majority, self._recover):
             if not self.failures:
                 part()

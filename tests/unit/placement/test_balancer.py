@@ -1,11 +1,14 @@
 """The next steps toward a planned placement: their order, and what they wait for."""
 
+from collections import Counter
 from collections.abc import Mapping
+from random import Random
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
-from kvstore.placement import Member, Placement
+from kvstore.placement import Member, Placement, ShardMap, plan_placement
 from kvstore.placement.balancer import (
     BalancerSteps,
     Observation,
@@ -203,3 +206,39 @@ def test_repairs_go_before_moves_for_balance_and_are_not_held() -> None:
     assert steps(seen, plan, moves_max=1).desired == {S1: plan[S1]}
     held = next_steps(seen, plan, replication=3, moves_max=4, held=(S0, S1))
     assert (held.desired, held.to_come) == ({S1: plan[S1]}, 1)
+
+
+def test_a_node_with_a_full_disk_gets_no_replica_for_balance() -> None:
+    members = tuple(Member(NodeId(f"n{number}"), f"h{number}") for number in range(1, 5))
+    placed = plan_placement(ShardMap(8), members[:3], replication=3, virtual_nodes=16)
+    plan = plan_placement(ShardMap(8), members, replication=3, virtual_nodes=16, current=placed)
+    groups = {shard: ObservedShard(nodes[0], nodes, (), frozenset(nodes)) for shard, nodes in placed.items()}
+    observed = Observation(members, frozenset(), placed, groups, frozenset({NodeId("n4")}))
+    found = next_steps(observed, plan, replication=3, moves_max=4)
+    assert not found.desired
+    assert "whose disk is nearly full" in found.waiting[0]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_two_joins_and_an_absent_founder_end_within_the_tolerance_of_the_plan(seed: int) -> None:
+    """A share is 5.4 of 27 replicas. Without those of the meta shard, that may be 4, 4, 5, 5 and 6."""
+    rng = Random(seed)
+    members = tuple(Member(NodeId(f"n{number}"), f"h{number}") for number in range(1, 6))
+    desired = plan_placement(ShardMap(8), members[:3], replication=3, virtual_nodes=16)
+    voters, joins_at, away_from = dict(desired), rng.randrange(6), rng.randrange(6)
+    for check in range(30):
+        silent = frozenset({NodeId("n1")} if away_from <= check < away_from + 4 else ())
+        groups = {
+            shard: ObservedShard(each[-1], each, (), frozenset(each) - silent)
+            for shard, each in voters.items()
+        }
+        observed = Observation(members[: 4 + (check >= joins_at)], silent, dict(desired), groups)
+        plan = plan_placement(
+            ShardMap(8), observed.members, replication=3, virtual_nodes=16, current=starting_map(observed)
+        )
+        found = next_steps(observed, plan, replication=3, moves_max=4)
+        voters |= {shard: nodes for shard, nodes in desired.items() if rng.random() < 0.6}
+        desired |= found.desired
+    assert found == BalancerSteps({}, 0, 0, ())
+    held = Counter(node for nodes in voters.values() for node in nodes)
+    assert {held[member.node] for member in members} <= {5, 6, 7}

@@ -1,0 +1,57 @@
+"""`kvctl cluster reclaim`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.cluster.responses import as_object
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.client import api_calls, codec
+
+RECLAIM_S = 300.0
+"""Default of --timeout. Every node may have to rewrite all of its files."""
+ROUTE = "/v1/cluster/reclaim"
+
+
+@click.command(cls=Command)
+@click.option("--keep-history", is_flag=True, help="Delete only the history that has ended.")
+@pass_settings
+def reclaim(settings: Settings, keep_history: bool) -> None:
+    """Free the disk space of deleted and overwritten keys now, and show how much each node has freed.
+
+    This deletes the history: reads at earlier revisions, and watches that resume from them, get `compacted`.
+    Present keys and running backups are not affected. The command fails if a node or a shard could not do its
+    part, or if a disk is still full.
+
+    \b
+    Examples:
+      kvctl del --prefix logs/ --yes && kvctl cluster reclaim
+      kvctl cluster reclaim --keep-history
+    """
+    target = codec.query(ROUTE, keep_history=1 if keep_history else None)
+    with closing(settings.driver(RECLAIM_S, is_long=True)) as driver:
+        found = as_object(driver.call(api_calls.fetch("POST", target), None), ROUTE)
+    nodes = found["nodes"]
+    if settings.form() == "table":
+        sizes = ("freed_bytes", "used_bytes", "free_bytes")
+        rows = ([each["node"], *(_megabytes(each[name]) for name in sizes)] for each in nodes)
+        output.table(["NODE", "FREED", "USED", "FREE"], rows)
+        settings.hint(f"freed {_megabytes(found['freed_bytes'])}")
+    else:
+        settings.show(found)
+    problems = [f"{each['node']}: {each['problem']}" for each in nodes if each["problem"]]
+    problems += [f"shard {each['shard']} keeps its history: {each['reason']}" for each in found["kept"][:3]]
+    if problems:
+        raise Failure("; ".join(problems), exit_codes.CHECK_FAILED, "see `kvctl doctor`, then run this again")
+    if full := [each["node"] for each in nodes if each["full"]]:
+        step = "delete more keys and run this again, or enlarge the disk"
+        raise Failure(f"the disk of {', '.join(full)} is still nearly full", exit_codes.CHECK_FAILED, step)
+
+
+def _megabytes(byte_count: int | None) -> str | None:
+    return None if byte_count is None else f"{byte_count / 1e6:,.1f} MB"

@@ -1,0 +1,81 @@
+"""Tracks which nodes have a nearly full disk, and keeps the leaderships away from them.
+
+A full node goes on following, so it still counts for a majority. But its disk may run out at any moment. That
+stops a leader's shard, and costs a follower's nothing. Below feature level 3 nodes do not hear of other
+disks, so a full node keeps its leaderships and refuses the writes that add data.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
+from kvstore.runtime.protocols import Lane
+from kvstore.types import NodeId, ReplicaId, node_of
+from kvstore.wire.peer import DiskNearlyFull
+
+log = logging.getLogger(__name__)
+
+NOTICE_S: Final = 2.5
+"""A node counts as full for this long after its latest notice."""
+LAG_ENTRIES_MAX: Final = 64
+"""Writes wait while a successor catches up, so it must be nearly up to date."""
+
+
+class FullNodes:
+    def __init__(self, host: Host, router: Router) -> None:
+        self._host = host
+        self._router = router
+        self._heard_at: dict[NodeId, float] = {}
+        host.register({DiskNearlyFull: self._on_notice})
+
+    def on_measured(self, is_full: bool) -> None:
+        """Called about once a second with the state of this node's disk."""
+        host = self._host
+        self._router.set_read_only(is_full)
+        if not host.features.may_reclaim:
+            return
+        self._update()
+        for replica in host.replicas.values():
+            replica.core.is_reluctant = is_full and self.shuns(
+                host.me, map(node_of, replica.core.configuration.voters)
+            )
+            if replica.core.is_reluctant and replica.led_term is not None:
+                self._hand_over(replica)
+        if is_full:
+            for node in host.peers:
+                host.post(node, Lane.CONTROL, DiskNearlyFull())
+
+    def shuns(self, node: NodeId, voters: Iterable[NodeId]) -> bool:
+        """Whether `node` would at once give up the leadership of a shard with voters on these nodes."""
+        full = [each in self._host.full_nodes for each in voters]
+        return node in self._host.full_nodes and 2 * sum(full) < len(full)
+
+    def _on_notice(self, node: NodeId, _notice: DiskNearlyFull) -> None:
+        self._heard_at[node] = self._host.runtime.now()
+        self._update()
+
+    def _update(self) -> None:
+        host, since = self._host, self._host.runtime.now() - NOTICE_S
+        self._heard_at = {node: at for node, at in self._heard_at.items() if at > since}
+        host.full_nodes = frozenset((*self._heard_at, *([host.me] if self._router.is_read_only else [])))
+
+    def _hand_over(self, replica: Replica) -> None:
+        core = replica.core
+
+        def is_able(voter: ReplicaId) -> bool:
+            node = node_of(voter)
+            is_near = core.progress[voter].match + LAG_ENTRIES_MAX >= core.commit
+            return is_near and node not in self._host.full_nodes and self._router.is_connected(node)
+
+        able = list(filter(is_able, core.configuration.voters))
+        if able and core.transfer_target is None:
+            # The shard spreads the leaderships over the others, and the time gives a failed try another one.
+            successor = able[(replica.shard + int(self._host.runtime.now())) % len(able)]
+            log.info("shard=%d leadership is transferred to %s: this disk is full", replica.shard, successor)
+            self._host.mark_dirty(replica)
+            core.transfer_leadership(successor)

@@ -1,0 +1,83 @@
+"""Has the shards that this node leads delete the history and the sessions that have ended.
+
+Every entry does some of that work, so this matters when the writes stop, as they do on a full disk.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.errors import Fatal, KvError
+from kvstore.node.replication.calls import Answer, Call
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.runtime.promises import Promise, sleep, spawn
+from kvstore.store import commands
+from kvstore.store.kv.ops import CompactHistory
+from kvstore.types import META_SHARD
+
+LOOK_S_MIN: Final = 1.0
+LOOK_S_MAX: Final = 60.0
+REST_S: Final = 0.02
+"""The pause after each slice, in which other writes have the shard to themselves."""
+WRITE_S: Final = 5.0
+
+
+def look_s_of(history_ms: int) -> float:
+    """The time between two looks for space to free: a tenth of the history's length, within bounds."""
+    return min(max(LOOK_S_MIN, history_ms / 10_000), LOOK_S_MAX)
+
+
+class Overdue:
+    """Looks every `look_s`, so that one entry cleans up after many writes, and at once if a disk is full."""
+
+    def __init__(self, host: Host, look_s: float) -> None:
+        self._host = host
+        self._look_s = look_s
+        self._looked_at = host.runtime.now()
+        self._is_busy = False
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        host = self._host
+        waited_s = host.runtime.now() - self._looked_at
+        is_due = waited_s >= (LOOK_S_MIN if host.full_nodes else self._look_s)
+        if is_due and not self._is_busy and host.features.may_reclaim:
+            self._is_busy = True
+            spawn(self._look()).on_done(self._looked)
+
+    def _looked(self, done: Promise[None]) -> None:
+        self._is_busy, self._looked_at = False, self._host.runtime.now()
+        done.result()
+
+    async def _look(self) -> None:
+        runtime = self._host.runtime
+        for replica in list(self._host.replicas.values()):
+            # A fixed time, so that a shard in which ever more ends does not keep the others waiting.
+            clock_ms = replica.stamp_ms(runtime.now())
+            while self._has_overdue(replica, clock_ms):
+                try:
+                    await self._compact(replica)
+                except KvError:
+                    break
+                await sleep(runtime, REST_S)
+
+    def _has_overdue(self, replica: Replica, clock_ms: int) -> bool:
+        host = self._host
+        if replica.led_term is None or replica.shard == META_SHARD:
+            return False
+        if host.is_stopped or host.replicas.get(replica.shard) is not replica:
+            return False
+        try:
+            return replica.machine.has_overdue(clock_ms)
+        except Fatal as error:
+            replica.read_failed(error)
+            host.mark_dirty(replica)
+            return False
+
+    def _compact(self, replica: Replica) -> Promise[Answer]:
+        promise: Promise[Answer] = Promise()
+        command, deadline = commands.encode(None, [CompactHistory(0)]), self._host.runtime.now() + WRITE_S
+        # `is_forwarded` keeps the call from being forwarded to a new leader.
+        self._host.propose(replica, Call(replica.shard, command, deadline, promise.settle, is_forwarded=True))
+        return promise

@@ -1,0 +1,197 @@
+"""Frees disk space on all nodes at an operator's request: `kvctl cluster reclaim`.
+
+The node that got the request has every shard delete its history, and then asks every node to rewrite its
+tablets and to shorten its log. A node finishes that work even if the operator has left.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from kvstore.errors import Fatal, KvError, ShardSealed, Unsupported
+from kvstore.files import Files, join
+from kvstore.node.disk.maintenance import Maintenance
+from kvstore.node.disk.rewrites import Rewrites
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import Promise, sleep, spawn
+from kvstore.store import commands
+from kvstore.store.kv.ops import CompactHistory, CompactResult
+from kvstore.store.results import require_ok
+from kvstore.types import NodeId, ShardId
+from kvstore.wal import Wal
+from kvstore.wire.peer import ReclaimReply, ReclaimRequest
+
+WATCHES_S: Final = 1.0
+"""Watches get this long to read the changes that are about to be deleted."""
+WAIT_S: Final = 5.0
+"""The longest wait for one slice of a shard's history, for a node's size, and for a follower to catch up."""
+ANSWER_S: Final = 0.5
+"""The time before the caller's deadline at which it gets what is known by then."""
+POLL_S: Final = 0.05
+ASK_AGAIN_POLLS: Final = 20
+RUNS_MAX: Final = 16
+
+Compacted = tuple[tuple[ShardId, int], ...]
+
+
+class Reclaimed(NamedTuple):
+    before: dict[NodeId, ReclaimReply]
+    after: dict[NodeId, ReclaimReply]
+    """Lacks the nodes that are down or have not finished in time."""
+    kept: dict[ShardId, str]
+    """The shards that have kept history, and why."""
+
+
+class Reclaim:
+    def __init__(
+        self,
+        host: Host,
+        router: Router,
+        maintenance: Maintenance,
+        rewrites: Rewrites,
+        wal: Wal,
+        files: Files,
+        data: str,
+    ) -> None:
+        self._host = host
+        self._runtime = host.runtime
+        self._router = router
+        self._maintenance = maintenance
+        self._rewrites = rewrites
+        self._wal = wal
+        self._files = files
+        self._data = data
+        self._replies: dict[int, dict[NodeId, ReclaimReply]] = {}
+        self._runs: dict[int, Promise[ReclaimReply]] = {}
+        """This node's work for the latest requests, by their ids."""
+        host.register({ReclaimRequest: self._on_request, ReclaimReply: self._on_reply})
+
+    # ---- the whole cluster -----------------------------------------------------------------------
+
+    async def run(self, deadline: float, *, keeps_history: bool) -> Reclaimed:
+        """With `keeps_history`, only the history that has ended is deleted.
+
+        Raises: Unsupported below feature level 3."""
+        if not self._host.features.may_reclaim:
+            raise Unsupported(
+                "reclaiming needs feature level 3: once all nodes are upgraded, run `kvctl cluster upgrade`"
+            )
+        deadline -= ANSWER_S
+        before = await self._ask_all(None, min(deadline, self._runtime.now() + WAIT_S))
+        kept: dict[ShardId, str] = {}
+
+        async def compact(shard: ShardId, _: object) -> int:
+            try:
+                result = await self._compact(shard, deadline, keeps_history)
+            except ShardSealed:
+                raise
+            except KvError as error:
+                kept[shard] = error.detail or error.title
+                return 0
+            if result.is_pinned:
+                kept[shard] = "a backup is reading it"
+            return result.compacted
+
+        compacted = await ask_shards(self._router, self._router.shards(), compact)
+        return Reclaimed(before, await self._ask_all(tuple(compacted.items()), deadline), kept)
+
+    async def _compact(self, shard: ShardId, deadline: float, keeps_history: bool) -> CompactResult:
+        async def one_slice(through: int) -> CompactResult:
+            command, until = commands.encode(None, [CompactHistory(through)]), self._runtime.now() + WAIT_S
+            answer = await self._router.write(shard, command, True, min(until, deadline))
+            return CompactResult(*require_ok(answer.result.results[0]))
+
+        result, through = await one_slice(0), 0
+        if not keeps_history:
+            through = result.revision
+            await sleep(self._runtime, WATCHES_S)
+            result = await one_slice(through)
+        while result.has_more:
+            result = await one_slice(through)
+        return result
+
+    async def _ask_all(self, compacted: Compacted | None, deadline: float) -> dict[NodeId, ReclaimReply]:
+        host = self._host
+        request = ReclaimRequest(self._runtime.rng.getrandbits(63), compacted)
+        replies = self._replies[request.id] = {}
+        polls = 0
+        while True:
+            waited = [n for n in (host.me, *host.peers) if n not in replies and self._router.is_connected(n)]
+            if polls % ASK_AGAIN_POLLS == 0:
+                for node in waited:
+                    host.send_control(node, request)
+            if not waited or self._runtime.now() >= deadline:
+                return self._replies.pop(request.id)
+            polls += 1
+            await sleep(self._runtime, POLL_S)
+
+    def _on_reply(self, node: NodeId, reply: ReclaimReply) -> None:
+        if reply.id in self._replies:
+            self._replies[reply.id][node] = reply
+
+    # ---- this node -------------------------------------------------------------------------------
+
+    def _on_request(self, node: NodeId, request: ReclaimRequest) -> None:
+        def answer(run: Promise[ReclaimReply]) -> None:
+            self._host.send_control(node, run.result())
+
+        run = self._runs.get(request.id)
+        if run is not None:
+            if run.is_done:
+                answer(run)
+            return
+        if len(self._runs) >= RUNS_MAX:
+            # If all are still running, the sender asks again.
+            oldest = next((number for number, each in self._runs.items() if each.is_done), None)
+            if oldest is None:
+                return
+            del self._runs[oldest]
+        run = self._runs[request.id] = spawn(self._work(request))
+        run.on_done(answer)
+
+    async def _work(self, request: ReclaimRequest) -> ReclaimReply:
+        error = "" if request.compacted is None else await self._free(request.compacted)
+        used: Promise[int] = Promise()
+        self._runtime.in_thread(self._used_bytes, used.settle, lane="files")
+        free = await self._maintenance.measure()
+        return ReclaimReply(request.id, await used, free or 0, self._maintenance.is_full, error[:1000])
+
+    async def _free(self, compacted: Compacted) -> str:
+        """Return the first thing that went wrong, or ""."""
+        host, until = self._host, self._runtime.now() + WAIT_S
+
+        def behind() -> list[ShardId]:
+            hosted = ((shard, host.replicas.get(shard), revision) for shard, revision in compacted)
+            return [shard for shard, each, revision in hosted if each and each.machine.compacted < revision]
+
+        while behind() and self._runtime.now() < until:
+            await sleep(self._runtime, POLL_S)
+        errors = [f"its replica of shard {shard} is behind its leader" for shard in behind()]
+        errors += [await self._rewrites.rewrite(replica) for replica in list(host.replicas.values())]
+        try:
+            await self._maintenance.shrink_log()
+            await self._maintenance.measure()
+            # A full disk may have no room for another segment, without which no delete could be logged.
+            if not self._maintenance.is_full:
+                dropped: Promise[None] = Promise()
+                host.log.run(self._wal.drop_spare, dropped.settle)
+                await dropped
+        except Fatal as error:
+            host.fail(error)
+        return next(filter(None, errors), "")
+
+    def _used_bytes(self) -> int:
+        files, tablets, count = self._files, join(self._data, "tablets"), 0
+        directories = [join(self._data, "wal")]
+        # Files come and go meanwhile.
+        with suppress(OSError):
+            directories += [join(tablets, name) for name in files.list(tablets)]
+        for directory in directories:
+            with suppress(OSError):
+                for name in files.list(directory):
+                    with suppress(OSError):
+                        count += files.byte_count(join(directory, name))
+        return count

@@ -1,0 +1,137 @@
+"""Rewrites the files of tablets, so that deleted records give their disk space back.
+
+A tablet is the database of one replica. The storage engine rewrites its files as new writes push them down,
+which is too late for a tablet that has become quiet, and for a disk that is full.
+
+A delete first takes space, because it copies the value into the history. So on a full disk deletes wait
+whenever they have used a quarter of what was free, until a rewrite has dropped the first copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
+
+from kvstore.errors import DiskFailed, DiskFull, Fatal
+from kvstore.node.disk.maintenance import MIB, Maintenance
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import Promise, spawn
+from kvstore.store.machine import Machine
+
+DELETED_SHARE_MIN: Final = 0.25
+TABLET_BYTES_MIN: Final = MIB
+"""While the disk has room, only tablets of this size and with this share of deletions are rewritten."""
+REST_S_MIN: Final = 1.0
+REST_TIMES: Final = 4
+"""On a full disk, a pass over the tablets is followed by a rest this many times as long."""
+GROWTH_SHARE: Final = 0.25
+
+T = TypeVar("T")
+
+
+class _State(NamedTuple):
+    """Deleting keys or history changes at least one of these."""
+
+    revision: int
+    compacted: int
+
+    @classmethod
+    def of(cls, machine: Machine) -> _State:
+        return cls(machine.revision, machine.compacted)
+
+
+class Rewrites:
+    def __init__(self, host: Host, router: Router, maintenance: Maintenance, look_s: float) -> None:
+        self._host = host
+        self._router = router
+        self._maintenance = maintenance
+        self._look_s = look_s
+        self._seen: WeakKeyDictionary[Machine, _State] = WeakKeyDictionary()
+        """The state of each tablet at the latest look."""
+        self._rewritten: WeakKeyDictionary[Machine, _State] = WeakKeyDictionary()
+        self._ended_at = host.runtime.now()
+        self._rest_s = REST_S_MIN
+        self._is_busy = False
+        self._bytes_max: int | None = None
+        """While the disk is full: the size of the tablets at which deletes begin to wait."""
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        router = self._router
+        if not router.is_read_only:
+            self._bytes_max, router.holds_deletes = None, False
+        elif self._bytes_max is None:
+            self._bytes_max = self._byte_count() + int(GROWTH_SHARE * (self._maintenance.free_bytes or 0))
+        elif self._byte_count() > self._bytes_max and self._host.features.may_reclaim:
+            router.holds_deletes = True
+        wait_s = self._rest_s if router.is_read_only else self._look_s
+        now = self._host.runtime.now()
+        if not self._is_busy and (router.holds_deletes or now - self._ended_at >= wait_s):
+            self._is_busy = True
+            spawn(self._pass(is_held=router.holds_deletes)).on_done(partial(self._passed, now))
+
+    def _passed(self, began_at: float, done: Promise[None]) -> None:
+        self._is_busy, self._ended_at = False, self._host.runtime.now()
+        self._rest_s = max(REST_S_MIN, REST_TIMES * (self._ended_at - began_at))
+        done.result()
+
+    async def _pass(self, *, is_held: bool) -> None:
+        for replica in list(self._host.replicas.values()):
+            if self._is_due(replica):
+                await self.rewrite(replica)
+        if is_held:
+            await self._maintenance.measure()
+            self._bytes_max, self._router.holds_deletes = None, False
+
+    def _byte_count(self) -> int:
+        """Unlike the free space, this leaves out the files that a rewrite has not finished."""
+        return sum(replica.machine.byte_count() for replica in self._host.replicas.values())
+
+    def _is_due(self, replica: Replica) -> bool:
+        machine = replica.machine
+        state = _State.of(machine)
+        seen, self._seen[machine] = self._seen.get(machine), state
+        if state == self._rewritten.get(machine) or not self._is_open(replica, machine):
+            return False
+        if self._router.is_read_only:
+            return True
+        if state != seen or machine.byte_count() < TABLET_BYTES_MIN:
+            return False
+        if replica.unflushed_bytes:
+            # Only deletions that are in the files count, at the next look.
+            self._maintenance.flush(replica)
+            return False
+        return machine.engine.deleted_share() >= DELETED_SHARE_MIN
+
+    async def rewrite(self, replica: Replica) -> str:
+        """Flush and rewrite the replica's tablet. Return what went wrong, or ""."""
+        machine = replica.machine
+        state, start = _State.of(machine), b""
+        try:
+            if self._is_open(replica, machine):
+                await self._in_thread(machine.flush())
+            # In pieces, because the flushes of all tablets wait in the same thread. So does closing one.
+            while self._is_open(replica, machine):
+                following = await self._in_thread(partial(machine.engine.rewrite, start))
+                if following is None:
+                    break
+                start = following
+        except (DiskFull, Fatal) as error:
+            replica.hindered("cannot rewrite its files", error)
+            if isinstance(error, DiskFailed):
+                self._host.fail(error)
+            return str(error)
+        self._rewritten[machine] = state
+        return ""
+
+    def _is_open(self, replica: Replica, machine: Machine) -> bool:
+        return self._router.hosts(replica) and replica.machine is machine
+
+    def _in_thread(self, work: Callable[[], T]) -> Promise[T]:
+        promise: Promise[T] = Promise()
+        self._host.runtime.in_thread(work, promise.settle, lane="store")
+        return promise
