@@ -11,7 +11,7 @@ from chaos.faults.containers import COMPOSE_NEMESES, Isolate, can_isolate
 from chaos.faults.disks import can_mount
 from chaos.faults.growth import Grow, Split
 from chaos.faults.injection import can_inject
-from chaos.faults.machine import MACHINE_NEMESES, ClockJump, Power, PoweredCluster
+from chaos.faults.machine import MACHINE_NEMESES, ClockJump, FullDisk, Power, PoweredCluster
 from chaos.faults.members import Resize
 from chaos.faults.nemesis import Nemesis
 from chaos.faults.network import NETWORK_NEMESES
@@ -29,8 +29,9 @@ features. compose: the containers of docker-compose.yml."""
 NETWORKS = {"hosts": "chaos.targets.bridge", "netns": "chaos.targets.switch"}
 
 _BY_STRACE = ("slow-disk", "fail-disk")
+_ON_OWN_DISKS = (Power.kind, FullDisk.kind)
 _EVERYWHERE: dict[str, Callable[[Cluster, random.Random], Nemesis]] = {**NEMESES, Split.kind: Split}
-_NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, ClockJump.kind)
+_NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.kind)
 """These change the same numbers, or prepare only the nodes that exist at the start."""
 _JOINING: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {Resize.kind: Resize, Grow.kind: Grow}
 
@@ -60,7 +61,7 @@ class Target:
         if mutant and isinstance(self.cluster, LocalCluster):
             plant(self.cluster, mutant)
         self._disks: PoweredCluster | None = None
-        if Power.kind in names:
+        if {*_ON_OWN_DISKS} & {*names}:
             assert isinstance(self.cluster, LocalCluster), "containers have no disks of ours"
             self._disks = PoweredCluster(self.cluster)
         self._clocks: FakedClocks | None = None
@@ -86,9 +87,11 @@ class Target:
                 made.append(MACHINE_NEMESES[name](self.cluster, rng))
             else:
                 made.append(_EVERYWHERE[name](self.cluster, rng))
-            if isinstance(made[-1], Power):
+            if isinstance(made[-1], Power | FullDisk):
                 assert self._disks is not None, "the target was made for other nemeses"
                 made[-1].disks = self._disks
+            if isinstance(made[-1], FullDisk):
+                made[-1].is_alone = len(names) == 1
             if isinstance(made[-1], ClockJump):
                 assert self._clocks is not None, "the target was made for other nemeses"
                 made[-1].clocks = self._clocks
@@ -146,7 +149,7 @@ def missing_for(names: Sequence[str], target: str) -> str | None:
             return f"{name} {missing}"
         if name == ClockJump.kind and (missing := can_fake_clocks()):
             return f"{name} {missing}"
-        if name == Power.kind and (missing := can_mount()):
+        if name in _ON_OWN_DISKS and (missing := can_mount()):
             return f"{name} {missing}"
     return None
 

@@ -19,6 +19,9 @@ _SHUTDOWN = (2 << 30) | (4 << 16) | (ord("X") << 8) | 125
 
 _WITHOUT_LOG_FLUSH = 2
 
+_FILLER = "filler"
+_FILL_STEP_BYTES = 64 << 20
+
 RELEASE_S = 3.0
 """How long to wait for an image that is still in use."""
 
@@ -58,6 +61,18 @@ class LoopDisk:
 
     def sync(self) -> None:
         _run("sync", "-f", str(self.path))
+
+    def fill(self, left_bytes: int) -> int:
+        """Take all free space but `left_bytes`, until `empty`. Returns the bytes that are free now."""
+        with (self.path / _FILLER).open("ab") as filler, contextlib.suppress(OSError):
+            # A node may take some of the space meanwhile. The disk is then full sooner.
+            while (surplus := shutil.disk_usage(self.path).free - left_bytes) > 0:
+                size = os.fstat(filler.fileno()).st_size
+                os.posix_fallocate(filler.fileno(), size, min(surplus, _FILL_STEP_BYTES))
+        return shutil.disk_usage(self.path).free
+
+    def empty(self) -> None:
+        (self.path / _FILLER).unlink(missing_ok=True)
 
     def cut_power(self) -> None:
         """Drop all unsynced data. From now on, writes fail."""

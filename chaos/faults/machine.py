@@ -1,4 +1,4 @@
-"""Faults of a node's machine: slow and failing disks, power loss, and clock changes.
+"""Faults of a node's machine: slow, full and failing disks, power loss, and clock changes.
 
 They need root. Disks are tampered with by strace (`injection.py`) or are separate loop devices (`disks.py`).
 A time namespace shifts the monotonic clock of a restarted node; wall clocks jump while the node runs
@@ -20,6 +20,8 @@ from chaos.targets.cluster import TargetError
 from chaos.targets.local import LocalCluster
 
 DISK_BYTES = 2 << 30
+LEFT_BYTES = 200 << 20
+"""Below the default of `storage.free_bytes_min`."""
 EXIT_S = 20.0
 
 
@@ -105,7 +107,7 @@ class FailDisk(Nemesis):
 
 
 class PoweredCluster:
-    """Gives each node of a cluster a disk of its own, whose power can be cut."""
+    """Gives each node of a cluster a disk of its own, which can be filled, or lose its power."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.of = {name: LoopDisk(cluster.directory / "disks" / name, DISK_BYTES) for name in cluster.names}
@@ -139,6 +141,42 @@ class Power(Nemesis):
         for name in fault.nodes:
             if not self.cluster.is_running(name):
                 self.cluster.start(name)
+        fault.ended = now_s
+
+
+class FullDisk(Nemesis):
+    """Another file fills the disk of one node, or of all: nearly, or to the last byte."""
+
+    kind = "full-disk"
+    disks: PoweredCluster
+    is_alone = False
+
+    def begin(self, now_s: float) -> Fault | None:
+        name = self._leader()
+        if name is None:
+            return None
+        names = self.cluster.names if self.rng.random() < 0.25 else [name]
+        # A node cannot start on a disk with nothing left, so that is for runs in which none is restarted.
+        left_bytes = self.rng.choice([0, LEFT_BYTES]) if self.is_alone else LEFT_BYTES
+        fault = self._fault(now_s, *names)
+        free = max(self.disks.of[each].fill(left_bytes) for each in names)
+        fault.proof = f"with {free >> 20} MiB free"
+        return fault
+
+    def has_taken_effect(self, fault: Fault) -> bool:
+        fault.effects = max(fault.effects, sum(map(self._says_full, fault.nodes)))
+        return fault.effects > 0
+
+    def _says_full(self, name: str) -> bool:
+        try:
+            return not self.cluster.is_paused(name) and self.cluster.metrics(name)["kv_disk_full"] > 0
+        except OSError:
+            return False
+
+    def end(self, fault: Fault, now_s: float) -> None:
+        for name in fault.nodes:
+            self.disks.of[name].empty()
+        fault.proof = f"{fault.effects} nodes reported a full disk {fault.proof}"
         fault.ended = now_s
 
 
@@ -199,5 +237,5 @@ def _is_dead(directory: Path) -> bool:
 
 
 MACHINE_NEMESES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
-    kind.kind: kind for kind in (SlowDisk, FailDisk, Power, Clock, ClockJump)
+    kind.kind: kind for kind in (SlowDisk, FailDisk, FullDisk, Power, Clock, ClockJump)
 }
