@@ -60,6 +60,11 @@ GROUPS = {
     ),
     "Watches, leases and locks": (
         ("keys that one watch lists", "service.watch:KEYS_MAX", TOO_LARGE),
+        (
+            "one revision with its `prev` values, if a node without the shard reads it below feature level 3",
+            "store.kv.changes:WHOLE_BYTES_MAX",
+            "the watch stands still until the level is raised",
+        ),
         ("the wait of a long poll", "service.kv:WAIT_MS_MAX", INVALID),
         ("leases in a page of their list", "service.leases:PAGE_ITEMS_MAX", INVALID),
         ("the time to live of a lock", "store.locks.ops:TTL_MS_MIN store.locks.ops:TTL_MS_MAX", INVALID),
@@ -171,6 +176,11 @@ GROUPS = {
             "and in a read, they count in the row above",
             "store.etcd.evaluation:VISITED_BYTES_MAX",
             "an error",
+        ),
+        (
+            "`prev_kv` values of one revision in a watch",
+            "node.watch.tail:PREV_BYTES_MAX",
+            "further events have none",
         ),
         ("history if no client compacts, in revisions", "etcd.history_revisions", "it is compacted"),
         ("history if no client compacts, in time", "etcd.history_minutes", "it is compacted"),

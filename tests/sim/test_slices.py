@@ -9,11 +9,16 @@ import pytest
 
 from kvstore.node.replication.host import APPLY_S
 from kvstore.node.replication.replica import COPYING_COMMANDS_MAX, ReplicaLimits
+from kvstore.node.watch import tail
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.methods import METHODS
 from kvstore.store import commands
+from kvstore.store.kv import changes
 from kvstore.store.txn.ops import Get, Txn
 from tests.sim.bank import JSON, OPENING, Bank, put
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.slices import slices
+from tests.support.etcd_calls import LocalCall
 
 KEYS = [f"{{tag}}{number}" for number in range(6)]
 PAUSE_S = 0.05
@@ -149,3 +154,39 @@ def test_an_entry_has_few_commands_that_copy_stored_values(via) -> None:
         commands.delete_range(b"a", b"b"),
     ):
         assert most_in_an_entry(op) == COPYING_COMMANDS_MAX
+
+
+@pytest.mark.parametrize("has_replica", [True, False])
+def test_watches_read_a_revision_with_large_replaced_values_in_parts(monkeypatch, has_replica) -> None:
+    """The revision has 60 KB and a page 20 KB. etcd's clients still get it in one message."""
+    script = Script(replication=1)
+    script.start()
+    script.run(1.5)
+    name = next(each for each in (N1, N2, N3) if (each == script.leader()) == has_replica)
+    port, value = EtcdPort(script.process(name).api.service), bytes(10_000)
+
+    def call(method, **fields):
+        sent = LocalCall(port, method, METHODS[method].request(**fields))
+        script.run_until(lambda: sent.is_ended, 6.0, "the call is answered")
+        return sent.result()
+
+    def watch(**fields):
+        stream = LocalCall(port, "Watch")
+        stream.write(create_request={"key": b"0", "prev_kv": True, **fields})
+        script.run(0.5)
+        assert stream.messages.pop(0).created
+        return stream
+
+    for number in range(6):
+        call("Put", key=b"%d" % number, value=value)
+    monkeypatch.setattr(changes, "BYTES_MAX", 20_000)
+    monkeypatch.setattr(changes, "WHOLE_BYTES_MAX", 30_000)
+    monkeypatch.setattr(tail, "PREV_BYTES_MAX", 40_000)
+    first, everything = watch(range_end=b"1"), watch(range_end=b"9")
+    revision = call("DeleteRange", key=b"0", range_end=b"9").header.revision
+    script.run(0.5)
+    for stream in (everything, watch(range_end=b"9", start_revision=revision)):
+        [message] = stream.read()
+        assert [event.kv.key for event in message.events] == [b"%d" % number for number in range(6)]
+        assert [event.prev_kv.value for event in message.events] == [value] * 4 + [b""] * 2
+    assert [len(message.events) for message in first.read()] == [1]

@@ -109,6 +109,10 @@ class InstantRouter:
     def leads_paused_shard(self) -> bool:
         return False
 
+    @property
+    def level(self) -> int:
+        return SUPPORTED
+
     def may_ask(self, query: str) -> bool:
         return True
 

@@ -278,6 +278,11 @@ class Router:
             for replica in self._host.replicas.values()
         )
 
+    @property
+    def level(self) -> int:
+        """The cluster's feature level, as far as this node knows."""
+        return self._host.features.level
+
     def may_ask(self, query: str) -> bool:
         """Whether the cluster's feature level allows the query of this name."""
         return query not in self._host.features.queries

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import Compacted
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.interests import Interests
-from kvstore.node.watch.positions import At, before, revision_of
+from kvstore.node.watch.positions import At, before, ordinal_of, revision_of
 from kvstore.node.watch.source import Arrived, ChangeSource
 from kvstore.node.watch.watcher import Subscription
 from kvstore.store.kv.ops import Item
@@ -36,7 +36,8 @@ cancels such a poll, and the other node keeps a cancelled poll until its time is
 
 
 class LogCursor:
-    """A position in the change log, always between two revisions, with the subscriptions that follow it."""
+    """A position in the change log, with the subscriptions that follow it. It is between two revisions,
+    except while a large one is read in parts."""
 
     __slots__ = ("asked", "at", "interests", "is_live")
 
@@ -149,7 +150,8 @@ class Feed:
     def _read(self, cursor: LogCursor, arrived: Arrived, *, wait: bool) -> None:
         cursor.asked = cursor.options()
         skip = not self._ahead and self._watches.runtime.now() >= self._hurried_at + SETTLED_S
-        self._source.read(revision_of(cursor.at), cursor.asked, arrived, wait=wait, skip=skip)
+        revision, ordinal = revision_of(cursor.at), ordinal_of(cursor.at)
+        self._source.read(revision, cursor.asked, arrived, wait=wait, skip=skip, ordinal=ordinal)
 
     def _live_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
         live = self.live
@@ -167,11 +169,11 @@ class Feed:
     def _advance_live(self, page: ChangePage) -> None:
         live = self.live
         self._deliver(live, page.rows)
-        live.at = before(page.next_revision)
+        live.at = before(page.next_revision, page.next_ordinal)
         for subscription in [subscription for subscription in self._ahead if subscription.at <= live.at]:
             del self._ahead[subscription]
             subscription.become_live()
-        self._watches.flush()
+        self._watches.end_page()
 
     def _failed(self, cursor: LogCursor, error: BaseException) -> None:
         if isinstance(error, Compacted):
@@ -200,7 +202,7 @@ class Feed:
         if replay is None:
             if not self._behind:
                 return
-            start = before(revision_of(min(subscription.at for subscription in self._behind)))
+            start = min(subscription.at for subscription in self._behind)
             replay = self.replay = LogCursor(start, is_live=False)
             waiting, self._behind = self._behind, {}
             for subscription in waiting:
@@ -222,8 +224,8 @@ class Feed:
         if asked == replay.options():
             page = ChangePage(*answer)
             self._deliver(replay, page.rows)
-            replay.at = before(page.next_revision)
-            self._watches.flush()
+            replay.at = before(page.next_revision, page.next_ordinal)
+            self._watches.end_page()
         if replay.at >= self.live.at or not replay.interests:
             self._end_replay(replay)
         if self.replay is not None or self._behind:

@@ -54,6 +54,8 @@ class Watches:
         self.watchers: dict[Watcher, None] = {}
         self.tails: dict[Tail, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
+        self.holding: dict[Tail, None] = {}
+        """The tails that have a part of a revision, and wait for the next page."""
         self.touched: dict[Watcher | Tail, None] = {}
         """Watches with events that have not been written to their stream yet."""
         self.event_count = 0
@@ -226,6 +228,13 @@ class Watches:
         return self._feed(shard, parent.revision, parent.heard_at)
 
     # ---- delivery --------------------------------------------------------------------------------
+
+    def end_page(self) -> None:
+        """Called when a feed has delivered a page of changes."""
+        if self.holding:
+            self.touched.update(self.holding)
+            self.holding = {}
+        self.flush()
 
     def flush(self) -> None:
         """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the others in later turns."""

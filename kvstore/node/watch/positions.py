@@ -48,6 +48,10 @@ def before(revision: int, ordinal: int = 0) -> At:
     return revision << ORDINAL_BITS | ordinal
 
 
+def ordinal_of(at: At) -> int:
+    return at & _ORDINAL_MAX
+
+
 def revision_of(at: At) -> int:
     """Return the revision of the change at `at`, which is the first revision not received completely."""
     return at >> ORDINAL_BITS

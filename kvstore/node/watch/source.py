@@ -15,6 +15,8 @@ FRESH_S: Final = 15.0
 """A source counts as stale after this long without hearing from the shard."""
 WAIT_S: Final = 5.0
 ANSWER_S: Final = 5.0
+ORDINAL_LEVEL: Final = 3
+"""From this feature level on, other nodes can send a large revision in parts."""
 
 Arrived = Callable[[list[Any] | None, BaseException | None], None]
 """Callback that receives a packed `ChangePage`, or None if there are no changes yet, or an error."""
@@ -50,13 +52,25 @@ class ChangeSource:
         return None if replica is None else replica.machine.revision
 
     def read(
-        self, revision: int, options: dict[str, Any], arrived: Arrived, *, wait: bool, skip: bool = False
+        self,
+        revision: int,
+        options: dict[str, Any],
+        arrived: Arrived,
+        *,
+        wait: bool,
+        skip: bool = False,
+        ordinal: int = 0,
     ) -> None:
         """Read a page of changes starting at `revision`. A local replica answers at once, with None if it has
         no such changes yet. A remote read answers later, and with `wait` it is a long poll. That ends
-        with any change, or with `skip` only with a change of a key that the options name."""
-        query = ["changes", revision, options]
+        with any change, or with `skip` only with a change of a key that the options name.
+
+        With `prev` or an `ordinal`, the page may end inside a revision. It leaves out the first `ordinal`
+        changes, unless it comes from another node below `ORDINAL_LEVEL`."""
         replica = self._router.local(self.shard)
+        if (ordinal or "prev" in options) and (replica is not None or self._router.level >= ORDINAL_LEVEL):
+            options = {**options, "ordinal": ordinal}
+        query = ["changes", revision, options]
         if replica is not None:
             # Remembered for the time after the replica has left this node.
             self._heard_at = max(replica.heard_at, self._heard_at)
@@ -67,7 +81,8 @@ class ChangeSource:
             return
         now = self._now()
         done = _unpacked(lambda answer, error: self._heard(answer, error, arrived))
-        if wait:
+        # A waiting read may be moved to a later revision, for which the ordinal would be wrong.
+        if wait and not ordinal:
             self._is_skipping = skip and "keys" in options and self._router.may_ask("wanted_changes")
             if self._is_skipping:
                 query[0] = "wanted_changes"

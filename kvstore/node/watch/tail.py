@@ -6,11 +6,13 @@ nothing for a slow reader: it leaves the feed, and later reads the same changes 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec.structs import replace
 
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.positions import At, before
+from kvstore.node.watch.positions import At, before, revision_of
 from kvstore.node.watch.watcher import Subscription
 
 if TYPE_CHECKING:
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
 
     from kvstore.node.watch.feed import Feed
     from kvstore.node.watch.hub import Watches
+
+PREV_BYTES_MAX: Final = 16 << 20
+"""A revision is handed over whole, so its changes lose their replaced versions beyond this size."""
 
 
 class Outlet(Protocol):
@@ -55,6 +60,8 @@ class Tail:
         self._outlet = outlet
         self._is_paused = False
         self._batch: list[Event] = []
+        self._prev_revision = self._prev_bytes = 0
+        """The size of the replaced values in the latest revision that had any."""
         self._subscription: Subscription
 
     def begin(self, revision: int, newest: int) -> None:
@@ -91,11 +98,21 @@ class Tail:
 
     def take(self, event: Event) -> None:
         if self._reader.wants(event):
-            self._batch.append(event)
+            self._batch.append(event if event.prev is None else self._bounded(event))
             self._watches.touched[self] = None
+
+    def _bounded(self, event: Event) -> Event:
+        if event.revision != self._prev_revision:
+            self._prev_revision, self._prev_bytes = event.revision, 0
+        self._prev_bytes += len(event.prev and event.prev.value or b"")
+        return event if self._prev_bytes <= PREV_BYTES_MAX else replace(event, prev=None, encoded={})
 
     def flush(self) -> None:
         batch, self._batch = self._batch, []
+        if batch and batch[-1].revision >= (unfinished := revision_of(self._subscription.position)):
+            self._batch = [event for event in batch if event.revision >= unfinished]
+            del batch[-len(self._batch) :]
+            self._watches.holding[self] = None
         if batch and self._outlet.is_backed_up:
             self._pause(batch[0].revision)
         elif batch:
@@ -115,6 +132,7 @@ class Tail:
 
     def _pause(self, revision: int) -> None:
         self._is_paused = True
+        self._batch, self._prev_revision = [], 0
         self._watches.paused_count += 1
         self.feed.leave(self._subscription)
         self._subscription.at = before(revision)

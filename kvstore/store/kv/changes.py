@@ -1,7 +1,8 @@
 """Reads the change log forward, in slices, for watches.
 
 A slice ends at the first boundary between revisions after it has examined `limit` changes or collected
-`bytes` of values. So all changes of one op arrive together.
+`bytes` of values. So all changes of one op arrive together, unless they are larger than `BYTES_MAX` and the
+reader has passed the option `ordinal`. That matters with `prev`, since one op may replace a gigabyte.
 
 The log of a shard that was made by a split has blanks, with an empty key, for the changes of the other child.
 They are never returned, but they count among the changes of their revision.
@@ -13,6 +14,7 @@ from collections.abc import Callable, Iterator
 from itertools import groupby
 from typing import Any, Final, TypedDict
 
+from kvstore.errors import TooLarge
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Change
@@ -20,6 +22,9 @@ from kvstore.store.queries import Unsigned
 
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
+WHOLE_BYTES_MAX: Final = 16 << 20
+"""Bounds a revision with its replaced values, for a node that cannot take it in parts. No frame between
+nodes holds more."""
 
 RecordAt = Callable[[bytes, int], bytes | None]
 """Looks up the record of a key as of a revision."""
@@ -32,12 +37,15 @@ class ChangeOptions(TypedDict, total=False):
     prev: bool
     limit: Unsigned | None
     bytes: Unsigned | None
+    ordinal: Unsigned
+    """Leave out this many changes of the first revision, and allow the slice to end inside a revision. Send
+    it from feature level 3 on."""
 
 
 def read(
     engine: Engine, newest: int, from_revision: int, options: ChangeOptions, record_at: RecordAt
 ) -> list[Any]:
-    """Returns a packed `ChangePage`. `newest` is the tablet's revision."""
+    """Returns a packed `ChangePage`. `newest` is the tablet's revision. Raises: TooLarge."""
     if from_revision > newest:
         return [[], from_revision]
     limit = min(options.get("limit") or LIMIT_MAX, LIMIT_MAX)
@@ -48,15 +56,25 @@ def read(
     with_prev = options.get("prev", False)
     neighbours = _neighbours(changes)
     events: list[Any] = []
-    revision = 0
+    revision = revision_bytes = 0
+    ordinal = options.get("ordinal")
     for at in wanted:
         change = changes[at]
-        if bytes_left <= 0 and change.revision != revision:
-            return [events, change.revision]
-        revision = change.revision
+        if ordinal and at < ordinal and change.revision == from_revision:
+            continue
+        if change.revision != revision:
+            if bytes_left <= 0:
+                return [events, change.revision]
+            revision, revision_bytes = change.revision, 0
+        elif ordinal is not None and revision_bytes >= BYTES_MAX:
+            return [events, revision, neighbours[at][0]]
+        elif with_prev and revision_bytes > WHOLE_BYTES_MAX:
+            raise TooLarge(f"the changes of revision {revision} have more than {WHOLE_BYTES_MAX} bytes")
         record = None if change.kind else reader.written(at)
         old = reader.replaced(change) if with_prev else None
-        bytes_left -= len(change.key) + len(record or b"") + len(old or b"")
+        byte_count = len(change.key) + len(record or b"") + len(old or b"")
+        bytes_left -= byte_count
+        revision_bytes += byte_count
         item = None if record is None else records.item(record)
         prev = None if old is None else records.item(old)
         events.append([revision, change.kind, change.key, item, prev, *neighbours[at]])

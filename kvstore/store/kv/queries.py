@@ -247,6 +247,8 @@ class ChangePage(Fields):
     rows: list[Packed]
     """Each is a `ChangeRow`."""
     next_revision: int
+    next_ordinal: int = 0
+    """If the page ends inside that revision, the option `ordinal` for the next page."""
 
 
 @since_level(0)
@@ -268,7 +270,8 @@ class Changes(WaitingQuery, frozen=True, tag="changes"):
         return (keys.META,)
 
     def is_met(self, answer: Packed) -> bool:
-        return ChangePage(*answer).next_revision > self.from_revision
+        page = ChangePage(*answer)
+        return page.next_revision > self.from_revision or page.next_ordinal > 0
 
 
 @since_level(2)

@@ -13,6 +13,7 @@ from kvstore.node.watch.positions import behind, unseal
 from kvstore.node.watch.watcher import Watcher
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
+from kvstore.store.kv import changes
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
@@ -99,6 +100,25 @@ def put_all(group: HostGroup, keys: str) -> None:
     for key in keys:
         put(group, key)
     group.run(0.1)
+
+
+@pytest.mark.parametrize("name", [N1, N2])
+def test_a_slow_reader_gets_every_replaced_value_of_a_large_revision_in_parts(
+    group: HostGroup, name: NodeId, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "BYTES_MAX", 4000)
+    for key in "abcdefg":
+        put(group, key, key * 2000)
+    group.run(0.3)
+    _, reader = Watching(group, name).open(room=2, prev=True)
+    group.write(N1, commands.delete_range(b"", None)).wait()
+    for _ in range(6):
+        group.run(0.1)
+        reader.drain(1)
+    assert [line["prev"]["value"] for line in reader.lines if line["type"] == "delete"] == [
+        key * 2000 for key in "abcdefg"
+    ]
+    assert max(map(len, reader.pieces)) < 6000
 
 
 @pytest.mark.parametrize("name", [N1, N2])

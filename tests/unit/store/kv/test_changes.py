@@ -10,7 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.errors import TooLarge
 from kvstore.store import StoreLimits, commands
+from kvstore.store.kv import changes
+from kvstore.store.kv.queries import ChangePage
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
 
@@ -111,3 +114,21 @@ def test_any_slicing_gives_the_history_that_reads_at_each_revision_show(
         assert (item and item[0]) == tablet.value(key, revision)
         assert (kind == 0) == (item is not None)
         assert (prev and prev[0]) == (tablet.value(key, revision - 1) if revision > 1 else None)
+
+
+def test_a_large_revision_comes_in_parts_or_is_refused(
+    tablet: Tablet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [b"%d" % number for number in range(7)]
+    tablet.run(*(commands.put(name, name * 2000) for name in names))
+    tablet.run(commands.delete_range(b"", None), commands.put(b"z", b""))
+    monkeypatch.setattr(changes, "BYTES_MAX", 4000)
+    monkeypatch.setattr(changes, "WHOLE_BYTES_MAX", 8000)
+    page, pages = ChangePage([], 8), []
+    while page.next_revision <= 9:
+        options = {"prev": True, "ordinal": page.next_ordinal}
+        page = ChangePage(*tablet.machine.query(["changes", page.next_revision, options]))
+        pages.append([row[4] and row[4][0][:1] for row in page.rows])
+    assert pages == [names[:2], names[2:4], names[4:6], [names[6], None]]
+    with pytest.raises(TooLarge):
+        tablet.machine.query(["changes", 8, {"prev": True}])
