@@ -236,7 +236,6 @@ class Machine:
                 break
             else:
                 written = batch.pending
-                self._engine.write(written)
         except Exception as error:
             self._give_up(run.entries, error)
             raise
@@ -263,7 +262,7 @@ class Machine:
         results: list[list[CommandResult]],
         wants_results: bool,
     ) -> Steps[None]:
-        """Fills the batch. Takes no further entry once it has done the work of a slice."""
+        """Fills the batch and writes it. Takes no further entry once it has done the work of a slice."""
         # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
         # decoded just before it runs, while its bytes are in the CPU cache.
         decode = _decode if self._heads.is_cold else _decode_shell
@@ -289,6 +288,10 @@ class Machine:
                 yield
                 break
         batch.close(entry.index, entry.term)
+        if len(batch.pending) > 2 * batch.slice_work:
+            yield from self._engine.write_in_steps(batch.pending)
+        else:
+            self._engine.write(batch.pending)
 
     def _take_effect(self, batch: WriteBatch) -> None:
         """Shows readers the state after the batch, which the engine has now."""
@@ -361,6 +364,9 @@ class Machine:
                     yield from run_ops(batch, command, answer.results)
             if answers is not None:
                 answers.append(answer)
+        # Packing and hashing many changes is the work of a slice too.
+        if batch.spend(len(batch.changes) // records.CHANGE_FIELDS):
+            yield
         logged = batch.close_changes()
         if batch.seal is None:
             self._compaction.step(batch, logged)

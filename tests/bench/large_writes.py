@@ -23,6 +23,8 @@ from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
 
 SETTLE_S = 1.0
+PATIENT = {"timeouts": {"request_s": 60}}
+"""A busy machine must not end the run."""
 
 
 def main():
@@ -33,7 +35,7 @@ def main():
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as directory,
-        TimedCluster(Path(directory), options.nodes, shards=1, etcd=True, redis=True) as cluster,
+        TimedCluster(Path(directory), options.nodes, 1, PATIENT, etcd=True, redis=True) as cluster,
     ):
         cluster.start()
         cluster.wait_until_served(60)

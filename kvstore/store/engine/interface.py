@@ -60,6 +60,10 @@ class Engine(Protocol):
         """Whether `write` would wait for the disk, because earlier writes have piled up."""
         ...
 
+    def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
+        """Like `write`, for very many records. It prepares them with pauses, and its last step writes all."""
+        ...
+
     def flush(self) -> None: ...
 
     def rewrite(self, start: bytes) -> bytes | None:

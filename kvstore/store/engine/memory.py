@@ -66,6 +66,10 @@ class MemoryEngine:
     def is_stalled(self) -> bool:
         return False
 
+    def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
+        yield
+        self.write(writes)
+
     def flush(self) -> None:
         self._save(self.directory)
 

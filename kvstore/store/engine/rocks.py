@@ -45,6 +45,7 @@ _LAST_LEVEL: Final = 6
 _LINK_TRIES: Final = 3
 _FEW: Final = 16
 """Up to this many records, a plain loop is faster than the bulk path of `write`."""
+_RECORDS_PER_STEP: Final = 16_384
 _UNPACKED_TIMES: Final = 8
 """A generous estimate of how much larger a block is in the cache than compressed on disk."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -130,6 +131,28 @@ class RocksEngine:
                 del kept[key]
             # Loop in C: 0.2 us per record instead of 0.45.
             deque(starmap(put, kept.items()), maxlen=0)
+        self._commit(batch)
+
+    def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
+        """RocksDB inserts sorted keys four times as fast, which shortens the one step that cannot pause."""
+        batch, keys = WriteBatch(raw_mode=True), list(writes)
+        runs = [slice(at, at + _RECORDS_PER_STEP) for at in range(0, len(keys), _RECORDS_PER_STEP)]
+        for run in runs:
+            keys[run] = sorted(keys[run])
+            yield
+        # This only merges the sorted runs.
+        keys.sort()
+        yield
+        for run in runs:
+            for key in keys[run]:
+                if (value := writes[key]) is not None:
+                    batch.put(key, value)
+                else:
+                    batch.delete(key)
+            yield
+        self._commit(batch)
+
+    def _commit(self, batch: WriteBatch) -> None:
         try:
             self._database.write(batch)
         except Exception as error:

@@ -35,6 +35,14 @@ def test_a_new_tablet_holds_nothing(engine: Engine) -> None:
     assert list(engine.scan(b"", b"\xff")) == []
 
 
+def test_a_write_in_steps_shows_nothing_before_its_last_step(engine: Engine) -> None:
+    fill(engine, "ab")
+    many = {b"k%d" % number: b"%d" % number for number in range(20_000)}
+    for _ in engine.write_in_steps({**many, b"a": None, b"b": b""}):
+        assert joined(engine.scan(b"", b"\xff")) == "ab"
+    assert dict(engine.scan(b"", b"\xff")) == {**many, b"b": b""}
+
+
 def test_a_written_pair_is_read_back_at_once(engine: Engine) -> None:
     engine.write({b"a": b"1", b"empty": b"", b"\x00\xff": b"\x00"})
     assert engine.get(b"a") == b"1"
