@@ -98,7 +98,8 @@ class JsonApi:
             timeout_s_of(None if timeout is None else timeout.encode(errors="replace")),
             headers.get("Grpc-Metadata-Hasleader") == "true",
         )
-        request.on_gone = lambda: call.abandon(status.CANCELLED)
+        call.on_close(channel.on_close)
+        request.on_gone = channel.on_gone
         request.on_end_of_input = channel.on_end_of_input
         call.request_bytes = len(request.body)
         if call.request_bytes > SMALL_BODY_BYTES:
@@ -132,7 +133,6 @@ class _Channel:
 
     def hold_body(self) -> None:
         self.held_bytes = len(self._request.body)
-        self.call.on_close(self._release)
         self._port.held.add(self)
         self._port.held.change(self.held_bytes)
 
@@ -145,6 +145,16 @@ class _Channel:
             self._port.held.remove(self)
             self._port.held.change(-self.held_bytes)
             self.held_bytes = 0
+
+    def on_close(self) -> None:
+        """Leave no reference cycle, which would keep the body until a garbage collection."""
+        self._release()
+        self._request.body, self._messages = b"", deque()
+        del self.call
+
+    def on_gone(self) -> None:
+        self._request.on_gone = self._request.on_end_of_input = None
+        self.call.abandon(status.CANCELLED)
 
     def on_end_of_input(self) -> None:
         """A client that has closed its connection looks the same as one that has closed only its half. The
@@ -182,7 +192,7 @@ class _Channel:
             self._stream.on_drain(self._on_drain)
 
     def _on_drain(self) -> None:
-        if self._stream is not None and self._stream.is_open:
+        if self._stream is not None and self._stream.is_open and self._request.on_gone is not None:
             self.is_backed_up = False
             self.call.wake()
 

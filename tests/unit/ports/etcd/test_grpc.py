@@ -1,5 +1,6 @@
 """gRPC and HTTP/2 without a socket: calls, flow control, stopping, and peers that misbehave."""
 
+import gc
 import logging
 import struct
 from collections import Counter
@@ -435,6 +436,18 @@ def test_lasting_streams_leave_room_for_other_calls(node, monkeypatch, little_cr
         settings = [each for _, each in peer.of_kind(wire.SETTINGS) if each]
         assert dict(struct.iter_unpack(">HI", settings[-1]))[3] >= count + 4
     assert_usable(peer)
+
+
+def test_calls_that_have_ended_are_freed_without_a_garbage_collection(node):
+    peer = Peer(node)
+    gc.disable()
+    try:
+        peer.send(unary(1, "Put", PUT) + unary(3, "Put", pb.PutRequest()) + headers(5, "/none"))
+        peer.send(headers(7, "Put") + reset(7))
+        left = [each for each in gc.get_objects() if type(each) is http2.Stream]
+        assert [each.id for each in left if each._connection is peer.http2] == []
+    finally:
+        gc.enable()
 
 
 def test_metadata_is_no_flood(node, little_credit):

@@ -1,7 +1,9 @@
 """etcd's API as JSON, and the parts of a call that both encodings share."""
 
+import gc
 import json
 import logging
+import weakref
 from base64 import b64encode
 from random import Random
 
@@ -10,7 +12,7 @@ import pytest
 from kvstore import errors
 from kvstore.config.settings import EtcdSettings
 from kvstore.node.health import Check
-from kvstore.ports.etcd import dispatch
+from kvstore.ports.etcd import dispatch, json_api
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.json_api import JsonApi
 from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
@@ -124,6 +126,31 @@ def test_bodies_count_until_their_calls_end():
     assert "answers_bytes_max" in replies[0].content["message"]
     node.router.held.pop()()
     assert (replies[1].status, node.port.held.total) == (200, 0)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("kv/put", {"key": "YQ==", "value": "A" * 100_000}),
+        ("kv/range", {"key": "YQ==", "revision": 99}),
+        ("kv/put", b"{"),
+        ("lease/keepalive", {"ID": 1}),
+    ],
+)
+def test_a_call_that_has_ended_is_freed_without_a_garbage_collection(monkeypatch, path, body):
+    node, channels, init = EtcdNode(), weakref.WeakSet(), json_api._Channel.__init__
+    monkeypatch.setattr(
+        json_api._Channel, "__init__", lambda own, *rest: channels.add(own) or init(own, *rest)
+    )
+    gc.disable()
+    try:
+        request = ask(node, f"/v3/{path}", body).request
+        if request.on_gone is not None:
+            request.on_gone()
+            node.runtime.run(1)
+        assert (list(channels), request.body) == ([], b"")
+    finally:
+        gc.enable()
 
 
 def test_a_page_of_another_origin_and_a_get_write_nothing():
