@@ -42,6 +42,7 @@ _COMMANDS = {
     "cert": ("kvstore.cli.security.cert:cert", "Create and inspect TLS certificates."),
     "wal": ("kvstore.cli.cluster.wal:wal", "Inspect a node's write-ahead log, offline."),
     "quarantine": ("kvstore.cli.cluster.quarantine:quarantine", "Handle quarantined replicas, offline."),
+    "aside": ("kvstore.cli.cluster.aside:aside", "Handle replicas that a recovery has put aside."),
     "shell": ("kvstore.cli.shell.command:shell", "Type commands, with history and completion of keys."),
     "completion": ("kvstore.cli.completion:completion", "Print the shell completion script."),
 }

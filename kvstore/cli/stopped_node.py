@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +14,7 @@ from kvstore.files import OsFiles, explained
 
 if TYPE_CHECKING:
     from kvstore.node.boot.identity import DataDirectory
+    from kvstore.store import Engines
 
 
 @contextmanager
@@ -36,6 +37,15 @@ def open_data_directory(directory: str) -> Iterator[tuple[OsFiles, DataDirectory
         raise Failure(explained(error)) from error
     except (Fatal, DiskFull) as error:
         raise Failure(str(error)) from error
+
+
+def engines_of(files: OsFiles, tablets: Iterable[Path]) -> Engines:
+    """Returns the storage engine (memory or RocksDB) that has written these tablets."""
+    from kvstore.store import MemoryEngines, RocksEngines
+    from kvstore.store.engine.interface import kinds_of
+
+    is_memory = any("memory" in kinds_of(files, str(tablet)) for tablet in tablets)
+    return MemoryEngines(files) if is_memory else RocksEngines(files)
 
 
 def _owned_by_root(directory: str) -> list[Path]:

@@ -188,6 +188,13 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
     return Finding("copies", OK, "every shard has all of its replicas")
 
 
+def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
+    if kept := _troubles(now, "put_aside"):
+        step = "on these nodes: kvctl aside ls DIR; export what you miss, then: kvctl aside drop"
+        return Finding("put aside", WARNING, f"replicas from before a recovery: {_first_few(kept)}", step)
+    return Finding("put aside", OK, "no replica is put aside")
+
+
 def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
     """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
     backup, or if the balancer has seen no progress for long."""
@@ -381,6 +388,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "leaders_known",
         "restored",
         "state_hash",
+        "put_aside",
         "certificates",
     }
     found = [
@@ -398,6 +406,7 @@ _CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = 
     _replicas,
     _state_hashes,
     _copies,
+    _put_aside,
     _splits,
     _lag,
     _transactions,
@@ -418,6 +427,7 @@ _NEED_TROUBLES: Final = (
     _serving,
     _replicas,
     _state_hashes,
+    _put_aside,
     _transactions,
     _disk_space,
     _syncs,

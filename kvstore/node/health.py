@@ -24,6 +24,8 @@ OLD_INTENT_S = 3.0
 """The age from which an undecided transaction causes a warning. Resolving a transaction whose coordinator
 died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
+PUT_ASIDE = "put_aside"
+"""The warning that a recovery has left copies for the operator. It does not degrade the cluster."""
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -72,6 +74,7 @@ class Health:
             ),
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
+            *([_warning(PUT_ASIDE, aside)] if (aside := node.aside.describe()) else []),
             running,
             log,
         ]

@@ -240,8 +240,9 @@ def _lost_row(loss: Loss) -> LostShardRow:
     if copy is None:
         return LostShardRow(loss.shard, None, 0, None, [])
     silent_s = None if copy.silent_ms is None else copy.silent_ms / 1000
-    aside = [node_of(each.replica) for each in loss.others]
-    return LostShardRow(loss.shard, node_of(copy.replica), copy.keys, silent_s, aside)
+    aside = list(dict.fromkeys(map(node_of, (*(each.replica for each in loss.others), *loss.damaged))))
+    ancestor = None if copy.shard == loss.shard else copy.shard
+    return LostShardRow(loss.shard, node_of(copy.replica), copy.keys, silent_s, aside, ancestor)
 
 
 def _torn_row(each: TornKeys) -> TornRow:

@@ -169,7 +169,7 @@ class ClusterRow(msgspec.Struct, frozen=True):
     """The shards that have no leader, or another number of voters than `replication`."""
 
 
-class LostShardRow(msgspec.Struct, frozen=True):
+class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """A shard without a majority of its replicas."""
 
     shard: ShardId
@@ -181,6 +181,9 @@ class LostShardRow(msgspec.Struct, frozen=True):
     None if it has heard no leader since its node started."""
     aside: list[NodeId]
     """The nodes whose surviving replicas are not used, but saved on their disks for the operator."""
+    ancestor: ShardId | None = None
+    """The shard from before a split whose replica is used, if none of this shard is left. `keys` counts all
+    keys of that replica."""
 
 
 class TornRow(msgspec.Struct, frozen=True):

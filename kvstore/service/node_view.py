@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from kvstore.node.features import LEVELS
-from kvstore.node.health import Check
+from kvstore.node.health import PUT_ASIDE, Check
 from kvstore.node.meta.cluster_map import (
     JOINING,
     MEMBER,
@@ -225,7 +225,7 @@ class NodeView:
         troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
         meta = led.get(META_SHARD)
         is_closed = any(each.name == "restored" for each in troubles)
-        is_degraded = down or damaged or troubles or meta is None
+        is_degraded = down or damaged or any(each.name != PUT_ASIDE for each in troubles) or meta is None
         health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
         progress = self._node.resizing.progress(statuses)
         cluster_id = self._node.boot.identity.cluster_id

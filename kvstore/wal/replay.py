@@ -68,6 +68,8 @@ class Recovered:
     """No log was found. This is an error on a node that was a member before."""
     oldest_segment: int = 0
     """Segments with lower numbers are garbage left by a crash."""
+    has_just_lost_track: bool = False
+    """That damage is new: the log has not been opened for writing since."""
 
 
 @dataclass(slots=True)
@@ -326,6 +328,7 @@ class Replay:
             self.index.has_lost_track,
             is_new=False,
             oldest_segment=self._oldest_segment,
+            has_just_lost_track=self._may_miss_replicas,
         )
 
     def _finish(self, key: Key, replica: ReplicaIndex) -> RecoveredReplica:

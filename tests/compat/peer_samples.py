@@ -156,6 +156,14 @@ GROWN: list[peer.PeerMessage] = [
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM),
     replace(_by_kind[SnapshotManifest], meta=GROWN_META),
     peer.CopiesReply(
-        15, (replace(_by_kind[peer.CopiesReply].copies[0], is_sealed=True, has_had_children=True),)
+        15,
+        (replace(_by_kind[peer.CopiesReply].copies[0], is_sealed=True, has_had_children=True),),
+        (N1,),
+        (NodeId("n2"),),
+        3,
+        2,
+        ((SHARD, A),),
     ),
+    replace(_by_kind[peer.TakeCopy], ancestor=ShardId(1)),
+    replace(_by_kind[peer.DestroyReplica], is_superseded=True),
 ]

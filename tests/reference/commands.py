@@ -18,7 +18,7 @@ GROUPS = {
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",
     "Running a cluster": "init cluster node shard explain backup",
-    "Finding and repairing faults": "doctor top debug wal quarantine",
+    "Finding and repairing faults": "doctor top debug wal quarantine aside",
     "Users and certificates": "auth user role cert",
 }
 
@@ -42,6 +42,7 @@ EXPLAINED_IN = {
     "doctor": "../operations/monitor.md",
     "debug": "../operations/troubleshoot.md#collect-the-facts",
     "quarantine": "../operations/repair.md",
+    "aside": "../operations/lost_majority.md#copies-that-are-put-aside",
     "auth": "../operations/users.md",
     "role": "grants.md",
     "cert": "../operations/tls.md",

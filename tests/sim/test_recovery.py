@@ -7,55 +7,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.http.messages import Response
 from kvstore.node.meta.cluster_map import REMOVED
-from kvstore.raft.messages import AppendRequest
 from kvstore.types import META_SHARD, NodeId, ShardId
-from kvstore.wire import peer
 from tests.sim.bank import JSON, OPENING, Bank, incr
-from tests.sim.invariants import ClusterInvariants
+from tests.sim.recovering import DEAD, REVISION, ask, done, leave_behind, lose, recover, reset_invariants
 from tests.sim.script import N1, N2, N3, Script
 from tests.support.shares import few
 
-DEAD = ["n2", "n3"]
-REVISION = 1 << 50
 N4, N5 = NodeId("n4"), NodeId("n5")
-
-
-def ask(script: Script, step: str, at: NodeId = N1, **fields: Any) -> Response | None:
-    """Request one step of the recovery. None if the node died meanwhile."""
-    body = msgspec.json.encode({"step": step, "revision": REVISION, **fields})
-    pending = script.send(at, "POST", "/v1/cluster/recover", body, JSON | {"KV-Timeout": "20s"})
-    script.run_until(
-        lambda: pending.is_done or at not in script.cluster.processes, 25.0, f"{step} is answered"
-    )
-    return pending.response
-
-
-def done(script: Script, step: str, at: NodeId = N1, **fields: Any) -> Any:
-    response = ask(script, step, at, **fields)
-    assert response is not None
-    assert response.status == 200, response
-    return msgspec.json.decode(response.body)
-
-
-def reset_invariants(script: Script) -> None:
-    """Reset the invariant checker: the old members, and entries that only they had, no longer count."""
-    script.world.after_event = ClusterInvariants(script.cluster, script.violations).after_event
-
-
-def lose(script: Script, *names: NodeId) -> None:
-    script.cut_power(*names)
-    script.world.after_event = lambda: None
-
-
-def recover(script: Script) -> list[Any]:
-    """Run all steps of the recovery, and return the torn transactions."""
-    done(script, "take", dead=DEAD)
-    reset_invariants(script)
-    torn: list[Any] = done(script, "settle")["torn"]
-    done(script, "open")
-    return torn
 
 
 def transfer_on_and_on(bank: Bank, seconds: float) -> None:
@@ -88,21 +47,6 @@ def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
     check_sum(bank, recover(script))
     bank.settle()
     assert done(script, "plan", dead=DEAD) == {"shards": [], "unsettled": [], "torn": []}
-
-
-def leave_behind(script: Script, shard: int) -> None:
-    """Stop replicating the shard's entries to n1."""
-
-    def lose_appends(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
-        is_lost = (
-            target == N1
-            and isinstance(message, peer.RaftMessages)
-            and message.shard == ShardId(shard)
-            and any(isinstance(each, AppendRequest) and each.entries for each in message.messages)
-        )
-        return None if is_lost else message
-
-    script.network.sift = lose_appends
 
 
 @pytest.mark.parametrize("seed", few(range(8), 2))

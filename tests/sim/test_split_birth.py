@@ -419,7 +419,7 @@ def test_a_node_that_has_lost_its_log_does_not_keep_a_retired_founder_in_quarant
     script.cluster.declare_lost(N3)
     script.restart(N3)
     script.run(2.0)
-    assert [*script.damaged()[N3]] == [META_SHARD]
+    assert {*script.damaged()[N3]} == {META_SHARD, *CHILDREN}, "the tablets of the children are still there"
     assert script.values(N3, written) == written
 
 
@@ -486,6 +486,11 @@ def test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again() -> No
         script.run(0.3)
         script.kill(N3)
         erase_children_from_log(script, N3)
+        files = script.cluster.machines[N3].files
+        for name in files.list("/data/tablets"):
+            # Children that have moved away leave no tablets either.
+            if int(name.partition("-")[0]) in CHILDREN:
+                files.remove_tree(f"/data/tablets/{name}")
         script.restart(N3)
         script.run(3.0)
         assert script.replica(N3).machine.seal is not None

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.bank import JSON, incr
+from tests.sim.recovering import DEAD, REVISION, done, leave_behind, lose, move, recover, reset_invariants
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.split_stages import copy_ahead, holding, order, seal, wait_for_children
-from tests.sim.test_recovery import DEAD, REVISION, done, leave_behind, lose, recover, reset_invariants
 
 
 def _planned(script: Script) -> list[int]:
@@ -113,6 +113,32 @@ def test_children_are_recovered_while_their_parent_is_not_yet_retired() -> None:
     assert _planned(script) == [1, 2]
     recover(script)
     _check_grown(script, written)
+
+
+@pytest.mark.parametrize("moved", [1, 2])
+def test_a_child_without_a_copy_goes_on_from_its_half_of_the_parent(moved: int) -> None:
+    """The other child has newer writes than the parent, and keeps them."""
+    script, written = _ready()
+    leave_behind(script, 0)
+    with holding("advance"):
+        seal(script)
+        wait_for_children(script)
+        script.kill(N1)
+        script.network.sift = None
+        assert script.join(NodeId("n4"), N2) == 201
+        move(script, moved, N1, NodeId("n4"), via=N2)
+        later = script.cluster.key_in(moved, "later")
+        assert script.put(N2, later, "v").status == 201
+        script.run(0.3)
+        _lose_two(script)
+        script.restart(N1)
+        script.run(0.1)
+        rows = done(script, "plan", dead=DEAD)["shards"][1:]
+    sources = {row["shard"]: (row["node"], row.get("ancestor")) for row in rows}
+    assert sources == {moved: ("n4", None), 3 - moved: (N1, 0)}
+    recover(script)
+    _check_grown(script, written | {later: "v"})
+    assert script.cluster.machines[N1].files.list("/data/aside") == ["0-1"]
 
 
 def _transfer(script: Script, at: NodeId, source: str, target: str) -> Any:

@@ -15,7 +15,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.stopped_node import open_data_directory
+from kvstore.cli.stopped_node import engines_of, open_data_directory
 from kvstore.types import shard_name
 
 if TYPE_CHECKING:
@@ -119,11 +119,4 @@ def _row(finding: Examination, *, is_lifted: bool) -> dict[str, Any]:
 
 
 def _engines(files: Any, directory: str) -> Engines:
-    """Returns the storage engine (memory or RocksDB) that the node uses, detected from its data files."""
-    from kvstore.store import MemoryEngines, RocksEngines
-    from kvstore.store.engine.interface import kinds_of
-
-    is_memory = any(
-        "memory" in kinds_of(files, str(tablet)) for tablet in Path(directory, "tablets").glob("*")
-    )
-    return MemoryEngines(files) if is_memory else RocksEngines(files)
+    return engines_of(files, Path(directory, "tablets").glob("*"))

@@ -34,7 +34,7 @@ _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
     """Recover shards that have lost the majority of their replicas for good. Each shard continues from its
     most complete copy on the remaining nodes. Data that only the dead nodes had is lost: any writes
-    acknowledged after the time that the plan shows.
+    acknowledged after the time that the plan shows. The other copies are put aside: see `kvctl aside`.
 
     Switch off the dead nodes' machines first. These nodes are removed permanently and cannot rejoin.
 
@@ -94,7 +94,7 @@ def _show_plan(plan: dict[str, Any]) -> None:
     rows = [
         {
             "shard": shard_name(each["shard"]),
-            "goes_on_from": each["node"] or "no copy is left",
+            "goes_on_from": _source(each),
             "keys": each["keys"],
             "complete_until": _time_before(each["silent_s"]),
             "put_aside": each["aside"],
@@ -105,6 +105,12 @@ def _show_plan(plan: dict[str, Any]) -> None:
         output.show_rows("table", "shards", rows, _SHARD_COLUMNS)
     for shard in plan["unsettled"]:
         click.echo(f"shard {shard} waits for its transactions to be settled")
+
+
+def _source(loss: dict[str, Any]) -> str:
+    if "ancestor" in loss:
+        return f"{loss['node']} (part of shard {loss['ancestor']})"
+    return str(loss["node"] or "no copy is left")
 
 
 def _torn_row(torn: dict[str, Any]) -> dict[str, Any]:

@@ -4,6 +4,7 @@
     DIR/wal/         the log (`kvstore.wal`)
     DIR/tablets/     one directory per replica
     DIR/snapshots/   checkpoints being sent; emptied at each start
+    DIR/aside/       replicas that a recovery has superseded (`repair/aside.py`)
 
 The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
 else in its `shard-created` record. A crash between creating a directory and writing its record leaves debris,
@@ -19,13 +20,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from kvstore.errors import Corrupt, DiskFailed, DiskFull
+from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import FOUND_BY_FSCK, REMEDIES, Files, explained, join
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.raft import Core, RaftSettings, Restored
 from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.store.engine.interface import Engine, Engines, kinds_of
-from kvstore.store.machine import Machine
+from kvstore.store.machine import Machine, read_snapshot_meta
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
 from kvstore.wal import Key, Recovered, RecoveredReplica, ShardCreated
 from kvstore.wire.boot_messages import ShardPlan
@@ -143,11 +144,31 @@ class Tablets:
         except OSError as error:
             log.warning("debris could not be removed: %s", explained(error))
 
+    def untracked(self, recovered: Recovered) -> list[Key]:
+        """Return the replicas that have a tablet with content, although the log does not mention them. The
+        unfinished halves of a split have none yet."""
+        keys = ((_key_of(name), self.path(name)) for name in self._files.list(self.tablets))
+        return sorted(
+            {
+                key
+                for key, path in keys
+                if key and key[1] and not _is_known(key, recovered) and self._is_used(path)
+            }
+        )
+
+    def _is_used(self, path: str) -> bool:
+        try:
+            return read_snapshot_meta(self._engines, path).index > 0
+        except Fatal:
+            return False
+
+    def names_of(self, key: Key) -> list[str]:
+        return [name for name in self._files.list(self.tablets) if _key_of(name) == key]
+
     def remove_all_of(self, key: Key) -> None:
         """Remove every directory that a destroyed replica ever had."""
-        for name in self._files.list(self.tablets):
-            if _key_of(name) == key:
-                self._files.remove_tree(self.path(name))
+        for name in self.names_of(key):
+            self._files.remove_tree(self.path(name))
 
     def sync_names(self) -> None:
         """Make the directories of new tablets durable."""
@@ -259,7 +280,7 @@ def _is_known(key: Key, recovered: Recovered) -> bool:
 def _is_debris(key: Key | None, recovered: Recovered, missing: set[Key]) -> bool:
     """Return whether a tablet directory that the log does not mention can be removed. `key` is the replica
     that the directory's name refers to, or None if the name has another form."""
-    if key is None:
+    if key is None or not key[1]:
         return True
     replica = recovered.replicas.get(key)
     if replica is not None:

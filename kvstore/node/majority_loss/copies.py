@@ -5,48 +5,44 @@ The successor's database (tablet) is built beside the old one from a checkpoint,
 new entries that close the shard to clients and make the successor its only voter. One batch in the node's log
 then replaces the old replica by the successor, so a crash leaves exactly one of the two.
 
-The other nodes write their copies, with the rest of the log applied, to `DIR/aside` for the operator. Their
-replicas are then removed like any replica that has left its group (`moves/orphans.py`).
+A shard of which no copy is left gets its successor from a copy of its ancestor, which stays as it is.
+
+The other nodes put their copies aside for the operator (`repair/aside.py`). Their replicas are then removed
+like any replica that has left its group (`moves/orphans.py`).
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
-from kvstore.errors import DiskFull, Fatal, KvError, OutcomeUnknown, Unavailable
-from kvstore.files import Files, join
+from msgspec.structs import replace
+
+from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.disk.tablets import Tablets
+from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.moves.hosting import Hosting
+from kvstore.node.repair.aside import Aside
+from kvstore.node.repair.lineage import with_ancestors
+from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_of
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.runtime.promises import Promise, gather
 from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
-from kvstore.store.engine.interface import Engine
-from kvstore.store.machine import Machine
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery
+from kvstore.store.splits.copier import FIRST_INDEX
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
 from kvstore.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
 from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 
-ASIDE: Final = "aside"
 ANSWER_S: Final = 2.0
-ENTRIES_AT_ONCE: Final = 500
-
-
-class LogTail(NamedTuple):
-    """The end of a replica's log when copying began. If the log has changed since, the copy is discarded."""
-
-    last_index: LogIndex
-    last_term: Term
-    entries: tuple[Entry, ...]
-    """The entries that were not applied yet."""
 
 
 class Copies:
@@ -54,21 +50,22 @@ class Copies:
         self,
         host: Host,
         transport: Transport,
-        files: Files,
-        data: str,
+        router: Router,
+        cluster_map: ClusterMap,
         tablets: Tablets,
         hosting: Hosting,
-        make_machine: Callable[[Engine], Machine],
+        writer: TabletWriter,
+        aside: Aside,
         lacks_child: Callable[[ShardId], bool],
     ) -> None:
-        """`make_machine` is called in a thread, and its machine must share no state with other tablets."""
         self._host = host
         self._transport = transport
-        self._files = files
-        self._aside = join(data, ASIDE)
+        self._router = router
+        self._map = cluster_map
         self._tablets = tablets
         self._hosting = hosting
-        self._make_machine = make_machine
+        self._writer = writer
+        self._aside = aside
         self._lacks_child = lacks_child
         self._asked: dict[int, Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]] = {}
         self._next_id = 0
@@ -83,10 +80,10 @@ class Copies:
             }
         )
 
-    def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, tuple[peer.ReplicaCopy, ...]]]:
+    def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, peer.CopiesReply]]:
         """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
-        promise: Promise[dict[NodeId, tuple[peer.ReplicaCopy, ...]]] = Promise()
-        found: dict[NodeId, tuple[peer.ReplicaCopy, ...]] = {}
+        promise: Promise[dict[NodeId, peer.CopiesReply]] = Promise()
+        found: dict[NodeId, peer.CopiesReply] = {}
         able = [node for node in nodes if node == self._host.me or self._transport.is_connected(node)]
 
         def finish() -> None:
@@ -95,7 +92,7 @@ class Copies:
 
         def arrived(node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
             assert isinstance(reply, peer.CopiesReply), "reply of the wrong type"
-            found[node] = reply.copies
+            found[node] = reply
             if len(found) == len(able):
                 finish()
 
@@ -103,18 +100,16 @@ class Copies:
         self._host.runtime.call_later(ANSWER_S, finish)
         for node in able:
             self._host.send_control(node, peer.CopiesRequest(number))
+        if not able:
+            finish()
         return promise
 
-    def take(
-        self, nodes: Sequence[NodeId], shard: ShardId, successor: ReplicaId, revision: int, deadline: float
-    ) -> Promise[list[None]]:
-        """Orders the node of `successor` to promote its copy, and any other of `nodes` to set its copy aside.
-        Fails with Unavailable or OutcomeUnknown; repeating the call is safe."""
-        return gather([self._take(node, shard, successor, revision, deadline) for node in nodes])
+    def take(self, nodes: Sequence[NodeId], order: peer.TakeCopy, deadline: float) -> Promise[list[None]]:
+        """Orders the node of the successor to promote its copy, and any other of `nodes` to set its copy
+        aside. Fails with Unavailable or OutcomeUnknown; repeating the call is safe."""
+        return gather([self._take(node, order, deadline) for node in nodes])
 
-    def _take(
-        self, node: NodeId, shard: ShardId, successor: ReplicaId, revision: int, deadline: float
-    ) -> Promise[None]:
+    def _take(self, node: NodeId, order: peer.TakeCopy, deadline: float) -> Promise[None]:
         promise: Promise[None] = Promise()
 
         def give_up() -> None:
@@ -132,7 +127,7 @@ class Copies:
 
         number = self._number(arrived)
         timer = self._host.runtime.call_later(max(0.0, deadline - self._host.runtime.now()), give_up)
-        self._host.send_control(node, peer.TakeCopy(number, shard, successor, revision))
+        self._host.send_control(node, replace(order, id=number))
         return promise
 
     def _number(self, arrived: Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]) -> int:
@@ -146,13 +141,21 @@ class Copies:
             arrived(node, reply)
 
     def _on_request(self, node: NodeId, request: peer.CopiesRequest) -> None:
-        copies = tuple(
-            self._copy(replica)
-            for _, replica in sorted(self._host.replicas.items())
-            if replica.core.configuration.voters
+        if not self._hosting.is_open:
+            return
+        host, cluster_map = self._host, self._map
+        replicas = [each for _, each in sorted(host.replicas.items()) if each.core.configuration.voters]
+        members = (node_of(member) for each in replicas for member in each.core.configuration.members())
+        reply = peer.CopiesReply(
+            request.id,
+            tuple(map(self._copy, replicas)),
+            tuple(sorted({*cluster_map.present(), *host.peers, *members})),
+            tuple(filter(cluster_map.has_removed, sorted(cluster_map.nodes))),
+            self._router.shard_map.sealed,
+            cluster_map.splits.retired_below,
+            tuple(sorted(host.damaged_replicas.items())),
         )
-        if self._hosting.is_open:
-            self._host.send_control(node, peer.CopiesReply(request.id, copies))
+        host.send_control(node, reply)
 
     def _copy(self, replica: Replica) -> peer.ReplicaCopy:
         core, machine, now = replica.core, replica.machine, self._host.runtime.now()
@@ -179,21 +182,22 @@ class Copies:
         def answer(error: str) -> None:
             self._host.send_control(node, peer.CopyTaken(order.id, error[:1000]))
 
-        replica = self._host.replicas.get(shard)
-        if replica is None:
-            answer(f"there is no copy of shard {shard} in service")
-        elif replica.me == successor:
+        hosted = self._host.replicas.get(shard)
+        source = hosted if order.ancestor is None else self._host.replicas.get(order.ancestor)
+        if hosted is not None and hosted.me == successor:
             answer("")
-        elif replica.core.hears_leader:
-            answer(f"shard {shard} has a leader")
         elif shard in self._under_way:
             self._under_way[shard].append(answer)
+        elif source is None or source.shard not in with_ancestors(self._router.shard_map, shard):
+            answer(f"there is no copy of shard {shard} in service")
+        elif hosted is not None and hosted.core.hears_leader:
+            answer(f"shard {shard} has a leader")
         else:
             self._under_way[shard] = [answer]
             if node_of(successor) == self._host.me:
-                self._make_successor(replica, successor, order.revision)
+                self._make_successor(source, order)
             else:
-                self._put_aside(replica)
+                self._aside.put(source, lambda error: self._answer(shard, error))
 
     def _answer(self, shard: ShardId, error: str) -> None:
         if error:
@@ -201,84 +205,52 @@ class Copies:
         for answer in self._under_way.pop(shard):
             answer(error)
 
-    def _make_successor(self, old: Replica, successor: ReplicaId, revision: int) -> None:
-        tail, term = _tail_of(old), Term(max(old.core.term, old.core.log.last_term) + 1)
-        created = ShardCreated(
-            old.shard,
-            incarnation_of(successor),
-            self._tablets.fresh_name(old.shard, incarnation_of(successor)),
-            Configuration(),
-        )
-        path = self._tablets.path(created.directory)
-        last = _last_entries(tail.last_index, term, successor, revision)
+    def _make_successor(self, source: Replica, order: peer.TakeCopy) -> None:
+        shard, incarnation = order.shard, incarnation_of(order.successor)
+        old = source if source.shard == shard else None
+        tail, term = tail_of(source), Term(max(source.core.term, source.core.log.last_term) + 1)
+        name = self._tablets.fresh_name(shard, incarnation)
+        last = _last_entries(tail.last_index if old else FIRST_INDEX, term, order.successor, order.revision)
 
         def work() -> SnapshotMeta:
-            meta = self._write_out(old.machine, (*tail.entries, *last), path)
-            self._files.sync_dir(self._tablets.tablets)
+            path = self._tablets.path(name)
+            if old is None:
+                self._writer.write_part(source, tail.entries, shard, path)
+                meta = self._writer.catch_up(path, last)
+            else:
+                meta = self._writer.write_out(old.machine, (*tail.entries, *last), path)
+            self._tablets.sync_names()
             return meta
 
         def done(meta: SnapshotMeta | None, error: BaseException | None) -> None:
             if self._host.is_stopped:
                 return
-            if meta is None or not self._is_unchanged(old, tail):
+            if meta is None or not self._make_way(shard, old, tail):
                 self._host.runtime.in_thread(
-                    lambda: self._files.remove_tree(path), lambda result, failure: None, lane="store"
+                    lambda: self._tablets.discard(name), lambda result, failure: None, lane="store"
                 )
-                self._answer(old.shard, _error_text(error) or f"shard {old.shard} has gone on meanwhile")
+                self._answer(shard, error_text(error) or f"shard {shard} has gone on meanwhile")
                 return
-            log.warning("shard=%d goes on as %s alone: its majority is lost", old.shard, successor)
-            installed = SnapshotInstalled(created.shard, created.incarnation, created.directory, meta)
+            log.warning("shard=%d goes on as %s alone: its majority is lost", shard, order.successor)
+            created = ShardCreated(shard, incarnation, name, Configuration())
+            installed = SnapshotInstalled(shard, incarnation, name, meta)
             state = HardState(term, None, meta.index)
             found = RecoveredReplica(state, [], installed, created, first=LogIndex(meta.index + 1))
-            self._hosting.succeed(old, found, lambda: self._answer(old.shard, ""))
+            self._hosting.succeed(old, found, lambda: self._answer(shard, ""))
 
         self._host.runtime.in_thread(work, done, lane="store")
 
-    def _is_unchanged(self, replica: Replica, tail: LogTail) -> bool:
-        core = replica.core
-        return (
-            self._host.replicas.get(replica.shard) is replica
-            and (core.last_index, core.log.last_term) == (tail.last_index, tail.last_term)
-            and not core.hears_leader
-        )
-
-    def _write_out(self, machine: Machine, entries: Sequence[Entry], path: str) -> SnapshotMeta:
-        """Creates a tablet at `path` from a checkpoint of `machine` and the entries that it has not
-        applied."""
-        applied = machine.checkpoint(path).index
-        copy = self._make_machine(self._tablets.open_engine(path))
-        try:
-            missing = [entry for entry in entries if entry.index > applied]
-            for first in range(0, len(missing), ENTRIES_AT_ONCE):
-                copy.apply(missing[first : first + ENTRIES_AT_ONCE], wants_results=False)
-            copy.flush()()
-            return copy.snapshot_meta()
-        finally:
-            copy.close()
-
-    def _put_aside(self, replica: Replica) -> None:
-        tail = _tail_of(replica)
-        path = join(self._aside, f"{replica.shard}-{replica.incarnation}")
-
-        def work() -> None:
-            self._files.mkdirs(self._aside)
-            # An interrupted run may have left a partial copy. Deleting it is safe: the replica still exists.
-            self._files.remove_tree(path)
-            self._write_out(replica.machine, tail.entries, path)
-            self._files.sync_dir(self._aside)
-
-        def done(_result: None, error: BaseException | None) -> None:
-            if error is None:
-                log.warning("shard=%d the copy here is put aside in %s", replica.shard, path)
-            self._answer(replica.shard, _error_text(error))
-
-        self._host.runtime.in_thread(work, done, lane="store")
-
-
-def _tail_of(replica: Replica) -> LogTail:
-    core = replica.core
-    entries = core.log.between(replica.machine.applied, core.last_index)
-    return LogTail(core.last_index, core.log.last_term, entries)
+    def _make_way(self, shard: ShardId, old: Replica | None, tail: LogTail) -> bool:
+        """Returns False if the shard has changed here since its successor was begun."""
+        hosted = self._host.replicas.get(shard)
+        if hosted is None:
+            return old is None
+        core = hosted.core
+        if old is None and not core.configuration.voters:
+            # A learner that has not got far enough to count as a copy.
+            return self._hosting.destroy((shard, hosted.incarnation), puts_aside=True)
+        is_unchanged = (core.last_index, core.log.last_term) == (tail.last_index, tail.last_term)
+        return hosted is old and is_unchanged and not core.hears_leader
 
 
 def _last_entries(
@@ -294,11 +266,3 @@ def _last_entries(
         Entry(LogIndex(last_index + 1), term, NORMAL, payload),
         Entry(LogIndex(last_index + 2), term, CONFIGURATION, membership.encode(alone)),
     )
-
-
-def _error_text(error: BaseException | None) -> str:
-    if error is None:
-        return ""
-    if not isinstance(error, KvError | DiskFull | Fatal | OSError):
-        raise error
-    return str(error) or type(error).__name__

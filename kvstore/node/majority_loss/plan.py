@@ -5,22 +5,20 @@ so it has every entry that another copy knows to be committed. Entries that only
 gone, and their number is unknown.
 
 A split *seals* a shard, and each of its voters then makes the two children on its own node. So a survivor may
-know of a seal that its copy lacks, or have the parent but not yet the children.
+know of a seal that its copy lacks, or have the parent but not yet the children. A shard of which no copy is
+left continues from its part of its nearest ancestor.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from kvstore.node.repair.lineage import UNKNOWN_MAX, supersedes, with_ancestors
 from kvstore.placement import ShardMap
 from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
 from kvstore.wire.peer import ReplicaCopy
-
-UNKNOWN_MAX: Final = 1000
-"""Replica ids contain a counter, the incarnation. The recovered replica skips this many values, because a
-lost leader may have used some that no survivor has seen."""
 
 
 class Loss(NamedTuple):
@@ -28,31 +26,40 @@ class Loss(NamedTuple):
 
     shard: ShardId
     copy: ReplicaCopy | None
-    """The copy that the shard continues from; None if no copy is left."""
+    """The copy that the shard continues from, which may be of an ancestor; None if no copy is left."""
     others: tuple[ReplicaCopy, ...]
     """The copies to set aside."""
+    damaged: tuple[ReplicaId, ...] = ()
+    """The shard's quarantined replicas. They are set aside once it has a leader."""
 
     @property
     def successor(self) -> ReplicaId:
         """The replica id under which the shard continues. It has never been used before."""
         assert self.copy is not None, "a shard without a copy has no successor"
-        known = [max(each.newest, incarnation_of(each.replica)) for each in (self.copy, *self.others)]
+        known = [*map(_newest, (self.copy, *self.others)), *map(incarnation_of, self.damaged)]
         return replica_id(node_of(self.copy.replica), Incarnation(max(known) + UNKNOWN_MAX))
 
 
 class Survey:
-    """The copies on all nodes that will run again. `shard_map` and `retired_below` are what the asking node
-    knows of splits."""
+    """The copies and the quarantined replicas on all nodes that will run again. `shard_map` and
+    `retired_below` are the most that any of them knows of splits."""
 
     def __init__(
-        self, copies: Mapping[NodeId, Sequence[ReplicaCopy]], shard_map: ShardMap, retired_below: int
+        self,
+        copies: Mapping[NodeId, Sequence[ReplicaCopy]],
+        shard_map: ShardMap,
+        retired_below: int,
+        damaged: Iterable[tuple[ShardId, ReplicaId]] = (),
     ) -> None:
+        found = [copy for node in sorted(copies) for copy in copies[node]]
+        self._all: dict[ShardId, list[ReplicaCopy]] = {}
         self.held: dict[ShardId, list[ReplicaCopy]] = {}
         """The copies of each shard, the best first, without parents that have made their children."""
-        found = [copy for node in sorted(copies) for copy in copies[node]]
-        for copy in sorted(found, key=_age, reverse=True):
+        for copy in sorted(_not_superseded(found, shard_map), key=_age, reverse=True):
+            self._all.setdefault(copy.shard, []).append(copy)
             if not copy.has_had_children:
                 self.held.setdefault(copy.shard, []).append(copy)
+        self._damaged = sorted(damaged)
         # A sealed copy proves its own seal, and a child its parent's. Shards are sealed in the order of ids.
         seals = (each.shard if each.is_sealed else shard_map.parent_of(each.shard) for each in found)
         sealed = max((shard + 1 for shard in seals if shard is not None), default=0)
@@ -71,29 +78,64 @@ class Survey:
         """The shards that have the keys. Together they cover each hash token once."""
 
     def giving_birth(self) -> list[ShardId]:
-        """The childless shards whose children a survivor is making."""
-        return [shard for shard in self.childless if any(copy.is_sealed for copy in self.held[shard])]
+        """The shards that are about to make a child of which there is no copy yet."""
+        parents = {self.shard_map.parent_of(each) for each in self.shards if self._is_coming(each)}
+        sealed = {shard for shard in self.childless if any(copy.is_sealed for copy in self.held[shard])}
+        return sorted(sealed.union(each for each in parents if each is not None))
+
+    def _is_coming(self, shard: ShardId) -> bool:
+        return shard not in self.held and bool(self._unborn(shard))
 
     def losses(self, shards: Iterable[ShardId]) -> list[Loss]:
         """Returns those of the shards that have lost their majority."""
         found = []
         for shard in shards:
+            damaged = tuple(replica for each, replica in self._damaged if each == shard)
             if shard not in self.held:
-                found.append(Loss(shard, None, ()))
+                line = (
+                    self._all[each] for each in with_ancestors(self.shard_map, shard) if each in self._all
+                )
+                found.append(Loss(shard, next((copies[0] for copies in line), None), (), damaged))
                 continue
             best, *others = self.held[shard]
-            living = {each.replica for each in (best, *others)} | self._unborn(shard)
-            if not (_has_majority(best.voters, living) and _has_majority(best.outgoing, living)):
-                found.append(Loss(shard, best, tuple(others)))
+            if not _can_elect(best, {each.replica for each in (best, *others)} | self._unborn(shard)):
+                found.append(Loss(shard, best, tuple(others), damaged))
         return found
 
     def _unborn(self, shard: ShardId) -> set[ReplicaId]:
         """The replicas of a child that survivors can still make from its parent. They count as living, or
-        they could later form a majority beside the recovered replica. Each has the id of its parent."""
+        they could later form a majority beside the recovered replica. Each has the id of its parent, which
+        must have the seal, or be able to get it from a leader."""
         parent = self.shard_map.parent_of(shard)
-        if parent is None or parent < self._retired_below:
+        if parent is None or parent < self._retired_below or parent not in self.held:
             return set()
-        return {copy.replica for copy in self.held.get(parent, ())}
+        best = self._all[parent][0]
+        has_leader = _can_elect(best, {copy.replica for copy in self._all[parent]})
+        voters = (copy for copy in self.held[parent] if copy.replica in best.voters)
+        return {copy.replica for copy in voters if copy.is_sealed or has_leader}
+
+
+def _not_superseded(copies: Sequence[ReplicaCopy], shard_map: ShardMap) -> list[ReplicaCopy]:
+    """Leaves out the copies from before an earlier recovery of their shard, or of an ancestor that has not
+    split since. A sealed ancestor proves nothing: the seal in a recovered log names the old voters."""
+    newest: dict[ShardId, ReplicaCopy] = {}
+    for copy in sorted(copies, key=lambda each: (_newest(each), each.is_sealed)):
+        newest[copy.shard] = copy
+
+    def is_superseded(copy: ReplicaCopy) -> bool:
+        line = (newest[each] for each in with_ancestors(shard_map, copy.shard) if each in newest)
+        rivals = (each for each in line if each.shard == copy.shard or not each.is_sealed)
+        return any(supersedes(_newest(each), _newest(copy)) for each in rivals)
+
+    return [copy for copy in copies if not is_superseded(copy)]
+
+
+def _newest(copy: ReplicaCopy) -> int:
+    return max(copy.newest, incarnation_of(copy.replica))
+
+
+def _can_elect(best: ReplicaCopy, living: Collection[ReplicaId]) -> bool:
+    return _has_majority(best.voters, living) and _has_majority(best.outgoing, living)
 
 
 def _age(copy: ReplicaCopy) -> tuple[int, int, bool]:

@@ -9,12 +9,14 @@ lost in others.
 If a shard has split and only a copy from before the split is left, that parent is recovered in place of its
 children, and `open` seals it again.
 
+Every node that any survivor knows of is asked for its copies, so the plan is the same through each of them.
+
 Progress is stored only in the shards, so after any crash the steps can be repeated from any node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -26,10 +28,10 @@ from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
 from kvstore.node.majority_loss.plan import Loss, Survey, desired_nodes_without
 from kvstore.node.meta.cluster_map import (
-    JOINING,
     REMOVED,
     ClusterMap,
     DesiredPlacement,
+    NodeRecord,
     decode_node,
     decode_placement,
     encode,
@@ -45,9 +47,13 @@ from kvstore.store import commands
 from kvstore.store.results import require_ok
 from kvstore.store.splits.ops import Seal, SealResult
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
-from kvstore.wire.peer import ReplicaCopy
+from kvstore.wire.peer import CopiesReply, ReplicaCopy, TakeCopy
 
 LOOK_S: Final = 0.1
+LINK_S: Final = 3.0
+"""Within this time a node that runs has dialled every node that it knows (`LinkSettings.retry_max_s`)."""
+
+_UNKNOWN_NODE: Final = NodeRecord("", "", "", "", "", 1.0, "", 0)
 
 T = TypeVar("T")
 
@@ -59,31 +65,52 @@ class RecoveryPlan(NamedTuple):
     """The shards that an earlier run has left closed, or not yet sealed again."""
     shards: list[ShardId]
     """All shards that have keys."""
+    removed: Collection[NodeId]
+    """The nodes that any survivor knows as removed."""
+
+
+class Canvass(NamedTuple):
+    """The replies of the survivors, and the nodes that they know of."""
+
+    replies: dict[NodeId, CopiesReply]
+    known: set[NodeId]
+    """Without the removed nodes."""
+    removed: set[NodeId]
 
 
 class Recovery:
     def __init__(
-        self, cluster_map: ClusterMap, host: Host, router: Router, records: MetaRecords, copies: Copies
+        self,
+        cluster_map: ClusterMap,
+        host: Host,
+        router: Router,
+        records: MetaRecords,
+        copies: Copies,
+        hosting_since: Callable[[], float],
     ) -> None:
         self._map = cluster_map
         self._host = host
         self._router = router
         self._records = records
         self._copies = copies
+        self._hosting_since = hosting_since
 
     async def plan(self, dead: Collection[NodeId], deadline: float) -> RecoveryPlan:
         """Finds the lost shards, and changes nothing.
 
         Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
-        not; NotReady while a lost shard still hears a leader, or a survivor makes children; Unsupported below
-        feature level 1."""
+        not; NotReady while a lost shard still hears a leader, a survivor makes children, or this node has
+        just started; Unsupported below feature level 1."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
-        self._check_dead(dead)
+        if not dead:
+            known = ", ".join(self._map.running())
+            raise InvalidArgument(f"name the nodes that are dead: {known} are in the cluster")
+        if self._host.me in dead:
+            raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
         while True:
-            copies = await self._copies.ask(self._map.running())
-            self._check_answers(dead, copies)
-            survey = self._survey_of(copies)
+            canvass = await self._hear_all(dead, deadline)
+            survey = self._survey_of(canvass)
             found = survey.losses((META_SHARD, *survey.shards))
             with_leader = [
                 each.shard
@@ -94,38 +121,55 @@ class Recovery:
                 await self._look_again(f"the children of {_names(parents)} are still being made", deadline)
             elif with_leader:
                 await self._look_again(f"{_names(with_leader)} has heard a leader just now", deadline)
+            elif found and self._host.runtime.now() < self._hosting_since() + LINK_S:
+                await self._look_again("this node has just started: others may not have found it", deadline)
             else:
                 break
-        settling = {copy.shard for rows in copies.values() for copy in rows if copy.is_settling}
+        copies = (copy for reply in canvass.replies.values() for copy in reply.copies)
+        settling = {copy.shard for copy in copies if copy.is_settling}
         unsettled = settling.intersection(survey.shards).union(survey.childless) - {
             each.shard for each in found
         }
-        return RecoveryPlan(found, sorted(unsettled), survey.shards)
+        return RecoveryPlan(found, sorted(unsettled), survey.shards, canvass.removed)
 
-    def _check_dead(self, dead: Collection[NodeId]) -> None:
-        unknown = sorted({*dead} - self._map.nodes.keys())
-        if not dead or unknown:
-            known = ", ".join(self._map.running())
-            what = f"there is no node {unknown[0]}" if unknown else "name the nodes that are dead"
-            raise InvalidArgument(f"{what}: {known} are in the cluster")
-        if self._host.me in dead:
-            raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
+    async def _hear_all(self, dead: Collection[NodeId], deadline: float) -> Canvass:
+        """Returns once all nodes but the dead ones have replied. Raises: as `plan`."""
+        now = self._host.runtime.now
+        until = min(now() + LINK_S, (now() + deadline) / 2)
+        while True:
+            canvass = await self._canvass()
+            if up := sorted({*dead} & canvass.replies.keys()):
+                raise NodeRefused(f"{', '.join(up)} answers: switch it off for good, or do not name it dead")
+            unknown = sorted({*dead} - canvass.known - canvass.removed)
+            silent = sorted(canvass.known - canvass.replies.keys() - {*dead})
+            if not unknown and not silent:
+                return canvass
+            if now() < until:
+                await sleep(self._host.runtime, LOOK_S)
+            elif unknown:
+                known = ", ".join(sorted(canvass.known))
+                raise InvalidArgument(f"there is no node {unknown[0]}: {known} are in the cluster")
+            else:
+                advice = "start it, or name it dead"
+                raise NodeRefused(
+                    f"{', '.join(silent)} does not answer, and may have better copies: {advice}"
+                )
 
-    def _check_answers(
-        self, dead: Collection[NodeId], copies: Mapping[NodeId, Sequence[ReplicaCopy]]
-    ) -> None:
-        up = sorted({*dead} & copies.keys())
-        if up:
-            raise NodeRefused(f"{', '.join(up)} answers: switch it off for good, or do not name it dead")
-        silent = [
-            node
-            for node in self._map.running()
-            if node not in copies and node not in dead and self._map.nodes[node].state != JOINING
-        ]
-        if silent:
-            raise NodeRefused(
-                f"{', '.join(silent)} does not answer, and may have better copies: start it, or name it dead"
-            )
+    async def _canvass(self) -> Canvass:
+        """Asks this node, the nodes that it knows of, those that they know of, and so on. A node that was
+        down may lack later members in its map, or take a member for one that is still joining."""
+        replies: dict[NodeId, CopiesReply] = {}
+        known, asked, removed = {self._host.me}, set[NodeId](), set[NodeId]()
+        while nodes := sorted(known - asked - removed):
+            asked.update(nodes)
+            replies |= await self._copies.ask(nodes)
+            for reply in replies.values():
+                voters = (voter for copy in reply.copies for voter in (*copy.voters, *copy.outgoing))
+                known.update(reply.known, map(node_of, voters))
+                removed.update(reply.removed)
+        return Canvass(
+            {node: replies[node] for node in replies if node not in removed}, known - removed, removed
+        )
 
     async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> RecoveryPlan:
         """Continues every lost shard from one copy and removes the dead nodes. Does nothing if no shard is
@@ -136,58 +180,63 @@ class Recovery:
         plan = first = await self.plan(dead, deadline)
         taken: list[Loss] = []
         while plan.losses:
-            await self._take_all(plan, dead, revision, deadline)
-            taken += plan.losses
-            if not self._router.shard_map.sealed:
-                break
-            # A copy's log may have ended with a seal. Its children then have the dead nodes as voters.
+            taken += await self._take_some(plan, dead, revision, deadline)
+            # The recovered meta shard may know of more nodes and splits. And a copy's log may have ended with
+            # a seal or a change of members, after which the dead nodes are voters again.
             plan = await self.plan(dead, deadline)
         return first._replace(losses=taken)
 
-    async def _take_all(
+    async def _take_some(
         self, plan: RecoveryPlan, dead: Collection[NodeId], revision: int, deadline: float
-    ) -> None:
+    ) -> list[Loss]:
+        """Recovers the meta shard if it is lost, and else all the other lost shards. Returns these."""
         gone = [each.shard for each in plan.losses if each.copy is None]
         if gone:
             raise NodeRefused(
                 f"no copy is left of {_names(gone)}: only a backup brings the store back", shards=gone
             )
-        by_shard = {each.shard: each for each in plan.losses}
-        if META_SHARD in by_shard:
-            await self._take_one(by_shard[META_SHARD], revision, deadline)
-        for node in sorted(dead):
-            await self._remove(node, deadline)
-        shards = (META_SHARD, *plan.shards)
+        is_meta = plan.losses[0].shard == META_SHARD
+        if is_meta:
+            await self._take_one(plan.losses[0], revision, deadline)
+        written = [await self._remove(node, deadline) for node in sorted({*dead, *plan.removed})]
+        while self._map.revision < max(written):
+            await self._look_again("this node has not read the meta shard yet", deadline)
+        losses = plan.losses[:1] if is_meta else plan.losses
+        by_shard, shards = {each.shard: each for each in losses}, (META_SHARD, *plan.shards)
         await gather(
             [spawn(self._set_placement(each, dead, by_shard.get(each), deadline)) for each in shards]
         )
-        await gather(
-            [spawn(self._take_one(each, 0, deadline)) for each in plan.losses if each.shard != META_SHARD]
-        )
+        if not is_meta:
+            await gather([spawn(self._take_one(each, 0, deadline)) for each in losses])
+        return losses
 
     async def _take_one(self, loss: Loss, revision: int, deadline: float) -> None:
         assert loss.copy is not None, "a shard without a copy has no successor"
-        successor, shard = loss.successor, loss.shard
-        others = [node_of(each.replica) for each in loss.others]
-        await self._copies.take(others, shard, successor, revision, deadline)
-        await self._copies.take([node_of(successor)], shard, successor, revision, deadline)
+        shard, node = loss.shard, node_of(loss.successor)
+        order = TakeCopy(
+            0, shard, loss.successor, revision, None if loss.copy.shard == shard else loss.copy.shard
+        )
+        await self._copies.take([node_of(each.replica) for each in loss.others], order, deadline)
+        await self._copies.take([node], order, deadline)
+        self._router.hear_leader(shard, node)
         try:
             # Wait until the shard has a leader.
             await self._router.read(shard, ("restore",), "linearizable", deadline, is_direct=True)
         except ShardSealed:
             self._router.learn_sealed(shard + 1)
 
-    async def _remove(self, node: NodeId, deadline: float) -> None:
+    async def _remove(self, node: NodeId, deadline: float) -> int:
         """Marks the node as removed, which locks it out. If it came back, its old replicas could otherwise
-        form a second majority."""
+        form a second majority. Returns the revision of its record."""
 
         def wanted(held: bytes | None) -> bytes | None:
-            record = self._map.nodes[node] if held is None else decode_node(held)
-            if record.state == REMOVED:
+            # The meta shard may have been recovered from before the node joined.
+            record = self._map.nodes.get(node, _UNKNOWN_NODE) if held is None else decode_node(held)
+            if held is not None and record.state == REMOVED:
                 return None
             return encode(replace(record, state=REMOVED, is_leaving=False))
 
-        await self._records.replace(node_key(node), wanted, deadline)
+        return await self._records.replace(node_key(node), wanted, deadline)
 
     async def _set_placement(
         self, shard: ShardId, dead: Collection[NodeId], loss: Loss | None, deadline: float
@@ -233,10 +282,17 @@ class Recovery:
             await self._look_again("a shard is splitting", deadline)
 
     async def _survey(self) -> Survey:
-        return self._survey_of(await self._copies.ask(self._map.running()))
+        return self._survey_of(await self._canvass())
 
-    def _survey_of(self, copies: Mapping[NodeId, Sequence[ReplicaCopy]]) -> Survey:
-        survey = Survey(copies, self._router.shard_map, self._map.splits.retired_below)
+    def _survey_of(self, canvass: Canvass) -> Survey:
+        replies = canvass.replies.values()
+        self._router.learn_sealed(max((reply.sealed for reply in replies), default=0))
+        survey = Survey(
+            {node: reply.copies for node, reply in canvass.replies.items()},
+            self._router.shard_map,
+            max((reply.retired_below for reply in replies), default=0),
+            [each for reply in replies for each in reply.damaged],
+        )
         self._router.learn_sealed(survey.shard_map.sealed)
         return survey
 

@@ -7,6 +7,7 @@ has one. The saved copy is for the next start, when the node must know the membe
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from itertools import starmap
 from typing import Any, Final
 
@@ -15,11 +16,13 @@ import msgspec
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.meta.cluster_map import ClusterMap, placement_key
+from kvstore.node.features import SPLITS_KEY
+from kvstore.node.meta.cluster_map import ClusterMap, encode, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import ChangeSource
+from kvstore.placement.splits import Splits
 from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow, Row
@@ -80,6 +83,8 @@ class MapFollower:
         self._is_asking = False
         self._is_saving = False
         self._saved_revision = cluster_map.revision
+        self.on_gap: Callable[[], None] = lambda: None
+        """Called when changes were missed. If a recovery is the reason, records may have been lost."""
 
     def start(self) -> None:
         self._host.on_applied[META_SHARD] = self._poll
@@ -111,6 +116,8 @@ class MapFollower:
         self._is_complete = True
         # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
+        # A recovery may have lost the order to split.
+        found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))
         found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)
 
@@ -134,6 +141,7 @@ class MapFollower:
     def _failed(self, error: BaseException | None) -> None:
         if isinstance(error, Compacted):
             self._is_complete = False
+            self.on_gap()
         elif not isinstance(error, KvError):
             raise error or AssertionError("an answer or an error")
         self._is_asking = False

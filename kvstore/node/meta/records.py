@@ -102,6 +102,12 @@ class MetaRecords:
             self._announced = node, record, founding, level
             self._try_to_announce()
 
+    def announce_again(self) -> None:
+        """Call this if the meta shard may have lost what was announced."""
+        announced, self._announced = self._announced, None
+        if announced is not None:
+            self.announce(*announced)
+
     def _try_to_announce(self) -> None:
         announced = self._announced
         assert announced is not None, "there is something to announce"

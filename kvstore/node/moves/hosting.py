@@ -6,7 +6,7 @@ Each new replica of a shard has a higher *incarnation* number, and its own datab
 is hosted. The replica starts without a configuration, so it cannot campaign.
 2. `DestroyReplica`: this incarnation is no longer a member (`orphans.py`). A tombstone is logged, and then
 the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message nor
-the founding plan can recreate the replica.
+the founding plan can recreate the replica. A replica that a recovery has superseded is put aside first.
 
 After a crash, both continue from the log records, because the messages are repeated. A split creates and
 destroys replicas in the same way, but without a message (`splits/driver.py`).
@@ -20,7 +20,8 @@ from typing import Final
 
 from kvstore.errors import Fatal
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.repair.quarantine import Quarantine
+from kvstore.node.repair.aside import Aside
+from kvstore.node.repair.quarantine import Quarantine, QuarantinedReplica
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.raft.messages import Configuration
@@ -32,6 +33,7 @@ from kvstore.wire import peer
 log = logging.getLogger(__name__)
 
 OPEN_AGAIN_S: Final = 1.0
+ASIDE_AGAIN_S: Final = 10.0
 
 
 class Hosting:
@@ -46,6 +48,7 @@ class Hosting:
         host: Host,
         tablets: Tablets,
         quarantine: Quarantine,
+        aside: Aside,
         open_replica: Callable[[ShardId, Incarnation, RecoveredReplica, Engine | None], None],
         end_copies: Callable[[ShardId], None],
         on_end: Callable[[ShardId, NodeId], None],
@@ -53,13 +56,15 @@ class Hosting:
         self._host = host
         self._tablets = tablets
         self._quarantine = quarantine
+        self._aside = aside
         self._open_replica = open_replica
         self._end_copies = end_copies
         self._on_end = on_end
         self._creating: set[ShardId] = set()
         """Shards with a replica being created. Further orders to create one are ignored meanwhile."""
         self._ending: dict[Key, Replica | None] = {}
-        """Replicas whose tombstone is being written. The value is None if this process never opened it."""
+        """Replicas that are being put aside, or whose tombstone is being written. The value is None if this
+        process never opened it."""
         self.is_open = False
         """Whether the log has been recovered. Until then, no replica may be created or destroyed."""
         host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
@@ -123,25 +128,27 @@ class Hosting:
 
         self._host.write_down(_first_records(replica), then=durable)
 
-    def succeed(self, old: Replica, successor: RecoveredReplica, then: Callable[[], None]) -> None:
-        """Replace `old`, whose shard has permanently lost its majority, by a new incarnation. The tablet of
-        `successor` must be durable already. `then` is called once the replacement is durable in the log."""
+    def succeed(self, old: Replica | None, successor: RecoveredReplica, then: Callable[[], None]) -> None:
+        """Create the replica with which a shard continues after losing its majority. Its tablet must be
+        durable, and have all the data of `old`, which it replaces. `then` is called once that is durable in
+        the log."""
         created = successor.created
         assert created is not None, "a successor was created"
-        key = (old.shard, old.incarnation)
-        self._creating.add(old.shard)
-        self._quarantine.know(old.shard, created.incarnation)
-        self._quarantine.mark_all(old.shard)
-        self._end_copies(old.shard)
-        self._host.remove(old)
-        self._ending[key] = old
+        replaced = [] if old is None else [(old.shard, old.incarnation)]
+        self._creating.add(created.shard)
+        self._quarantine.know(created.shard, created.incarnation)
+        self._quarantine.mark_all(created.shard)
+        for key in replaced:
+            self._take_out(key)
 
         def durable() -> None:
-            self._destroyed(key)
+            for key in replaced:
+                self._destroyed(key)
             self._created(successor)
             then()
 
-        self._host.write_down([*_first_records(successor), ShardDestroyed(*key)], then=durable)
+        tombstones = (ShardDestroyed(*key) for key in replaced)
+        self._host.write_down([*_first_records(successor), *tombstones], then=durable)
 
     def _on_destroy(self, node: NodeId, message: peer.DestroyReplica) -> None:
         key = (message.shard, incarnation_of(message.replica))
@@ -152,18 +159,27 @@ class Hosting:
             # At this feature level the leader may run an old release, which does not confirm the removal
             # first (`orphans.py`). So obey only if a newer incarnation is hosted here.
             return
-        if self._destroy(key):
+        if self.destroy(key, puts_aside=message.is_superseded):
             self._on_end(message.shard, node)
 
-    def retire_below(self, count: int) -> None:
-        """Destroy every replica of the first `count` shards, which have split and are no longer needed."""
-        hosted = [(shard, replica.incarnation) for shard, replica in self._host.replicas.items()]
-        for key in sorted((*hosted, *self._quarantine.copies)):
-            if key[0] < count:
-                self._destroy(key)
+    def held(self) -> list[Key]:
+        """Return the replicas on this node, in service or quarantined."""
+        hosted = ((shard, replica.incarnation) for shard, replica in self._host.replicas.items())
+        return sorted((*hosted, *self._quarantine.copies))
 
-    def _destroy(self, key: Key) -> bool:
-        """Log the replica's tombstone. Returns False if there is no such replica."""
+    def destroy(self, key: Key, *, puts_aside: bool = False) -> bool:
+        """Take the replica out of service, and log its tombstone. Returns False if there is no such
+        replica."""
+        damaged = self._quarantine.copies.get(key)
+        if not self._take_out(key):
+            return False
+        if puts_aside:
+            self._put_aside(key, damaged)
+        else:
+            self._log_tombstone(key)
+        return True
+
+    def _take_out(self, key: Key) -> bool:
         hosted = self._host.replicas.get(key[0])
         if hosted is not None and hosted.incarnation == key[1]:
             self._end_copies(key[0])
@@ -173,8 +189,28 @@ class Hosting:
             self._ending[key] = self._quarantine.give_up(key)
         else:
             return False
-        self._host.write_down([ShardDestroyed(*key)], then=lambda: self._destroyed(key))
         return True
+
+    def _put_aside(self, key: Key, damaged: QuarantinedReplica | None) -> None:
+        """The tombstone waits for the copy, however long the disk is full."""
+
+        def done(error: str) -> None:
+            if error:
+                log.error("shard=%d its replica could not be put aside, and is kept: %s", key[0], error)
+                self._host.runtime.call_later(ASIDE_AGAIN_S, self._put_aside, key, damaged)
+            elif not self._host.is_stopped:
+                self._log_tombstone(key)
+
+        replica = self._ending[key]
+        if damaged is not None:
+            self._aside.put_damaged(key, damaged, done)
+        elif replica is not None and replica.core.last_index:
+            self._aside.put(replica, done)
+        else:
+            done("")
+
+    def _log_tombstone(self, key: Key) -> None:
+        self._host.write_down([ShardDestroyed(*key)], then=lambda: self._destroyed(key))
 
     def _destroyed(self, key: Key) -> None:
         shard, incarnation = key

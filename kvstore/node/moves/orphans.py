@@ -10,21 +10,24 @@ replica. Only the shard's leader orders that, for a specific replica id, and onl
 The entry proves that the leader is current, and not a deposed one whose configuration predates the replica.
 It also proves that a majority has durably learned that the removal is committed. Until then, the other
 members might need the removed replica's vote if this leader died.
+
+If the shard was recovered without the replica, the order says so, and the replica is put aside.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvstore.node.moves.driver import DesiredNodesOf
-from kvstore.node.moves.steps import is_left_out
+from kvstore.node.moves.steps import is_left_out, next_incarnation
+from kvstore.node.repair.lineage import supersedes
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
-from kvstore.types import NodeId, ReplicaId, ShardId, node_of
+from kvstore.types import NodeId, ReplicaId, ShardId, incarnation_of, node_of
 from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
@@ -45,6 +48,7 @@ class Orphans:
         self._proving: set[ShardId] = set()
         """Shards that are waiting for the entry of step 2 above to commit. Further questions about them are
         dropped; the senders repeat them."""
+        self.on_question: Callable[[peer.MembershipQuestion], None] = lambda question: None
         host.register({peer.MembershipQuestion: self._on_question})
 
     def start(self) -> None:
@@ -70,6 +74,7 @@ class Orphans:
 
     def _on_question(self, node: NodeId, question: peer.MembershipQuestion) -> None:
         if node_of(question.replica) == node:
+            self.on_question(question)
             self.destroy_if_orphan(node, question.shard, question.replica)
 
     def destroy_if_orphan(self, node: NodeId, shard: ShardId, member: ReplicaId) -> None:
@@ -81,12 +86,15 @@ class Orphans:
         # All replicas of a sealed shard are destroyed when it is retired.
         if not is_left_out(configuration, member) or replica.machine.seal is not None:
             return
+        newest, theirs = next_incarnation(configuration), incarnation_of(member)
+        if supersedes(theirs, newest):
+            return  # it is this leader that a recovery has left behind
 
         def committed(_answer: Any, error: BaseException | None) -> None:
             self._proving.discard(shard)
             if error is None and replica.core.configuration == configuration:
                 log.info("shard=%d replica=%s was removed: ordering its destruction", shard, member)
-                self._host.send_control(node, peer.DestroyReplica(shard, member))
+                self._host.send_control(node, peer.DestroyReplica(shard, member, supersedes(newest, theirs)))
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S

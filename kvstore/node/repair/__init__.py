@@ -1,1 +1,1 @@
-"""Quarantine of damaged replicas, and their offline repair."""
+"""Replicas that are out of service: quarantined ones, their offline repair, and those that are put aside."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.errors import Corrupt
@@ -28,6 +29,7 @@ from kvstore.node.disk.tablets import (
     needs_tablet,
     restored,
 )
+from kvstore.node.repair.doubts import forget_doubts_if_outdated
 from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings
 from kvstore.store import Engines, read_snapshot_meta
 from kvstore.types import ReplicaId, replica_id
@@ -203,4 +205,5 @@ def _open_log(files: Files, directory: DataDirectory) -> tuple[Wal, Recovered]:
     names = files.list(path) if files.exists(path) else []
     lengths = [files.byte_count(join(path, name)) for name in names if name.startswith("wal-")]
     settings = WalSettings(segment_bytes=min(lengths)) if lengths else WalSettings()
-    return Wal.open(files, path, settings, directory.identity.directory)
+    check = partial(forget_doubts_if_outdated, files, directory.path)
+    return Wal.open(files, path, settings, directory.identity.directory, check)

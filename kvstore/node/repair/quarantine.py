@@ -12,10 +12,12 @@ shard.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Entry
 from kvstore.types import Incarnation, ShardId, replica_id
 from kvstore.wal import Key, Quarantined
 from kvstore.wire import peer
@@ -32,6 +34,8 @@ class QuarantinedReplica(NamedTuple):
     """A `Quarantined` record is in the log or queued for it, so a restart will not host the replica."""
     halted: Replica | None
     """The replica object, if this process had opened the replica before it was halted."""
+    entries: Sequence[Entry] = ()
+    """Otherwise what the start found of its log, in case a recovery has the replica put aside."""
 
 
 class Quarantine:
@@ -57,16 +61,22 @@ class Quarantine:
         """Return the replicas that this process opened and later took out of service."""
         return [copy.halted for copy in self.copies.values() if copy.halted is not None]
 
-    def mark(self, shard: ShardId, incarnation: Incarnation, reason: str) -> None:
+    def mark(
+        self, shard: ShardId, incarnation: Incarnation, reason: str, entries: Sequence[Entry] = ()
+    ) -> None:
         """Quarantine a replica and record that in the log."""
         self._host.write_down([Quarantined(shard, incarnation, reason)])
-        self.hold(shard, incarnation, reason)
+        self.hold(shard, incarnation, reason, entries)
 
-    def hold(self, shard: ShardId, incarnation: Incarnation, reason: str) -> None:
+    def hold(
+        self, shard: ShardId, incarnation: Incarnation, reason: str, entries: Sequence[Entry] = ()
+    ) -> None:
         """Register a replica whose `Quarantined` record is already in the log."""
         me = replica_id(self._host.me, incarnation)
         log.critical("shard=%d replica=%s is quarantined: %s", shard, me, reason)
-        self._keep((shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None))
+        self._keep(
+            (shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None, entries=entries)
+        )
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
         """Register a replica that was stopped while running. The quarantine is written to the log only if the

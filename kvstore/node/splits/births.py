@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.node.moves.hosting import Hosting
+from kvstore.node.repair.doubts import DoubtsFile
 from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -20,34 +21,49 @@ from kvstore.node.splits.copy import Copy, Half
 from kvstore.placement import ShardMap
 from kvstore.raft.messages import Configuration, HardState, SnapshotMeta
 from kvstore.types import Incarnation, LogIndex, ShardId, Term, incarnation_of, node_of
-from kvstore.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
+from kvstore.wal import Key, RecoveredReplica, ShardCreated, SnapshotInstalled
 
 log = logging.getLogger(__name__)
 
+MAY_BE_LOST: Final = "the log may have lost this replica"
 ASK_AGAIN_S: Final = 0.01
 """The wait before a child repeats its first request for pre-votes. It doubles up to one tick."""
 
 
 class Births:
-    def __init__(self, host: Host, hosting: Hosting, quarantine: Quarantine, shard_map: ShardMap) -> None:
+    def __init__(
+        self, host: Host, hosting: Hosting, quarantine: Quarantine, shard_map: ShardMap, file: DoubtsFile
+    ) -> None:
         self._host = host
         self._hosting = hosting
         self._quarantine = quarantine
         self._children_of = shard_map.children_of
-        self._doubtful: dict[ShardId, LogIndex] = {}
-        """The shards whose children this node may have had, although its log has no trace of them. The value
-        is the shard's last log index at the start."""
+        self._file = file
+        self._doubtful: dict[Key, LogIndex] = {}
+        """The replicas whose children this node may have had, although its log has no trace of them. The
+        value is the replica's last log index at the time of the loss."""
+
+    def recall_doubts(self) -> bool:
+        """Call this at the start if damage may have erased all records of a replica from the log. Returns
+        False if this is the first start since; `doubt` must then follow."""
+        saved = self._file.read()
+        self._doubtful = saved or {}
+        return saved is not None
 
     def doubt(self, replicas: Iterable[Replica]) -> None:
-        """Call this at the start if damage may have erased all records of a replica from the log. A parent's
-        seal is logged before its children are, so only a parent that has a seal now can have had any."""
-        self._doubtful = {each.shard: each.core.last_index for each in replicas if each.may_be_sealed}
+        """A parent's seal is logged before its children are, so only a parent that has a seal now can have
+        had any. The file is written once the quarantines of this start are durable."""
+        sealed = (each for each in replicas if each.may_be_sealed)
+        self._doubtful = {(each.shard, each.incarnation): each.core.last_index for each in sealed}
+        self._host.write_down([], then=lambda: self._file.write(self._doubtful))
 
     def end_doubt_if_refused(self, unsealed: Replica) -> None:
-        """A replica that has applied all its entries from before the start, and is not sealed, has refused
+        """A replica that has applied all its entries from before the loss, and is not sealed, has refused
         the seals among them. So it has had no children."""
-        if unsealed.machine.applied >= self._doubtful.get(unsealed.shard, 0):
-            self._doubtful.pop(unsealed.shard, None)
+        key = unsealed.shard, unsealed.incarnation
+        if key in self._doubtful and unsealed.machine.applied >= self._doubtful[key]:
+            del self._doubtful[key]
+            self._file.write(self._doubtful)
 
     def due(self, parent: Replica) -> Incarnation | None:
         """Return the incarnation of the children that a sealed replica must make, or None if there are none
@@ -58,10 +74,10 @@ class Births:
         mine = [voter for voter in seal.configuration.voters if node_of(voter) == self._host.me]
         if not unknown or not mine:
             return None
-        if parent.shard not in self._doubtful:
+        if (parent.shard, parent.incarnation) not in self._doubtful:
             return incarnation_of(mine[0])
         for child in unknown:
-            self._quarantine.mark(child, incarnation_of(mine[0]), "the log may have lost this replica")
+            self._quarantine.mark(child, incarnation_of(mine[0]), MAY_BE_LOST)
         return None
 
     def lacks_child(self, shard: ShardId) -> bool:

@@ -18,6 +18,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.splits.births import Births
 from kvstore.node.splits.copy import Copy, Step
+from kvstore.node.splits.retirement import Retirement
 from kvstore.placement import ShardMap
 from kvstore.runtime.protocols import Timer
 from kvstore.types import Incarnation, ShardId
@@ -41,6 +42,7 @@ class LocalSplits:
         tablets: Tablets,
         hosting: Hosting,
         births: Births,
+        retirement: Retirement,
         cluster_map: ClusterMap,
         shard_map: ShardMap,
         lacks_room: Callable[[int], str],
@@ -49,6 +51,7 @@ class LocalSplits:
         self._tablets = tablets
         self._hosting = hosting
         self._births = births
+        self._retirement = retirement
         self._cluster_map = cluster_map
         self._shard_map = shard_map
         """Only used to look up children and ranges, which are the same in all maps of a cluster."""
@@ -70,7 +73,7 @@ class LocalSplits:
         """Take every step that is due. Call this when a replica is sealed or the cluster map has changed."""
         if self._host.is_stopped or not self._hosting.is_open:
             return
-        self._hosting.retire_below(self._cluster_map.splits.retired_below)
+        self._retirement.retire_below(self._cluster_map.splits.retired_below)
         wanted = {
             shard: incarnation
             for shard, replica in sorted(self._host.replicas.items())

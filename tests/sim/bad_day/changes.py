@@ -21,7 +21,6 @@ MOVE_MOMENTS: tuple[Moment, ...] = (
 SPLIT_MOMENTS: tuple[Moment, ...] = (
     lambda replica: replica.is_ready_to_seal,
     lambda replica: replica.may_be_sealed,
-    lambda replica: replica.may_be_sealed,
     lambda replica: replica.machine.seal,
 )
 MOMENT_S = 4.0
@@ -31,20 +30,24 @@ class Changes:
     def __init__(self, day: BadDay) -> None:
         self._day = day
         self._cluster, self._rng = day.cluster, day.rng
+        # A node that leaves now has been ready for the seal, and misses it.
+        is_missed = day.has("missed seal", 0.4)
+        self._split_moment = SPLIT_MOMENTS[1] if is_missed else day.rng.choice(SPLIT_MOMENTS)
 
     def run(self) -> None:
         day, rng = self._day, self._rng
-        splits = day.has("split", 0.6) and day.level >= 2
-        steps = [day.join] * day.has("join", 0.75) * rng.choice((1, 1, 2))
-        if day.has("absence", 0.75):
-            # A split needs all its voters until the seal.
-            steps.insert(rng.choice((0, len(steps))) if splits else 0, self._leave)
-        if splits:
-            steps.insert(steps.index(self._leave) if self._leave in steps else len(steps), self._split)
-        steps += [self._move] * day.has("move", 0.75) * rng.choice((1, 2))
-        for step in steps:
+        joins = [day.join] * day.has("join", 0.75) * (2 if day.loses_all_replicas else rng.choice((1, 1, 2)))
+        absence = [self._leave] * day.has("absence", 0.75)
+        split = [self._split] * (day.has("split", 0.6) and day.level >= 2)
+        moves = [self._move] * day.has("move", 0.75) * rng.choice((1, 1, 2))
+        # A split needs all its voters until the seal.
+        for step in (
+            (*joins, *split, *absence) if split and rng.random() < 0.5 else (*split, *absence, *joins)
+        ):
             step()
-        day.sleep(rng.choice((0.0, 0.01, 0.3, 1.5)))
+        for step in moves:
+            step()
+        day.sleep(10.0 if day.has("long absence", 0.15) else rng.choice((0.0, 0.01, 0.3, 1.5)))
 
     def _leave(self) -> None:
         """The last founder stays down until after the loss."""
@@ -64,13 +67,13 @@ class Changes:
             day.stop(name)
             day.start(name)
         else:
-            self._wait_for(self._rng.choice(SPLIT_MOMENTS), self._cluster.processes)
+            self._wait_for(self._split_moment, self._cluster.processes)
 
     def _move(self) -> None:
         """Move a replica, by preference away from a node that is down."""
         day, cluster, rng = self._day, self._cluster, self._rng
         day.sleep(rng.choice((0.1, 1.0)))
-        shard, via = rng.choice((META_SHARD, *cluster.shard_map.shards * 2)), day.someone()
+        shard, via = rng.choice((META_SHARD, *cluster.shard_map.shards * 4)), day.someone()
         homes = cluster.processes[via].node.router.desired_nodes.get(shard, ())
         if not homes or not (targets := sorted(cluster.processes.keys() - {*homes})):
             return

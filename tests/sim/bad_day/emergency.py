@@ -73,6 +73,7 @@ def recover(day: BadDay) -> bool:
                 may_crash = False
                 day.world.after(day.rng.choice((0.005, 0.05, 0.5, 2.0)), _restart, day, day.someone())
             day.note("recovery", via)
+            day.cluster.states["a shard goes on from its ancestor"] += "ancestor" in str(answer)
             for step in ("take", "settle", "open"):
                 status, answer = _step(day, via, step, dead)
                 if status != 200:

@@ -87,9 +87,10 @@ class Oracle:
                 due = [each for each in entries if tablet.applied < each.index <= replica.hard_state.commit]
                 if due and due[0].index == tablet.applied + 1:
                     tablet.apply(due)
-                if tablet.applied:
-                    is_usable = replica is not None and not is_quarantined
-                    yield Holding(name, ShardId(key[0]), _keys_in(tablet.engine), is_usable)
+                created = replica and replica.created
+                voters = tablet.configuration.voters or (created and created.configuration.voters)
+                is_usable = bool(replica and voters and not is_quarantined)
+                yield Holding(name, ShardId(key[0]), _keys_in(tablet.engine), is_usable)
 
     def excuse(self, late: Iterable[NodeId]) -> None:
         """The recovery has ended without these nodes, and no other node knew of them."""

@@ -22,8 +22,7 @@ from kvstore.http.messages import Response
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.features import SUPPORTED
-from kvstore.raft.quorum import majority
-from kvstore.types import META_SHARD, NodeId
+from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.at_rest import unrest
 from tests.sim.bad_day import emergency
 from tests.sim.bad_day.changes import Changes
@@ -43,8 +42,8 @@ FULL_DISKS_SHARE = 0.25
 
 
 class BadDay(Scenario):
-    """An aim's `faults` may name `join`, `move`, `split`, `absence`, `crash`, `old repair`, `damage`,
-    `late return` and `full disk`."""
+    """An aim's `faults` may name `old repair`, `join`, `split`, `missed seal`, `absence`, `long absence`,
+    `move`, `crash`, `all replicas`, `damage`, `late return` and `full disk`."""
 
     def __init__(self, seed: int, **how: Any) -> None:
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
@@ -53,10 +52,11 @@ class BadDay(Scenario):
         self.level = self.rng.choice((2, SUPPORTED) if self.aim.faults else (1, 2, SUPPORTED, SUPPORTED))
         for machine in self.cluster.machines.values():
             machine.supported = self.level
-        self.cluster.maintenance = self.rng.choice((None, _SHORT_LOGS))
+        self.cluster.maintenance = self.rng.choice((MaintenanceSettings(flush_after_s=1.0), _SHORT_LOGS))
         self.oracle = Oracle(self.cluster, self.failures)
         self.lost: list[NodeId] = []
         """The nodes that are gone for good, with their disks."""
+        self.loses_all_replicas = self.has("all replicas", 0.15)
         self.is_calm = False
         """Nothing is written, and no link is reset."""
         self._names = (NodeId(f"n{number}") for number in count(len(self.cluster.machines) + 1))
@@ -116,22 +116,39 @@ class BadDay(Scenario):
         """The nodes that are down survive, and come back with what they have missed."""
         cluster, rng = self.cluster, self.rng
         running = sorted(cluster.processes)
-        # The oldest nodes go first in most runs, which leaves the survivors that know least of each other.
-        shard = rng.choice((META_SHARD, *cluster.shard_map.shards))
-        holders = [name for name in running if shard in cluster.processes[name].node.host.replicas]
-        victims = running if rng.random() < 0.6 or len(holders) < 2 else rng.sample(holders, 2)
-        for name in victims[: min(majority(3), len(cluster.machines) - 1)]:
+        shards = [META_SHARD, *cluster.shard_map.shards]
+        holders = self._holders(rng.choice(shards))
+        if self.loses_all_replicas:
+            # By preference those of a shard whose loss leaves a copy of the meta shard.
+            apart = [each for each in map(self._holders, shards) if {*self._holders(META_SHARD)} - {*each}]
+            victims = rng.choice(apart or [holders])
+        elif rng.random() < 0.7 or len(holders) < 2:
+            # The loss of the oldest nodes leaves the survivors that know least of each other.
+            victims = running[:2]
+        else:
+            victims = rng.sample(holders, 2)
+        for name in victims[: len(cluster.machines) - 1]:
             self.note("lost", name)
             cluster.kill(name, power_loss=True)
             del cluster.machines[name]
             self.lost.append(name)
         self.sleep(0.1)
 
+    def _holders(self, shard: ShardId) -> list[NodeId]:
+        processes = sorted(self.cluster.processes.items())
+        return [name for name, process in processes if shard in process.node.host.replicas]
+
+    def _key_count(self, name: NodeId) -> int:
+        process = self.cluster.processes.get(name)
+        replicas = () if process is None else process.replicas()
+        return sum(each.machine.key_count for each in replicas if each.shard != META_SHARD)
+
     def _recover(self) -> None:
         cluster, rng = self.cluster, self.rng
         survivors = sorted(cluster.machines)
         if len(survivors) > 1 and self.has("damage", 0.25):
-            emergency.damage_and_repair(self, rng.choice(survivors), ("log", "tablets", "mount"))
+            name = max(survivors, key=self._key_count) if rng.random() < 0.8 else rng.choice(survivors)
+            emergency.damage_and_repair(self, name, ("log", "log", "tablets", "mount"))
         late = []
         if len(survivors) > 1 and self.has("late return", 0.3):
             late = [name for name in survivors[1:] if name not in cluster.config.node_ids()]

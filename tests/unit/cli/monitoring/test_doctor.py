@@ -122,6 +122,7 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
         ("replicas", WARNING, "0 n2", survey(role="learner")),
+        ("put aside", WARNING, "it is so", survey(**trouble("put_aside"))),
         ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
         ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),
         ("disk space", FAILED, "it is so", survey(**trouble("disk_space"))),

@@ -107,6 +107,7 @@ class StubNode:
             host,
             self.tablets,
             self.quarantine,
+            None,
             self._open,
             self.forgotten.append,
             lambda *end: self.left.append(end),

@@ -1,0 +1,181 @@
+"""`kvctl aside`: lists, exports and drops the replicas that a recovery has put aside on a node's disk.
+
+The node never reads them, so it may keep running.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.keys import item_lines
+from kvstore.cli.keys.kv import key_of
+from kvstore.cli.stopped_node import engines_of
+from kvstore.client.item import Item
+from kvstore.errors import DiskFull, Fatal
+from kvstore.files import OsFiles, explained
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS
+from kvstore.types import ShardId, shard_name
+
+if TYPE_CHECKING:
+    from kvstore.store.engine.interface import Engine
+    from kvstore.store.format.records import Meta
+
+_DIRECTORY = click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False))
+
+
+@click.group(cls=LazyGroup)
+def aside() -> None:
+    """Handle the replicas that `kvctl cluster recover` has put aside. Run these commands on the node's
+    machine, as the node's user; the node may be running. `kvctl doctor` names the nodes that have any."""
+
+
+@aside.command("ls", short_help="List the replicas that are put aside.")
+@_DIRECTORY
+@pass_settings
+def ls(settings: Settings, directory: str) -> None:
+    """List the replicas that are put aside in the data directory DIR.
+
+    \b
+    Examples:
+      kvctl aside ls /var/lib/kvstore/n1
+    """
+    with _explaining_errors():
+        rows = [_row(path) for path in _copies(directory).values()]
+    output.show_rows(
+        settings.form(), "replicas", rows, ("name", "shard", "keys", "revision", "bytes", "problem")
+    )
+    if not rows:
+        settings.hint("nothing is put aside")
+
+
+@aside.command("export", short_help="Write the keys of one as JSON lines.")
+@_DIRECTORY
+@click.argument("name")
+@click.argument("prefix", default="")
+def export(directory: str, name: str, prefix: str) -> None:
+    """Write the keys of the replica NAME that begin with PREFIX to stdout, in the format of `kvctl export`.
+    Locks and elections are left out. The records of the etcd and Redis ports are written, as they are stored,
+    only if PREFIX begins with _etcd/ or _redis/.
+
+    The values may be older or newer than the cluster's, and `kvctl import` overwrites: filter the lines.
+
+    \b
+    Examples:
+      kvctl aside export /var/lib/kvstore/n1 0-1 order/ > orders.jsonl
+    """
+    path = _named(directory, name)
+    with _explaining_errors():
+        meta = _meta(path)
+        with closing(engines_of(OsFiles(), [path]).open(str(path))) as engine:
+            for fields in _lines(engine, meta, key_of(prefix)):
+                output.line(fields)
+
+
+@aside.command("drop", short_help="Delete them for good.")
+@_DIRECTORY
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@click.option("--yes", "is_sure", is_flag=True, help="Delete; without it, only show what would be deleted.")
+@pass_settings
+def drop(settings: Settings, directory: str, names: tuple[str, ...], is_sure: bool) -> None:
+    """Delete replicas that are put aside. They may hold the only copy of some writes.
+
+    \b
+    Examples:
+      kvctl aside drop /var/lib/kvstore/n1 0-1 65535-1 --yes
+    """
+    paths = [_named(directory, name) for name in dict.fromkeys(names)]
+    with _explaining_errors():
+        rows = [_row(path) | {"state": "dropped" if is_sure else "kept"} for path in paths]
+        for path in paths if is_sure else ():
+            shutil.rmtree(path)
+    output.show_rows(settings.form(), "replicas", rows, ("name", "shard", "keys", "bytes", "state"))
+    if not is_sure:
+        settings.hint("nothing is changed yet: add --yes")
+
+
+@contextmanager
+def _explaining_errors() -> Iterator[None]:
+    try:
+        yield
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise Failure(explained(error)) from error
+    except (Fatal, DiskFull) as error:
+        raise Failure(str(error)) from error
+
+
+def _copies(directory: str) -> dict[str, Path]:
+    from kvstore.node.boot.identity import FILE
+    from kvstore.node.repair.aside import ASIDE
+
+    with _explaining_errors():
+        if not Path(directory, FILE).exists():
+            raise Failure(f"{directory} is not a node's data directory: it has no file {FILE!r}")
+        inside = Path(directory, ASIDE)
+        return {path.name: path for path in sorted(inside.iterdir())} if inside.exists() else {}
+
+
+def _named(directory: str, name: str) -> Path:
+    path = _copies(directory).get(name)
+    if path is None:
+        step = f"kvctl aside ls {directory}"
+        raise Failure(f"no replica {name!r} is put aside in {directory}", exit_codes.NOT_FOUND, step)
+    return path
+
+
+def _row(path: Path) -> dict[str, Any]:
+    shard = path.name.partition("-")[0]
+    row = {
+        "name": path.name,
+        "shard": shard_name(ShardId(int(shard))) if shard.isdecimal() else None,
+        "bytes": sum(each.stat().st_size for each in path.glob("*")),
+    }
+    try:
+        meta = _meta(path)
+    except Fatal as error:
+        return row | {"keys": None, "revision": None, "problem": str(error)}
+    return row | {"keys": meta.key_count, "revision": meta.revision, "problem": None}
+
+
+def _meta(path: Path) -> Meta:
+    from kvstore.store.format import keys, records
+
+    (packed,) = engines_of(OsFiles(), [path]).read(str(path), [keys.META])
+    if packed is None:
+        raise Fatal(f"{path} holds no complete tablet")
+    return records.Meta.unpack(packed)
+
+
+def _lines(engine: Engine, meta: Meta, prefix: bytes) -> Iterator[dict[str, Any]]:
+    """A key's lease may be in another shard, so its time to live is not known."""
+    from kvstore.store.format import keys, records
+    from kvstore.store.kv import ops
+
+    hidden = (LOCKS, ELECTIONS, *(each for each in (ETCD, REDIS) if not prefix.startswith(each)))
+    for record_key, record in engine.scan(keys.HEAD + prefix, keys.HEAD_END):
+        key, found = record_key[1:], ops.Item(*records.item(record))
+        if not key.startswith(prefix):
+            return
+        if not key.startswith(hidden):
+            item = Item(
+                key=key,
+                value=found.value or b"",
+                revision=found.revision,
+                create_revision=found.create_revision,
+                version=found.version,
+                lease=None if found.lease is None else found.lease.decode("utf-8", "backslashreplace"),
+                ttl_s=None if found.deadline_ms is None else max(1, found.deadline_ms - meta.clock_ms) / 1000,
+                content_type=found.content_type,
+            )
+            yield {name: each for name, each in item_lines.fields_of(item, None).items() if each is not None}

@@ -1,0 +1,148 @@
+"""Keeps the replicas that a recovery has superseded in `DIR/aside`, until an operator drops them.
+
+Each is a tablet (the database of one replica) with the rest of its log applied. The node never reads them. It
+only lists them in its health report; `kvctl aside` exports and drops them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from typing import Final
+
+from kvstore.errors import DiskFailed, DiskFull, Fatal
+from kvstore.files import Files, join
+from kvstore.node.disk.tablets import Tablets
+from kvstore.node.repair.quarantine import QuarantinedReplica
+from kvstore.node.repair.writing import TabletWriter, error_text, tail_of
+from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Entry
+from kvstore.runtime.protocols import Runtime
+from kvstore.wal import Key
+
+log = logging.getLogger(__name__)
+
+ASIDE: Final = "aside"
+LIST_S: Final = 5.0
+"""While anything is put aside, the directory is listed this often, to notice what was dropped."""
+CHUNK_BYTES: Final = 1 << 20
+
+
+class Aside:
+    """`then` gets "" once the copy is durable, or else the error. The caller must keep the replica's files
+    until then, and may repeat the call."""
+
+    def __init__(
+        self, runtime: Runtime, files: Files, data: str, tablets: Tablets, writer: TabletWriter
+    ) -> None:
+        self._runtime = runtime
+        self._files = files
+        self._tablets = tablets
+        self._writer = writer
+        self._path = join(data, ASIDE)
+        self._names = self._list()
+        self._is_following = False
+
+    def start(self) -> None:
+        self._follow()
+
+    def describe(self) -> str:
+        names = self._names
+        return f"{len(names)} in {self._path}: {', '.join(names)}" if names else ""
+
+    def put(self, replica: Replica, then: Callable[[str], None]) -> None:
+        """Copy a replica whose tablet is open and intact."""
+        entries, path = tail_of(replica).entries, join(self._path, f"{replica.shard}-{replica.incarnation}")
+
+        def work() -> None:
+            with self._afresh(path):
+                self._writer.write_out(replica.machine, entries, path)
+
+        self._run((replica.shard, replica.incarnation), work, then)
+
+    def put_damaged(self, key: Key, damaged: QuarantinedReplica, then: Callable[[str], None]) -> None:
+        """Copy the files of a quarantined replica as they are, and apply what fits of its log."""
+        halted, entries = damaged.halted, damaged.entries
+        if halted is not None:
+            entries = halted.core.log.between(halted.core.log.base_index, halted.core.last_index)
+
+        def work() -> None:
+            if halted is not None:
+                with suppress(Fatal):
+                    halted.machine.flush()()
+            names = self._tablets.names_of(key)
+            for name in names:
+                with self._afresh(path := join(self._path, name)):
+                    self._copy_files(self._tablets.path(name), path)
+                    self._catch_up(path, entries)
+            if not names and entries and entries[0].index == 1:
+                with self._afresh(path := join(self._path, f"{key[0]}-{key[1]}-log")):
+                    self._catch_up(path, entries)
+
+        self._run(key, work, then)
+
+    @contextmanager
+    def _afresh(self, path: str) -> Iterator[None]:
+        """Removes what an interrupted or failed attempt leaves. That is safe: the replica still exists."""
+        self._files.remove_tree(path)
+        try:
+            yield
+        except (DiskFull, Fatal, OSError):
+            self._files.remove_tree(path)
+            raise
+
+    def _copy_files(self, source: str, target: str) -> None:
+        files = self._files
+        files.mkdirs(target)
+        for name in files.list(source):
+            with (
+                closing(files.open(join(source, name))) as old,
+                closing(files.create(join(target, name))) as new,
+            ):
+                for offset in range(0, files.byte_count(join(source, name)), CHUNK_BYTES):
+                    new.write_at(offset, old.read_at(offset, CHUNK_BYTES))
+                new.datasync()
+        files.sync_dir(target)
+
+    def _catch_up(self, path: str, entries: Sequence[Entry]) -> None:
+        try:
+            if entries:
+                self._writer.catch_up(path, entries)
+        except (DiskFull, DiskFailed):
+            raise
+        except Fatal as error:
+            log.warning("%s is kept without the rest of its log: %s", path, error)
+
+    def _run(self, key: Key, work: Callable[[], None], then: Callable[[str], None]) -> None:
+        def write() -> list[str]:
+            self._files.mkdirs(self._path)
+            work()
+            self._files.sync_dir(self._path)
+            return self._list()
+
+        def done(names: list[str] | None, error: BaseException | None) -> None:
+            if names is not None:
+                log.warning("shard=%d its replica here is put aside in %s", key[0], self._path)
+                self._names = names
+                self._follow()
+            then(error_text(error))
+
+        self._runtime.in_thread(write, done, lane="store")
+
+    def _list(self) -> list[str]:
+        try:
+            return self._files.list(self._path) if self._files.exists(self._path) else []
+        except OSError as error:
+            return [f"(cannot be listed: {error.strerror})"]
+
+    def _follow(self) -> None:
+        def listed(names: list[str] | None, _error: BaseException | None) -> None:
+            self._names, self._is_following = names or [], False
+            self._follow()
+
+        if self._names and not self._is_following:
+            self._is_following = True
+            self._runtime.call_later(
+                LIST_S, lambda: self._runtime.in_thread(self._list, listed, lane="store")
+            )

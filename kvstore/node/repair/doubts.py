@@ -1,0 +1,63 @@
+"""The file `doubts`: the replicas that may have had children when damage erased records from the log.
+
+The log remembers for ever that it has lost track of replicas, but not when. Only a parent that had its seal
+at that time is in doubt (`splits/births.py`), so the first start after the loss writes these parents down.
+Without the file, a start takes the loss for new.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from kvstore.files import Files, join, read_atomic
+from kvstore.node.boot.sealed import seal, unseal
+from kvstore.runtime.protocols import Runtime
+from kvstore.types import Incarnation, LogIndex, ShardId
+from kvstore.wal import Key, Recovered
+
+log = logging.getLogger(__name__)
+
+FILE: Final = "doubts"
+MAGIC: Final = b"KVDB"
+
+_decode = msgspec.msgpack.Decoder(list[tuple[ShardId, Incarnation, LogIndex]]).decode
+
+
+def forget_doubts_if_outdated(files: Files, data: str, recovered: Recovered) -> None:
+    """Call this before the log is written to: afterwards a new loss looks like an old one.
+
+    Raises: OSError."""
+    if (recovered.has_just_lost_track or recovered.is_new) and files.exists(join(data, FILE)):
+        files.remove(join(data, FILE))
+        files.sync_dir(data)
+
+
+def packed(doubtful: Mapping[Key, LogIndex]) -> bytes:
+    return seal(MAGIC, msgspec.msgpack.encode([(*key, index) for key, index in sorted(doubtful.items())]))
+
+
+class DoubtsFile:
+    """Maps each replica in doubt to the last index of its log at the time of the loss."""
+
+    def __init__(self, runtime: Runtime, files: Files, data: str) -> None:
+        self._runtime = runtime
+        self._files = files
+        self._path = join(data, FILE)
+
+    def read(self) -> dict[Key, LogIndex] | None:
+        """None if the file is missing or damaged."""
+        body = unseal(MAGIC, read_atomic(self._files, self._path)) if self._files.exists(self._path) else None
+        return None if body is None else {(shard, each): index for shard, each, index in _decode(body)}
+
+    def write(self, doubtful: Mapping[Key, LogIndex]) -> None:
+        content = packed(doubtful)
+
+        def done(_result: None, error: BaseException | None) -> None:
+            if error is not None:
+                log.warning("%s could not be written: %s", self._path, error)
+
+        self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, lane="files")

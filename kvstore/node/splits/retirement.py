@@ -1,0 +1,72 @@
+"""Destroys this node's replicas of retired shards, once it is sure that their keys live on elsewhere.
+
+The meta shard says that a shard is retired. But a node may learn that long afterwards, when the children have
+lost all their replicas, or were recovered from an older copy. So unless the children are here, they are asked
+first. While one does not answer, the replica stays, and a recovery can use it. If one has been recovered
+since, the replica is put aside.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.errors import KvError
+from kvstore.node.moves.hosting import Hosting
+from kvstore.node.repair.lineage import supersedes
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, spawn
+from kvstore.store.restore.queries import RestoreAnswer
+from kvstore.wal import Key
+
+ANSWER_S: Final = 2.0
+_RECOVERY_ID: Final = re.compile(rb".+/(\d+)")
+"""A shard and its descendants remember their last recovery by the id of the replica that it made."""
+
+
+class Retirement:
+    def __init__(self, host: Host, router: Router, hosting: Hosting) -> None:
+        self._host = host
+        self._router = router
+        self._hosting = hosting
+        self._asking: set[Key] = set()
+
+    def retire_below(self, count: int) -> None:
+        """Begin to destroy the replicas of the first `count` shards. Call this again from time to time."""
+        for key in self._hosting.held():
+            if key[0] >= count or key in self._asking:
+                continue
+            if self._lives_on_here(key):
+                self._hosting.destroy(key)
+            else:
+                self._asking.add(key)
+                spawn(self._retire(key)).on_done(lambda done: done.result())
+
+    def _lives_on_here(self, key: Key) -> bool:
+        """Whether the replica is sealed, and its node has the replicas that were born of it."""
+        replicas = self._host.replicas
+        heirs = [replicas.get(each) for each in self._router.shard_map.descendants_of(key[0])]
+        parent = replicas.get(key[0])
+        return (
+            parent is not None
+            and parent.machine.seal is not None
+            and all(each is not None and each.incarnation == key[1] for each in heirs)
+        )
+
+    async def _retire(self, key: Key) -> None:
+        router, deadline = self._router, self._host.runtime.now() + ANSWER_S
+        heirs = router.shard_map.descendants_of(key[0])
+        try:
+            answers = await gather(
+                [router.read(each, ("restore",), "linearizable", deadline) for each in heirs]
+            )
+        except KvError:
+            return
+        finally:
+            self._asking.discard(key)
+        ids = (_RECOVERY_ID.fullmatch(RestoreAnswer(*answer.value).restore_id) for answer in answers)
+        recoveries = [int(each[1]) if each else 0 for each in ids]
+        if not self._host.is_stopped:
+            is_apart = any(supersedes(each, key[1]) or supersedes(key[1], each) for each in recoveries)
+            self._hosting.destroy(key, puts_aside=is_apart)
