@@ -7,9 +7,10 @@ directory. The write-ahead log is off, because the Raft log replays what a crash
 column family: without that log RocksDB flushes families separately, and a crash could leave the data and the
 applied index at different entries (`docs/internals/data_on_disk.md`, Tablets).
 
-The binding releases the GIL while it opens, flushes, compacts or closes a database. It holds the GIL in reads
-and writes, so they run on the event loop in small batches, and no write is made while `is_stalled`. It also
-holds the GIL in its checkpoints, through a flush and several syncs, so this module makes its own. The binding
+The binding releases the GIL while it flushes, compacts or closes a database. It holds the GIL in reads and
+writes, so they run on the event loop in small batches, and no write is made while `is_stalled`. It also holds
+the GIL in its checkpoints, through a flush and several syncs, so this module makes its own. Opening a database
+for writing holds the GIL through about ten syncs, in whatever thread; nothing here avoids that. The binding
 raises bare `Exception`, so this module catches that.
 """
 
