@@ -261,7 +261,7 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     if full:
         step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
         if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
-            step = "enlarge the disk or remove other files; deleting keys frees nothing below feature level 3"
+            step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
         is_refusing = any("only deletes" in each for each in full)
         outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
         return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)

@@ -9,9 +9,9 @@ applied index at different entries (`docs/internals/data_on_disk.md`, Tablets).
 
 The binding releases the GIL while it flushes, compacts or closes a database. It holds the GIL in reads and
 writes, so they run on the event loop in small batches, and no write is made while `is_stalled`. It also holds
-the GIL in its checkpoints, through a flush and several syncs, so this module makes its own. Opening a database
-for writing holds the GIL through about ten syncs, in whatever thread; nothing here avoids that. The binding
-raises bare `Exception`, so this module catches that.
+the GIL in its checkpoints, through a flush and several syncs, so this module makes its own. Opening a
+database for writing holds the GIL through about ten syncs, in whatever thread; nothing here avoids that. The
+binding raises bare `Exception`, so this module catches that.
 """
 
 from __future__ import annotations

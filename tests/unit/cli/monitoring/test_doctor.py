@@ -94,6 +94,34 @@ def test_a_split_that_waits_for_something_broken_is_stuck(reason: str, cause: di
     assert findings(now, now)["splits"][1:3] == (WARNING, f"stuck: {WAITS}{reason}")
 
 
+@pytest.mark.parametrize(
+    ("reason", "detail", "verdict"),
+    [
+        ("the end of a backup", "", "held back"),
+        ("the copy on n2", "shard 0 cannot be copied to split: the disk has 300 MiB free", "stuck"),
+        ("a change of its members", "no split has advanced for 600 s", "no progress"),
+    ],
+)
+def test_a_split_that_cannot_go_on_is_a_warning(reason: str, detail: str, verdict: str) -> None:
+    now = survey(waiting=[WAITS + reason], troubles=[{"node": "n2", "name": "placement", "detail": detail}])
+    found = findings(now, now)["splits"]
+    assert (found.state, found.found.startswith(verdict)) == (WARNING, True)
+
+
+@pytest.mark.parametrize(
+    ("level", "detail", "verdict", "step"),
+    [
+        (3, "nearly full: other nodes take the writes", "writes go on", "kvctl cluster reclaim"),
+        (3, "nearly full: only deletes are accepted", "writes are refused", "kvctl cluster reclaim"),
+        (2, "nearly full: only deletes are accepted", "writes are refused", "deleting keys frees little"),
+    ],
+)
+def test_the_advice_on_a_full_disk_fits_the_cluster(level: int, detail: str, verdict: str, step: str) -> None:
+    now = survey(feature_level=level, troubles=[{"node": "n2", "name": "disk_space", "detail": detail}])
+    found = findings(now, now)["disk space"]
+    assert (found.found.startswith(verdict), step in found.next) == (True, True)
+
+
 def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None:
     small = survey(replication=1)
     assert findings(small, small)["copies"].next.startswith("take backups, or add nodes")

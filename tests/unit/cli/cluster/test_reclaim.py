@@ -1,0 +1,28 @@
+"""kvctl cluster reclaim."""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from tests.support.live_cluster import LiveCluster
+from tests.unit.cli.conftest import Run
+
+
+@pytest.mark.slow
+def test_only_a_running_backup_keeps_history_from_a_reclaim(
+    run: Run, cluster: LiveCluster, tmp_path: Path
+) -> None:
+    run("put", "k", "1")
+    assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
+    run("put", "k", "2")
+    done = run("cluster", "reclaim", "-o", "json")
+    assert (done.exit_code, json.loads(done.stdout)["kept"]) == (0, []), done.stderr
+    urllib.request.urlopen(f"http://{cluster.endpoints[0]}/v1/backup", b"").close()
+    run("put", "k", "3")
+    held = run("cluster", "reclaim", "--keep-history")
+    assert (held.exit_code, "a backup is reading it" in held.stderr) == (7, True)
+    assert held.stdout.split()[:4] == ["NODE", "FREED", "USED", "FREE"]
