@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 import reprlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Any, Final, NoReturn
 
@@ -17,7 +17,6 @@ from kvstore.errors import InvalidArgument
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 _FIELD_CHARS_MAX: Final = 400
-NO_VALUE: Final = "has no value: give it one, or leave the field out to get its default"
 _CONTAINERS: Final = frozenset({dict, list, tuple})
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxlevel, _SHORT.maxstring, _SHORT.maxother = 3, 160, 160
@@ -52,37 +51,6 @@ def check_fields(given: Mapping[Any, Any], at: str, known: tuple[str, ...]) -> N
             close = get_close_matches(str(name)[:80], known, n=1)
             hint = f"did you mean {close[0]}?" if close else f"known are {', '.join(known)}"
             raise field_error(f"{at}{name}", f": no such field: {hint}")
-
-
-def check_values(document: Any, may_be_empty: Sequence[str], at: str = "") -> None:
-    """Rejects a document that has an `empty_field`. `at` is put before the field name in the error."""
-    if (field := empty_field(document, may_be_empty)) is not None:
-        raise field_error(at + field, f" {NO_VALUE}")
-
-
-def empty_field(document: Any, may_be_empty: Sequence[str]) -> str | None:
-    """The path of the first field that is null, as `target:` is in YAML once its lines are commented out.
-
-    Such a field must not count as left out, because the default often means "all" or "any". `may_be_empty`
-    has the paths where it is harmless. In them, `*` is any name, a list's elements have the path of the list,
-    and a final `**` covers all that is below."""
-
-    def find(value: Any, patterns: list[list[str]]) -> str | None:
-        if value is None or ["**"] in patterns:
-            return None if [] in patterns or ["**"] in patterns else ""
-        if isinstance(value, Mapping):
-            for name, each in value.items():
-                inner = [pattern[1:] for pattern in patterns if pattern[:1] in (["*"], [name])]
-                if (rest := find(each, inner)) is not None:
-                    return f".{name}{rest}"
-        elif isinstance(value, list | tuple):
-            for number, each in enumerate(value):
-                if not isinstance(each, str | int) and (rest := find(each, patterns)) is not None:
-                    return f"[{number}]{rest}"
-        return None
-
-    found = find(document, [each.split(".") for each in may_be_empty])
-    return found and found.removeprefix(".")
 
 
 def share_of(given: Any) -> float:

@@ -14,7 +14,6 @@ from kvstore.units import UNIT_BYTES, UNIT_MS, bytes_of, duration_ms, with_unit
 TTL_MS_MAX: Final = 3650 * 86_400_000
 CAPACITY_MIN: Final = 1024
 CAPACITY_MAX: Final = 1 << 50
-MAY_BE_EMPTY: Final = ("ttl",)
 
 
 class CacheDefinition(msgspec.Struct, frozen=True):

@@ -10,7 +10,6 @@ import msgspec
 
 from kvstore.config.errors import ConfigError
 from kvstore.config.yaml_text import shown
-from kvstore.documents import NO_VALUE, empty_field
 
 _TYPE_NAMES: Final = {"int": "an integer", "float": "a number", "str": "a string", "bool": "true or false"}
 _fields: Final = cache(msgspec.structs.fields)
@@ -54,12 +53,6 @@ def convert_scalar(value: Any, wanted: Any, file: str, path: str, *, is_text: bo
     is_unquoted = "a string" in expected and isinstance(value, int | float)
     hint = ": put it in quotes" if is_unquoted else ""
     raise ConfigError(file, path, f"{expected}, found {shown(value)}{hint}")
-
-
-def check_values(tree: dict[str, Any], may_be_empty: Sequence[str], file: str) -> None:
-    """Raise `ConfigError` for a setting without a value, unless `may_be_empty` has its path."""
-    if (path := empty_field(tree, may_be_empty)) is not None:
-        raise ConfigError(file, path, NO_VALUE)
 
 
 def no_such_setting(name: str, group: type[SettingsGroup]) -> str:

@@ -9,6 +9,7 @@ import msgspec
 from kvstore.config import conversion
 from kvstore.config.addresses import split_address
 from kvstore.config.auto_shards import AUTO, shards_for
+from kvstore.config.blanks import check_blanks
 from kvstore.config.checks import contradictions
 from kvstore.config.errors import ConfigError
 from kvstore.config.settings import SECTIONS, SINGLE_VALUES, Config, describe_settings
@@ -44,7 +45,8 @@ def parse_config(
     """Parse and validate a configuration. Raises `ConfigError`.
 
     `file` is only used in messages. Pass `is_founded` if the node is already a member of a cluster."""
-    tree = read_yaml(content, file, schema_of(Config))
+    schema = schema_of(Config)
+    tree = read_yaml(content, file, schema)
     if not isinstance(tree, dict):
         raise ConfigError(file, "", f"expected a mapping with cluster and nodes, found {shown(tree)}")
     if tree.pop("auth", None) is not None:
@@ -56,7 +58,7 @@ def parse_config(
     variables, unused = _apply_environment(tree, environment or {}, file)
     word = tree.pop("shards") if isinstance(tree.get("shards"), str) else None
     config: Config = conversion.convert(tree, Config, file)
-    conversion.check_values(tree, MAY_BE_EMPTY, file)
+    check_blanks(content, file, schema, tree, (*MAY_BE_EMPTY, *sections, "auth", *variables))
     config = _with_default_hosts(
         msgspec.structs.replace(config, file=file, variables=variables, unused=unused)
     )

@@ -17,8 +17,6 @@ class Expected(Enum):
 
     SETTING = auto()
     """A number or a boolean: `yes` is true, and `0100` is a hundred."""
-    LIMIT = auto()
-    """Like `SETTING`, but null lifts a limit, so it must be spelled out and not left blank."""
     TEXT = auto()
     """Text, even if it looks like a number or a boolean."""
     ANY = auto()
@@ -76,7 +74,7 @@ def intended_value(
     if expected is Expected.TEXT:
         return text, False
     decimal = int(text.replace("_", "")) if has_zero else value
-    if expected in (Expected.SETTING, Expected.LIMIT):
+    if expected is Expected.SETTING:
         return decimal, decimal != value
     if text == str(value) or _THOUSANDS.fullmatch(text):
         return value, False

@@ -33,14 +33,16 @@ def read_yaml(
     file: str,
     schema: Schema = Expected.SETTING,
     warn: Callable[[str], None] = lambda warning: None,
+    null: Any = None,
 ) -> Any:
     """Return a tree that JSON can represent: keys are unique strings, numbers are finite, dates are strings.
 
     `file` is only used in messages. `schema` marks the positions where text is expected. `warn` is called for
-    each value that may not be read as intended. Raises `ConfigError`."""
+    each value that may not be read as intended. `null` is the value of the word `null`; a blank is always
+    None. Raises `ConfigError`."""
     text = content if isinstance(content, str) else _decoded(content, file)
     root = _composed(text, file)
-    return None if root is None else _Builder(text, file, warn).build(root, schema, "", 0).value
+    return None if root is None else _Builder(text, file, warn, null).build(root, schema, "", 0).value
 
 
 def shown(value: Any) -> str:
@@ -132,8 +134,9 @@ class _Builder:
     """Converts parsed YAML nodes to plain values. Each node is converted only once per schema, so that a file
     whose aliases expand enormously is rejected without being expanded."""
 
-    def __init__(self, text: str, file: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, text: str, file: str, warn: Callable[[str], None], null: Any) -> None:
         self._file = file
+        self._null = null
         self._warn = warn
         self._words = frozenset(re.findall(r"\b(?:YES|OFF)\b", text))
         self._size_max = ALIASED_BYTES_MAX + _VALUE_BYTES * len(text)
@@ -230,7 +233,7 @@ class _Builder:
         try:
             value = self._constructor.yaml_constructors[node.tag](self._constructor, node)
             if value is None:
-                return self._null(node, expected, path)
+                return self._null if text else None
             str(value)  # raises ValueError for an integer with thousands of digits
             meant, is_ambiguous = intended_value(
                 text, value, expected, self._words, is_among_text=is_among_text
@@ -245,11 +248,6 @@ class _Builder:
             problem = f"{text} is read as {json.dumps(meant)}: write it like that, or {json.dumps(other)}"
             self._warn(str(self._error(node, path, f"{problem} if you mean that")))
         return meant
-
-    def _null(self, node: yaml.Node, expected: Expected, path: str) -> Any:
-        if expected is Expected.LIMIT and not node.value:
-            raise self._error(node, path, "has no value: give it a number, or none for no limit")
-        return None
 
     def _error(self, node: yaml.Node, path: str, problem: str) -> ConfigError:
         return ConfigError(self._file, path, f"{_position(node.start_mark)}: {problem}")

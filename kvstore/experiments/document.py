@@ -33,7 +33,6 @@ CONDITIONS_MAX: Final = 100
 VALUES_MAX: Final = 10_000
 """The most values in the list of one `in` or `not_in` condition, and the most forced users."""
 NAME_CHARS_MAX: Final = 128
-MAY_BE_EMPTY: Final = ("force", "variants.*.value.**")
 
 
 def parse_definition(document: Any, at: str = "") -> Definition:

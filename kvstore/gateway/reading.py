@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.config import conversion
+from kvstore.config.blanks import check_blanks
 from kvstore.config.errors import ConfigError, printable
 from kvstore.config.yaml_scalars import schema_of
 from kvstore.config.yaml_text import read_yaml, shown
@@ -40,7 +41,8 @@ _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]) -> Settings:
     """`content` is None if there is no file. Raises: ConfigError."""
     warnings: list[str] = []
-    tree = None if content is None else read_yaml(content, file, schema_of(Settings), warnings.append)
+    schema, harmless = schema_of(Settings), list(MAY_BE_EMPTY)
+    tree = None if content is None else read_yaml(content, file, schema, warnings.append)
     if not isinstance(tree, dict | None):
         raise ConfigError(file, "", f"expected a mapping with backends and routes, found {shown(tree)}")
     written = tree or {}
@@ -60,6 +62,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
             tree[section] = tree.get(section) or None  # a variable also overrides `tls: false`
             value = [each.strip() for each in text.split(",")] if path in _LISTS else text
             conversion.override(tree, path, value, file)
+            harmless.append(path)
         else:
             warnings += conversion.misspelling(variable, PREFIX, list(SETTABLE))
     listed = tree.pop("jwt") if isinstance(tree.get("jwt"), list) else []
@@ -69,7 +72,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         file=file,
         passport_keys=passport_keys,
     )
-    conversion.check_values(written | tree, MAY_BE_EMPTY, file)
+    check_blanks(content or "", file, schema, written, harmless)
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))

@@ -37,9 +37,6 @@ STORAGE_NAME: Final = "limits"
 """The limit name that `apps.limits_storage` uses in its checks. If a check has only such limits and no
 caller, no stored policy applies to it, not even one with `by: all`."""
 
-MAY_BE_EMPTY: Final = ("period", "algorithm", "burst", "rates", "rates.*", "on_outage", "prefetch", "shadow")
-"""The fields of a new policy that may be null. In `rates`, null is the stored form of "none"."""
-
 ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algorithm}
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
 _RATE: Final = re.compile(r"\s*([0-9_]+)\s*(?:/|\bper\b)\s*(\S.*)", re.ASCII)

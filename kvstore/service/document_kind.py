@@ -24,8 +24,6 @@ class DocumentKind(NamedTuple, Generic[T]):
     load: Callable[[str, Any, int], T]
     """Builds a `T` from the name, content and revision of a stored document. May run in a thread. Raises
     InvalidArgument if the document is unreadable."""
-    may_be_empty: tuple[str, ...] = ()
-    """The fields that may be null in a new document. See `kvstore.documents.empty_field`."""
     keeps_last_readable: bool = False
     """Whether the previous version stays active if a new one is unreadable, instead of being dropped."""
     loads_at_once: bool = False

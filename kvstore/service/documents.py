@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.access.grants import ADMIN, printable
-from kvstore.documents import check_name, check_values, depth_of
+from kvstore.documents import check_name, depth_of
 from kvstore.errors import InvalidArgument, KvError, NotFound, TooLarge
 from kvstore.node.features import SUPPORTED
 from kvstore.runtime.turns import Slices
@@ -159,7 +159,6 @@ class Documents(Generic[T]):
                 f"{what} has {depth} levels of lists and objects, document_depth_max is {depth_max}"
             )
         content = self.kind.normalize(given)
-        check_values(given, self.kind.may_be_empty)
         try:
             value = msgspec.json.encode(content)
         except (TypeError, ValueError, msgspec.EncodeError) as error:

@@ -25,19 +25,16 @@ cache = LazyGroup("cache", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.cache.definition import MAY_BE_EMPTY, document_of, parse_definition
-    from kvstore.documents import check_name, check_values
+    from kvstore.cache.definition import document_of, parse_definition
+    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected caches by name")
-    definitions = {check_name(name): parse_definition(each, f"{name}.") for name, each in tree.items()}
-    for name in definitions:
-        check_values(tree[name], MAY_BE_EMPTY, f"{name}.")
-    return {name: document_of(definition) for name, definition in definitions.items()}
+    return {check_name(name): document_of(parse_definition(each, f"{name}.")) for name, each in tree.items()}
 
 
-_CACHES = Documents("/v1/caches", "cache", "caches", _parse)
+_CACHES = Documents("/v1/caches", "cache", "caches", _parse, may_be_empty=("ttl",))
 _CACHES.add_commands(
     cache,
     ("capacity", "policy", "ttl"),

@@ -46,6 +46,8 @@ class Documents(NamedTuple):
     check_new: Callable[[str, Document], None] = lambda name, document: None
     """Raises InvalidArgument for a parsed document that nodes no longer accept. If an earlier release has
     stored that document, `apply` only warns."""
+    may_be_empty: tuple[str, ...] = ()
+    """The fields that may be left without a value in YAML. See `kvstore.config.blanks`."""
 
     def add_commands(
         self, group: click.Group, columns: tuple[str, ...], example: str, **remarks: str
@@ -104,12 +106,15 @@ class Documents(NamedTuple):
 
     def _apply(self, settings: Settings, file: str, *, is_dry: bool) -> None:
         """Writes the documents of a YAML file that differ from the stored ones, and shows the differences."""
+        from kvstore.config.blanks import check_blanks
         from kvstore.config.errors import ConfigError
         from kvstore.config.yaml_text import read_yaml
 
         content = value_of(file if file == "-" else f"@{file}")
         try:
-            wanted = self.parse(read_yaml(content, file, {"*": self.schema()}, output.warn))
+            schema = {"*": self.schema()}
+            wanted = self.parse(tree := read_yaml(content, file, schema, output.warn))
+            check_blanks(content, file, schema, tree, [f"*.{each}" for each in self.may_be_empty])
         except ConfigError as error:
             raise Failure(str(error), exit_codes.USAGE) from error
         rows: list[dict[str, Any]] = []

@@ -31,16 +31,15 @@ experiment = LazyGroup("experiment", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.documents import check_name, check_values
+    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
-    from kvstore.experiments.document import MAY_BE_EMPTY, document_of, parse_definition
+    from kvstore.experiments.document import document_of, parse_definition
     from kvstore.experiments.validation import likely_mistakes
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")
     definitions = {check_name(name): parse_definition(each, f"{name}.") for name, each in tree.items()}
     for name, definition in definitions.items():
-        check_values(tree[name], MAY_BE_EMPTY, f"{name}.")
         for mistake in likely_mistakes(definition, f"{name}."):
             output.warn(mistake)
     return {name: document_of(definition) for name, definition in definitions.items()}
@@ -66,7 +65,14 @@ def _schema() -> Schema:
 
 
 _EXPERIMENTS = Documents(
-    "/v1/experiments", "experiment", "experiments", _parse, _schema, ("variants",), _check_new
+    "/v1/experiments",
+    "experiment",
+    "experiments",
+    _parse,
+    _schema,
+    ("variants",),
+    _check_new,
+    ("force", "variants.*.value.**"),
 )
 _EXPERIMENTS.add_commands(
     experiment,

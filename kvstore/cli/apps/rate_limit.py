@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,9 +13,6 @@ from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import NotFound
-
-if TYPE_CHECKING:
-    from kvstore.config.yaml_scalars import Schema
 
 _HELP = """Manage rate limit policies, and check requests against them.
 
@@ -32,24 +29,17 @@ limit = LazyGroup("limit", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.documents import check_values
-    from kvstore.limiter.policy import MAY_BE_EMPTY, document_of, parse_policies
+    from kvstore.limiter.policy import document_of, parse_policies
 
     policies = parse_policies(tree)
     for name, policy in policies.items():
-        check_values(tree[name], MAY_BE_EMPTY, f"{name}.")
-        if "endpoints" in tree[name] and not policy.endpoints:
+        if tree[name].get("endpoints") is not None and not policy.endpoints:
             output.warn(f"{name}.endpoints has no pattern, so the policy applies to all endpoints")
     return {name: document_of(policy) for name, policy in policies.items()}
 
 
-def _schema() -> Schema:
-    from kvstore.config.yaml_scalars import Expected
-
-    return {"rates": {"*": Expected.LIMIT}}
-
-
-_POLICIES = Documents("/v1/limits/policies", "policy", "policies", _parse, _schema)
+_MAY_BE_EMPTY = ("period", "algorithm", "burst", "rates", "on_outage", "prefetch", "shadow")
+_POLICIES = Documents("/v1/limits/policies", "policy", "policies", _parse, may_be_empty=_MAY_BE_EMPTY)
 _POLICIES.add_commands(
     limit, ("by", "rate", "period", "algorithm", "endpoints"), "api: {by: user, rate: 100/minute}"
 )

@@ -2,7 +2,7 @@
 
 from kvstore import reserved
 from kvstore.access.grants import ADMIN
-from kvstore.cache.definition import MAY_BE_EMPTY, document_of, parse_definition
+from kvstore.cache.definition import document_of, parse_definition
 from kvstore.extensions.caches import http
 from kvstore.extensions.caches.service import Caches
 from kvstore.extensions.extension import Extension, Metric
@@ -25,7 +25,6 @@ EXTENSION = Extension(
         singular="cache",
         plural="caches",
         normalize=lambda document: document_of(parse_definition(document)),
-        may_be_empty=MAY_BE_EMPTY,
         load=lambda name, document, revision: (parse_definition(document), revision),
         loads_at_once=True,
         count_max=lambda limits: limits.caches_max,

@@ -2,7 +2,6 @@
 
 from kvstore import reserved
 from kvstore.experiments import stored
-from kvstore.experiments.document import MAY_BE_EMPTY
 from kvstore.extensions.experiments import http, service
 from kvstore.extensions.extension import Extension
 from kvstore.service.document_kind import DocumentKind
@@ -14,7 +13,6 @@ EXTENSION = Extension(
         singular="experiment",
         plural="experiments",
         normalize=stored.normalize,
-        may_be_empty=MAY_BE_EMPTY,
         levels_needed=stored.levels_needed,
         as_written=stored.as_written,
         load=service.load,

@@ -4,7 +4,7 @@ from kvstore import reserved
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.extensions.limits import http, run, service
 from kvstore.extensions.limits.policies import load_rule
-from kvstore.limiter.policy import MAY_BE_EMPTY, as_written, levels_needed, parse_new_policy, stored_form
+from kvstore.limiter.policy import as_written, levels_needed, parse_new_policy, stored_form
 from kvstore.service.document_kind import DocumentKind
 from kvstore.store.counters.ops import CHARGE
 
@@ -16,7 +16,6 @@ EXTENSION = Extension(
         plural="policies",
         normalize=lambda document: stored_form(parse_new_policy(document)),
         as_written=as_written,
-        may_be_empty=MAY_BE_EMPTY,
         load=load_rule,
         keeps_last_readable=False,
         count_max=lambda limits: limits.policies_max,

@@ -2,25 +2,24 @@
 
 import json
 from copy import deepcopy
+from fnmatch import fnmatch
 
 import msgspec
 import pytest
 from msgspec import inspect
 
-from kvstore.cache import definition as caches
+from kvstore.cli.apps.cache import _CACHES
+from kvstore.cli.apps.experiment import _EXPERIMENTS
+from kvstore.cli.apps.rate_limit import _POLICIES
 from kvstore.client import Client
 from kvstore.config import Config, ConfigError, parse_config
 from kvstore.config import reading as cluster_file
 from kvstore.config.settings import SECTIONS
-from kvstore.documents import empty_field
-from kvstore.errors import InvalidArgument
-from kvstore.experiments import document as experiments
 from kvstore.extensions.caches.http import Cache
 from kvstore.extensions.experiments.http import Experiment
 from kvstore.extensions.limits.http import Policy
 from kvstore.gateway import reading as gateway_file
 from kvstore.gateway.settings import Settings
-from kvstore.limiter import policy as policies
 
 FILES = {"certificate": "c.pem", "key": "k.pem", "ca": "ca.pem"}
 CORS = {"origins": ["https://app.example"]}
@@ -70,13 +69,12 @@ def emptied(sample, path):
 
 def assert_only_the_harmless_pass(kind, sample, is_accepted, may_be_empty, widening):
     assert is_accepted(sample)
-    documents = {
-        ".".join(map(str, path)): emptied(sample, path) for path in paths_of(inspect.type_info(kind), sample)
-    }
-    accepted = [name for name, document in documents.items() if is_accepted(document)]
+    paths = {".".join(map(str, path)): path for path in paths_of(inspect.type_info(kind), sample)}
+    accepted = [name for name, path in paths.items() if is_accepted(emptied(sample, path))]
     assert accepted
-    assert [name for name in accepted if empty_field(documents[name], may_be_empty)] == []
-    assert set(widening) <= documents.keys() - set(accepted)
+    for name in accepted:
+        assert any(fnmatch(name.replace(".0", ""), each.removesuffix(".**")) for each in may_be_empty), name
+    assert set(widening) <= paths.keys() - set(accepted)
 
 
 def reads(parse):
@@ -112,27 +110,28 @@ def test_cluster_yaml():
 
 
 @pytest.mark.parametrize(
-    ("command", "route", "kind", "sample", "harmless", "widening"),
+    ("command", "kind", "sample", "documents", "widening"),
     [
-        ("limit", "limits/policies", Policy, {"by": "ip", "rate": "1/day"}, policies, ["endpoints"]),
-        ("cache", "caches", Cache, {"capacity": "1MiB"}, caches, ["capacity"]),
-        ("experiment", "experiments", Experiment, {"enabled": True}, experiments, ["target", "traffic"]),
+        ("limit", Policy, {"by": "ip", "rate": "1/day"}, _POLICIES, ["endpoints"]),
+        ("cache", Cache, {"capacity": "1MiB"}, _CACHES, ["capacity"]),
+        ("experiment", Experiment, {"enabled": True}, _EXPERIMENTS, ["target", "traffic"]),
     ],
 )
-def test_documents_by_kvctl_and_as_json(run, cluster, command, route, kind, sample, harmless, widening):
+def test_the_documents_of_kvctl(run, command, kind, sample, documents, widening):
     def is_accepted(document):
         text = msgspec.json.encode({"x": document}).replace(b":null", b": ")
-        is_applied = run(command, "apply", "-", "--dry-run", stdin=text).exit_code == 0
-        try:
-            with Client(*cluster.endpoints) as client:
-                client.fetch("PUT", f"/v1/{route}/x", document)
-        except InvalidArgument:
-            assert not is_applied, document
-        else:
-            assert is_applied, document
-        return is_applied
+        return run(command, "apply", "-", "--dry-run", stdin=text).exit_code == 0
 
-    assert_only_the_harmless_pass(kind, sample, is_accepted, harmless.MAY_BE_EMPTY, widening)
+    assert_only_the_harmless_pass(kind, sample, is_accepted, documents.may_be_empty, widening)
+
+
+def test_a_null_that_is_spelled_out_means_the_default(run, cluster):
+    """Released programs send such documents, and tools write such files."""
+    text = "jwt: {keys: jwks.json, audience: null}\naddress_limit: ~\n"
+    assert gateway_file.parse(text, "f", {"KVGATEWAY_ROUTES": "/*=http://users"}).jwt.audience is None
+    assert run("experiment", "apply", "-", stdin=b"x: {enabled: true, target: null}").exit_code == 0
+    with Client(*cluster.endpoints) as client:
+        client.fetch("PUT", "/v1/limits/policies/x", {"by": "ip", "rate": "1/day", "endpoints": None})
 
 
 @pytest.mark.parametrize(("rate", "exit_code"), [("", 2), ("null", 0), ("none", 0)])

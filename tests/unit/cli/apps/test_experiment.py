@@ -40,7 +40,7 @@ def test_eval_reports_what_a_user_gets(run: Run) -> None:
         (b"button: {variants: {a: 1}, traffic: 7}", "button.traffic must be a share"),
         (b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}", "e.traffic: fnv1a-mod100 gives"),
         (b"e: {variants: {a: 1}, target: {user: {lt: 500}}}", "e.target.user.lt must be text"),
-        (b"e:\n variants: {a: 1}\n traffic:\n", "e.traffic has no value"),
+        (b"e:\n variants: {a: 1}\n traffic:\n", "e.traffic: has no value"),
         (b'e: {"\\e[2J": 1}', "e.\\x1b[2J: no such field"),
         (b"e: {variants: {a: 1}, traffic: " + b"9" * 400 + b"}", "e.traffic must be a share"),
         (b"button", "experiments by name"),
