@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -65,7 +65,7 @@ _DEFAULT_LIMITS = StoreLimits()
 _NOTHING: dict[bytes, bytes | None] = {}
 
 
-class _Run(NamedTuple):
+class _Run(msgspec.Struct):
     """Entries that are being applied, and will become one engine write."""
 
     entries: Sequence[Entry]
@@ -267,8 +267,8 @@ class Machine:
         # decoded just before it runs, while its bytes are in the CPU cache.
         decode = _decode if self._heads.is_cold else _decode_shell
         payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
-        if self._heads.is_cold:
-            yield from batch.fetch_heads(mvcc.heads_of(payloads))
+        if self._heads.is_cold and len(record_keys := mvcc.heads_of(payloads)) > 1:
+            yield from batch.fetch_heads(record_keys)
         full_at = batch.work + batch.slice_work
         for entry, payload in zip(entries, payloads, strict=True):
             batch.term = entry.term

@@ -64,6 +64,45 @@ _extend = google_crc32c.extend
 class WriteBatch:
     """Holds the pending writes, and the fields of `Meta` as they will be after those writes."""
 
+    # Without slots, CPython is much slower to reach more than 30 attributes.
+    __slots__ = (
+        "_ahead_bytes",
+        "_find_head",
+        "_first_revision",
+        "_head_cache",
+        "_olds",
+        "_shared",
+        "changes",
+        "clock_ms",
+        "compacted",
+        "compaction",
+        "configuration",
+        "deadlines",
+        "ends",
+        "engine",
+        "has_refused",
+        "hashes",
+        "heads",
+        "intents",
+        "key_count",
+        "large_heads",
+        "limits",
+        "meta",
+        "others",
+        "pause_at",
+        "pending",
+        "restoring",
+        "revision",
+        "seal",
+        "session_bytes",
+        "sessions",
+        "slice_work",
+        "state_hash",
+        "term",
+        "work",
+        "writes",
+    )
+
     compaction: Compaction
     """Set by the machine."""
 

@@ -54,7 +54,7 @@ class Watches:
         self.watchers: dict[Watcher, None] = {}
         self.tails: dict[Tail, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
-        self.holding: dict[Tail, None] = {}
+        self.holding: dict[Watcher | Tail, None] = {}
         """The tails that have a part of a revision, and wait for the next page."""
         self.touched: dict[Watcher | Tail, None] = {}
         """Watches with events that have not been written to their stream yet."""
