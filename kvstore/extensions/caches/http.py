@@ -227,9 +227,9 @@ def _on_batch(
     if done is None:
         exchange.fail(error)
         return
-    results = map(partial(_result_of, exchange.wants_msgpack), ops, done.outcomes)
+    results = partial(map, partial(_result_of, exchange.wants_msgpack), ops, done.outcomes)
     head = REPLAYED if done.replayed else b""
-    send_results(exchange, {"results": results}, len(ops), done.held, head, done.epoch)
+    send_results(exchange, {"results": results()}, results, len(ops), done.held, head, done.epoch)
 
 
 def _changed(op: EntryOp, outcome: bool) -> Cached | CachedDeleted:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import msgpack
 import msgspec
 
 from kvstore.http.messages import JSON, MSGPACK, BodyStream, Response
-from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.exchange import Exchange, UnencodedResponse
 from kvstore.runtime.promises import Promise
 from kvstore.runtime.turns import Slices
 from kvstore.service import answer_budget
@@ -25,15 +26,19 @@ _encode_msgpack = msgspec.msgpack.Encoder().encode
 def send_results(
     exchange: Exchange,
     content: dict[str, Any],
+    again: Callable[[], Iterable[Any]],
     count: int,
     held: AnswerBytes,
     head: bytes,
     clock_ms: int | None,
 ) -> None:
     """Answer 200 with `content`, in pieces if it is large. `content["results"]` is an iterable of `count`
-    entries. `held`, the answer's share of the memory budget, is released once the answer is sent."""
-    if (held.count > answer_budget.SMALL_BYTES or count > RESULTS_AT_ONCE) and exchange.request.may_stream:
-        exchange.answer_by(_send_in_pieces(exchange, content, count, held, head + exchange.head(clock_ms)))
+    entries, and `again` makes the same once more. `held`, the answer's share of the memory budget, is
+    released once the answer is sent."""
+    is_long = count > RESULTS_AT_ONCE and exchange.request.may_stream
+    if held.count > answer_budget.SMALL_BYTES or is_long:
+        head += exchange.head(clock_ms)
+        exchange.answer_by(_send_in_pieces(exchange, content, again, count, held, head))
     else:
         held.hold(0)
         content["results"] = list(content["results"])
@@ -41,14 +46,29 @@ def send_results(
 
 
 async def _send_in_pieces(
-    exchange: Exchange, fields: dict[str, Any], count: int, held: AnswerBytes, head: bytes
+    exchange: Exchange,
+    fields: dict[str, Any],
+    again: Callable[[], Iterable[Any]],
+    count: int,
+    held: AnswerBytes,
+    head: bytes,
 ) -> None:
     results = fields.pop("results")
+    parts_of: Callable[[Iterable[Any]], Iterator[bytes]]
+    if exchange.wants_msgpack:
+        head, parts_of = MSGPACK + head, partial(_msgpack_parts, fields, count)
+    else:
+        head, parts_of = JSON + head, partial(_json_parts, fields)
     try:
-        if exchange.wants_msgpack:
-            await respond_in_pieces(exchange, MSGPACK + head, _msgpack_parts(fields, results, count))
-        else:
-            await respond_in_pieces(exchange, JSON + head, _json_parts(fields, results))
+        if exchange.request.may_stream:
+            await respond_in_pieces(exchange, head, parts_of(results))
+            return
+        # Inside `/v1/requests`, the length of a body comes before it.
+        slices, byte_count = Slices(exchange.service.backend.turns), 0
+        for part in parts_of(results):
+            byte_count += len(part)
+            await slices.pause()
+        exchange.respond(UnencodedResponse(200, head, byte_count, parts_of(again())))
     finally:
         held.hold(0)
 
@@ -89,7 +109,7 @@ def _json_parts(fields: dict[str, Any], results: Iterable[Any]) -> Iterator[byte
     yield b"]}"
 
 
-def _msgpack_parts(fields: dict[str, Any], results: Iterable[Any], count: int) -> Iterator[bytes]:
+def _msgpack_parts(fields: dict[str, Any], count: int, results: Iterable[Any]) -> Iterator[bytes]:
     # Replace the last byte, which is the empty array, by the header of the real one.
     yield _encode_msgpack({**fields, "results": []})[:-1] + msgpack.Packer().pack_array_header(count)
     yield from map(_encode_msgpack, results)

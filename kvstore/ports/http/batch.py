@@ -126,13 +126,12 @@ def _on_done(
     if done is None:
         exchange.fail(error)
     else:
-        content, head = {"results": _results(exchange, ops, done)}, REPLAYED if done.replayed else b""
-        send_results(exchange, content, len(ops), done.held, head, done.clock_ms)
+        results = partial(_results, exchange.wants_msgpack, ops, done)
+        content, head = {"results": _counted(exchange, ops, results())}, REPLAYED if done.replayed else b""
+        send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)
 
 
-def _results(exchange: Exchange, ops: list[Operation], done: BatchResult) -> Iterator[Any]:
-    is_msgpack = exchange.wants_msgpack
-    counts: dict[tuple[type, int], int] = {}
+def _results(is_msgpack: bool, ops: list[Operation], done: BatchResult) -> Iterator[Any]:
     for op, outcome in zip(ops, done.outcomes, strict=True):
         if type(outcome) is Item:
             deadline_ms = outcome.deadline_ms
@@ -140,6 +139,12 @@ def _results(exchange: Exchange, ops: list[Operation], done: BatchResult) -> Ite
             fields["ttl_ms"] = deadline_ms and ttl_ms(deadline_ms, done.clocks[op.key])
         else:
             fields = outcome_fields(op.key, outcome, is_msgpack)
+        yield fields
+
+
+def _counted(exchange: Exchange, ops: list[Operation], results: Iterator[Any]) -> Iterator[Any]:
+    counts: dict[tuple[type, int], int] = {}
+    for op, fields in zip(ops, results, strict=True):
         counted = (type(op), fields["status"])
         counts[counted] = counts.get(counted, 0) + 1
         yield fields

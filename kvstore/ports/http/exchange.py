@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -16,6 +16,7 @@ from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.node.meta.access import Credentials
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.runtime.promises import then
+from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
 from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
@@ -36,6 +37,18 @@ _NO_QUERY: Final = api.Query({})
 
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
+
+
+class UnencodedResponse(Response):
+    """A large answer to a request inside `/v1/requests`, where it waits for its turn. Its values may be six
+    times as long in JSON, so `parts` encodes them only as they are sent. They add up to `byte_count`."""
+
+    __slots__ = ("byte_count", "parts")
+
+    def __init__(self, status: int, head: bytes, byte_count: int, parts: Iterator[bytes]) -> None:
+        super().__init__(status, head)
+        self.byte_count = byte_count
+        self.parts = parts
 
 
 class Port(Protocol):
@@ -144,8 +157,12 @@ class Exchange:
         head += self.head(clock_ms)
         if api.wants_msgpack(self.request.headers):
             self.respond(Response(status, MSGPACK + head, _encode_msgpack(content)))
+            return
+        body = _encode_json(content)
+        if len(body) > 2 * SMALL_BYTES and not self.request.may_stream:
+            self.respond(UnencodedResponse(status, JSON + head, len(body), map(_encode_json, [content])))
         else:
-            self.respond(Response(status, JSON + head, _encode_json(content)))
+            self.respond(Response(status, JSON + head, body))
 
     def respond(self, response: Response) -> None:
         """Send a complete response, whose header lines must include `head()`."""

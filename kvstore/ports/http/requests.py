@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -19,7 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from kvstore.errors import InvalidArgument, UnsupportedMedia
 from kvstore.http.messages import MSGPACK, BodyStream, Request, Response
-from kvstore.ports.http.exchange import AUTHORIZATION, Exchange
+from kvstore.ports.http.exchange import AUTHORIZATION, Exchange, UnencodedResponse
 from kvstore.ports.http.routes import PER_OPERATION, Routes
 from kvstore.ports.http.watch import NOT_BUFFERED
 from kvstore.service.answer_budget import SMALL_BYTES, AnswerBytes
@@ -33,6 +35,7 @@ TXN_WEIGHT: Final = 4
 START_S: Final = 0.02
 """After starting requests for this long, yield to the event loop before starting more."""
 
+_BIN_32: Final = b"\xc6"
 _encode = msgspec.msgpack.Encoder().encode
 
 routes = Routes()
@@ -70,6 +73,11 @@ def requests(exchange: Exchange) -> None:
     _Answers(exchange, asked).start_more()
 
 
+def _cut(parts: Iterable[bytes]) -> Iterator[memoryview]:
+    for part in map(memoryview, parts):
+        yield from (part[at : at + SMALL_BYTES] for at in range(0, len(part), SMALL_BYTES))
+
+
 class _Inner(Request):
     """One of the requests. `number` is its position in the body."""
 
@@ -102,7 +110,7 @@ class _Answers:
         self._unstarted = deque(enumerate(asked))
         self._running: dict[_Inner, None] = {}
         self._weight = 0
-        self._unsent: deque[memoryview] = deque()
+        self._unsent: deque[Iterator[memoryview]] = deque()
         self._held = AnswerBytes(exchange.service.backend.answers)
         self._is_send_due = False
         exchange.request.on_gone = self._gone
@@ -134,8 +142,14 @@ class _Answers:
         del self._running[request]
         self._weight -= request.weight
         body = b"" if request.method == "HEAD" else response.body
-        encoded = memoryview(_encode((request.number, response.status, response.head, body)))
-        self._unsent += (encoded[at : at + SMALL_BYTES] for at in range(0, len(encoded), SMALL_BYTES))
+        encoded = _encode((request.number, response.status, response.head, body))
+        if isinstance(response, UnencodedResponse):
+            # Replace the empty body by the header of the real one.
+            encoded = encoded[:-2] + _BIN_32 + response.byte_count.to_bytes(4)
+            self._unsent.append(_cut(chain([encoded], response.parts)))
+            self._held.add(response.byte_count)
+        else:
+            self._unsent.append(_cut([encoded]))
         self._held.add(len(encoded))
         if not self._running and not self._unstarted:
             self._send()
@@ -153,10 +167,15 @@ class _Answers:
         """Write one piece. The next follows when the caller has read it."""
         piece = bytearray()
         while self._unsent and len(piece) < SMALL_BYTES:
-            piece += self._unsent.popleft()
+            if (part := next(self._unsent[0], None)) is None:
+                self._unsent.popleft()
+            else:
+                piece += part
         if not piece:
             return
         self._held.add(-len(piece))
+        if not self._held.count:
+            self._unsent.clear()
         outer = self._exchange
         is_last = not (self._unsent or self._running or self._unstarted)
         if is_last:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NotRequired, TypedDict
 
 from kvstore.ports.http.answers import send_results
@@ -47,8 +48,8 @@ async def txn(exchange: Exchange) -> None:
     otherwise = [key_op_of(exchange, op, f"$.else[{number}]") for number, op in enumerate(body.otherwise)]
     done = await service.txns.run(exchange, compares, then, otherwise)
     ops, is_msgpack = then if done.succeeded else otherwise, exchange.wants_msgpack
-    results = (outcome_fields(op.key, each, is_msgpack) for op, each in zip(ops, done.outcomes, strict=True))
-    content: dict[str, Any] = {"succeeded": done.succeeded, "results": results}
+    results = partial(map, lambda op, each: outcome_fields(op.key, each, is_msgpack), ops, done.outcomes)
+    content: dict[str, Any] = {"succeeded": done.succeeded, "results": results()}
     head = REPLAYED if done.replayed else b""
     if len(done.revisions) == 1:
         [content["revision"]] = done.revisions.values()
@@ -56,4 +57,4 @@ async def txn(exchange: Exchange) -> None:
     else:
         head += b"KV-Clock: %d\r\n" % done.clock_ms
     content["revisions"] = {str(shard): revision for shard, revision in done.revisions.items()}
-    send_results(exchange, content, len(ops), done.held, head, done.clock_ms)
+    send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from typing import Any
 
@@ -9,6 +10,7 @@ import msgpack
 import pytest
 
 from kvstore.errors import NoLeader
+from kvstore.ports.http.requests import _Answers
 from kvstore.types import NodeId
 from tests.support.api_node import ApiNode, ListStream, Reply
 
@@ -175,4 +177,34 @@ def test_no_more_requests_are_started_while_the_answer_is_not_read(
     while not reply.stream.is_ended:
         reply.stream.waiting()
     assert [status for status, _, _ in answers(reply).values()] == [*[200] * 50, 201]
+    assert node.api.service.backend.answers.held_bytes == 0
+
+
+@pytest.mark.parametrize("kind", ["batch", "txn", "prev"])
+def test_answers_that_wait_are_not_held_as_json(
+    node: ApiNode, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In JSON these values are six times as long."""
+    value, keys = "\1" * (3 << 17), [f"{{a}}{number}" for number in range(8)]
+    for key in keys:
+        node.put(key, value)
+    gets = [{"op": "get", "key": key} for key in keys]
+    asked = {
+        "batch": [request("POST", "/v1/batch", json.dumps({"ops": gets}).encode())],
+        "txn": [request("POST", "/v1/txn", json.dumps({"then": gets}).encode())],
+        "prev": [request("DELETE", f"/v1/kv/{key}?prev=1") for key in keys],
+    }[kind]
+    sent = []
+    monkeypatch.setattr(ListStream, "write", lambda stream, piece: bool(stream.pieces.append(piece)))
+    answer = _Answers.answer
+    monkeypatch.setattr(_Answers, "answer", lambda *given: (sent.append(given[2].body), answer(*given)))
+    reply = ask(node, *asked)
+    node.runtime.run(1.0)
+    while not reply.stream.is_ended:
+        reply.stream.waiting()
+        node.runtime.run(0.01)
+    assert sent == [b""] * len(asked)
+    bodies = [json.loads(body) for _, _, body in answers(reply).values()]
+    items = [body["prev"] for body in bodies] if kind == "prev" else bodies[0]["results"]
+    assert [item["value"] for item in items] == [value] * len(keys)
     assert node.api.service.backend.answers.held_bytes == 0
