@@ -15,7 +15,8 @@ from typing import Any, Final, NoReturn
 
 from kvstore.errors import InvalidArgument
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
+NAME_CHARS_MAX: Final = 64
+_NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_CHARS_MAX - 1}}}", re.ASCII)
 _FIELD_CHARS_MAX: Final = 400
 _CONTAINERS: Final = frozenset({dict, list, tuple})
 _SHORT: Final = reprlib.Repr()

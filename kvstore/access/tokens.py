@@ -15,7 +15,8 @@ from typing import Final
 
 PREFIX: Final = "kv_"
 """Lets secret scanners recognize a token in a file."""
-USER: Final = r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}"
+USER_CHARS_MAX: Final = 64
+USER: Final = rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{USER_CHARS_MAX - 1}}}"
 JOIN: Final = "join"
 """Takes the place of the user's name in a join token, with which one expected node joins the cluster."""
 TAG_BYTES: Final = 4

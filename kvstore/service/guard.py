@@ -18,7 +18,8 @@ from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
 from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 
-LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,64}")
+LEASE_ID_CHARS_MAX: Final = 64
+LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,%d}" % LEASE_ID_CHARS_MAX)
 UNDERSCORE: Final = ord("_")
 """The first byte of every reserved key."""
 _OF_PORTS: Final = {prefix: prefix_end(prefix) or b"" for prefix in (ETCD, REDIS)}

@@ -38,10 +38,13 @@ _HEX_PAIRS = {
 }
 _ABSOLUTE = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^/?#]*", re.ASCII)
 _NEEDLESS_ESCAPE = re.compile("%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)", re.IGNORECASE)
-SESSION = re.compile(r"[A-Za-z0-9._~-]{1,64}", re.ASCII)
+SESSION_CHARS_MAX = 64
+IDEMPOTENCY_KEY_CHARS_MAX = 255
+REQUEST_ID_CHARS_MAX = 128
+SESSION = re.compile(rf"[A-Za-z0-9._~-]{{1,{SESSION_CHARS_MAX}}}", re.ASCII)
 _HEX_SESSION = re.compile(r"[0-9a-f]{32}", re.ASCII)
-KEY_HEADER = re.compile(r'"?([\x21\x23-\x7e]{1,255})"?', re.ASCII)
-REQUEST_ID = re.compile(r"[A-Za-z0-9._:/=+@-]{1,128}", re.ASCII)
+KEY_HEADER = re.compile(rf'"?([\x21\x23-\x7e]{{1,{IDEMPOTENCY_KEY_CHARS_MAX}}})"?', re.ASCII)
+REQUEST_ID = re.compile(rf"[A-Za-z0-9._:/=+@-]{{1,{REQUEST_ID_CHARS_MAX}}}", re.ASCII)
 _ETAG = re.compile(r'(W/)?"([^"\x00-\x20\x7f]*)"', re.ASCII)
 _REVISION = re.compile(r"[0-9]{1,19}", re.ASCII)
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+(?:[ \t]*;[\x20-\x7e\t]*)?", re.ASCII)

@@ -4,6 +4,7 @@ import pkgutil
 from operator import attrgetter
 
 from kvstore.config.settings import Config
+from kvstore.http.server import HttpLimits
 from tests.reference.markdown import duration, link, number, page, paragraph, size, table
 
 INTRODUCTION = """The limits that a program or an operator can meet. Where a row names a
@@ -37,6 +38,24 @@ GROUPS = {
         ("values in the answer to a batch", "limits.answer_bytes_max", "further operations get 413"),
         ("items in a page of a scan", "limits.scan_page_items", "the rest is on the next page"),
         ("keys and values in a page of a scan", "limits.scan_page_bytes", "the rest is on the next page"),
+        ("requests in one `/v1/requests`; leases in one keepalive", "limits.batch_ops_max", TOO_LARGE),
+        ("those of the requests that run at once", "ports.http.requests:RUNNING_MAX", "the others wait"),
+        ("a body that has no limit of its own here", "ports.http.dispatch:BODY_BYTES_MAX", TOO_LARGE),
+        ("a chunk's size line, or a trailer field", "http.body:LINE_BYTES_MAX", "the connection is closed"),
+        (
+            "an integer, such as a counter or a revision",
+            "wire.api:INT64_MIN wire.api:INT64_MAX",
+            "400; 409 `out-of-range` for a sum",
+        ),
+        (
+            "keys that a range delete removes in one step",
+            "store.kv.mvcc:RANGE_KEYS_MAX",
+            "the rest go at later revisions",
+        ),
+        ("their size", "store.kv.mvcc:RANGE_BYTES_MAX", "the rest go at later revisions"),
+        ("characters of an `Idempotency-Key`", "wire.api:IDEMPOTENCY_KEY_CHARS_MAX", INVALID),
+        ("characters of a `KV-Session`", "wire.api:SESSION_CHARS_MAX", INVALID),
+        ("characters of a `KV-Request-Id`", "wire.api:REQUEST_ID_CHARS_MAX", "the node chooses the id"),
     ),
     "Transactions, history and retries": (
         ("compares and operations of a transaction", "limits.txn_ops_max", TOO_LARGE),
@@ -57,6 +76,27 @@ GROUPS = {
         ("history of a shard, in time", "history.minutes", "410 `compacted`"),
         ("the time in which a write can be retried", "sessions.lifetime_s", "its result is forgotten"),
         ("results kept for retries, per shard", "sessions.bytes_max", "new sessions get 429"),
+        (
+            "sequence numbers that a session has outstanding",
+            "sessions.window",
+            "the oldest results are forgotten",
+        ),
+        (
+            "values of a transaction over several shards that are kept for its retry, per shard",
+            "store.txn.apply:RESULT_BYTES_MAX",
+            "the result is kept without them",
+        ),
+        (
+            "transactions over several shards that are open in one",
+            "store.txn.apply:PREPARED_MAX",
+            "further ones wait, then get 409 `conflict`",
+        ),
+        (
+            "requests that wait in one shard for keys of such transactions",
+            "node.replication.txn_waiters:CALLS_MAX",
+            OVERLOADED,
+        ),
+        ("their size", "node.replication.txn_waiters:BYTES_MAX", OVERLOADED),
     ),
     "Watches, leases and locks": (
         ("keys that one watch lists", "service.watch:KEYS_MAX", TOO_LARGE),
@@ -71,6 +111,7 @@ GROUPS = {
         ("one request's wait for a lock", "store.locks.ops:WAIT_MS_MAX", INVALID),
         ("the holder and the waiters of a lock or election", "store.locks.queue:ENTRIES_MAX", OVERLOADED),
         ("the value of an election", "store.locks.ops:VALUE_BYTES_MAX", TOO_LARGE),
+        ("characters of a lease's id", "service.guard:LEASE_ID_CHARS_MAX", INVALID),
     ),
     "Nodes and clusters": (
         ("connections of a node, on all client ports", "limits.connections_max", CROWDED),
@@ -90,6 +131,48 @@ GROUPS = {
         ("replicas of a shard", "config.settings:REPLICATION_MAX", "the setting is refused"),
         ("users, roles and tokens together", "access.directory:BYTES_MAX", TOO_LARGE),
         ("grants of a role", "access.directory:GRANTS_MAX", TOO_LARGE),
+        (
+            "partial bodies of all HTTP connections",
+            "http.server:HttpLimits.buffered_bytes_max",
+            "the slowest sender is dropped",
+        ),
+        (
+            "unread responses of all HTTP connections",
+            "http.server:HttpLimits.unread_bytes_max",
+            "the slowest reader is dropped",
+        ),
+        (
+            "the time to read 64 KiB of a response",
+            "http.server:HttpLimits.write_s",
+            "the connection is closed",
+        ),
+        ("pipelined requests of a connection", "http.server:HttpLimits.pipeline_max", "the others wait"),
+        (
+            "free disk space after a replica has been copied, at least",
+            "node.snapshots.receiver:FREE_BYTES_MIN",
+            "the copy is not fetched",
+        ),
+        ("the time that a write to the log hangs", "timeouts.disk_dead_s", "the node exits"),
+        ("the time for running requests at a stop", "timeouts.stop_s", "they are cut off"),
+        ("the time between a backup's keepalives", "service.backup:PIN_MS", "410 `compacted`"),
+        ("shards", "placement.hashing:SHARDS_MAX", "the number is refused"),
+        (
+            "shards with `shards: auto`",
+            "config.auto_shards:AUTO_SHARDS_MIN config.auto_shards:AUTO_SHARDS_MAX",
+            "they split no further",
+        ),
+        ("replicas that move at a time", "placement.moves_max", "the others wait"),
+        (
+            "a node's `weight` times `virtual_nodes`",
+            "config.checks:RING_POINTS_MAX",
+            "the setting is refused",
+        ),
+        ("characters of the name of a user or role", "access.tokens:USER_CHARS_MAX", INVALID),
+        (
+            "kinds of refused requests that `/v1/auth` lists",
+            "node.meta.audit:GROUPS_MAX",
+            "the others are counted together",
+        ),
     ),
     "Rate limits": (
         ("policies", "limits.policies_max", TOO_LARGE),
@@ -108,6 +191,14 @@ GROUPS = {
             "a request's checks times all policies' patterns; an endpoint counts once per 128 characters",
             "limits.check_patterns_max",
             TOO_LARGE,
+        ),
+        ("the cost of a check against a sliding log", "limiter.policy:LOG_COST_MAX", "400 `cost-too-high`"),
+        ("a bucket's `burst`, as time at its rate, at least", "limiter.policy:BURST_MS_MIN", INVALID),
+        ("the life of an allowance", "limiter.allowance:LIFE_MS_MAX", "its rest is not spent"),
+        (
+            "characters of a user or other identity",
+            "limiter.subject:NAME_CHARS_MAX",
+            "it is counted by its hash",
         ),
     ),
     "Caches, experiments and documents": (
@@ -129,6 +220,25 @@ GROUPS = {
             "lists and objects in a document, or in a request with checks",
             "limits.body_objects_max",
             TOO_LARGE,
+        ),
+        (
+            "the capacity of a cache, in bytes",
+            "cache.definition:CAPACITY_MIN cache.definition:CAPACITY_MAX",
+            INVALID,
+        ),
+        ("the `ttl` of a cache", "cache.definition:TTL_MS_MAX", INVALID),
+        ("the weight of a variant", "experiments.document:WEIGHT_MAX", INVALID),
+        ("characters of the name of a variant or attribute", "experiments.document:NAME_CHARS_MAX", INVALID),
+        (
+            "characters of a version in a condition",
+            "experiments.versions:VERSION_CHARS_MAX",
+            "it is not taken for a version",
+        ),
+        ("characters of a document's name", "documents:NAME_CHARS_MAX", INVALID),
+        (
+            "the nesting of a document that an earlier release has stored",
+            "ports.http.documents:SHOWN_DEPTH_MAX",
+            "it is shown as an error",
         ),
     ),
     "The etcd port": (
@@ -187,6 +297,7 @@ GROUPS = {
         ("the TTL of a lease, at least", "service.etcd.leases:TTL_S_MIN", "a shorter one is raised"),
         ("the TTL of a lease, at most", "limits.ttl_ms_max", "an error"),
         ("keys that a lease's end deletes at once", "store.etcd.leases:KEYS_MAX", "the rest go later"),
+        ("their size", "store.etcd.leases:BYTES_MAX", "the rest go later"),
         (
             "calls of a connection, beside its streams, Locks and Campaigns",
             "ports.etcd.http2:STREAMS_MAX",
@@ -209,6 +320,7 @@ GROUPS = {
             ENDED,
         ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
+        ("a frame of HTTP/2", "ports.etcd.frame_meter:FRAME_BYTES_MAX", "the connection is closed"),
     ),
     "The Redis port": (
         (
@@ -307,6 +419,13 @@ GROUPS = {
             "ports.redis.pubsub:UNSENT_BYTES_MAX",
             "it is disconnected",
         ),
+        (
+            "databases, beside the one with the keys of the HTTP API",
+            "access.grants:REDIS_DATABASES",
+            "`SELECT` fails",
+        ),
+        ("an integer", "redis.arguments:INTEGER_MIN redis.arguments:INTEGER_MAX", "an error, as in Redis"),
+        ("a script's call of a command, or its result", "lua.sandbox:CALL_BYTES_MAX", "an error"),
     ),
     "The gateway": (
         ("connections of callers, per worker", "gateway.server:CONNECTIONS_MAX", CROWDED),
@@ -330,6 +449,86 @@ GROUPS = {
         ),
         ("gateway.yaml, or a file that it names", "gateway.loading:FILE_BYTES_MAX", "the file is invalid"),
         ("workers", "gateway.__main__:WORKERS_MAX", "the option is refused"),
+        (
+            "all buffered request bodies of a worker",
+            "gateway.steps.body:ALL_HELD_BYTES_MAX",
+            "further ones are streamed",
+        ),
+        (
+            "attempts of a request at backends",
+            "gateway.steps.proxy:ATTEMPTS_MAX",
+            "the last failure is the answer",
+        ),
+        (
+            "look-ups of new tokens from one address at once",
+            "gateway.steps.lookups:AT_ONCE",
+            "the others wait",
+        ),
+        (
+            "the time that a response is stored for a retry",
+            "gateway.idempotent_answers:RETENTION_S",
+            "the request runs again",
+        ),
+        (
+            "lines of the access log that wait to be written",
+            "gateway.access_log:WAITING_MAX",
+            "further ones are dropped",
+        ),
+        ("a duration in gateway.yaml", "gateway.settings:DURATION_MS_MAX", "the file is invalid"),
+    ),
+    "kvctl, files and the Python library": (
+        ("the nesting of a YAML file", "config.yaml_text:DEPTH_MAX", "the file is invalid"),
+        ("what its aliases stand for", "config.yaml_text:ALIASED_BYTES_MAX", "the file is invalid"),
+        ("a duration among kvctl's options", "cli.global_settings:DURATION_S_MAX", "the option is refused"),
+        ("`--expires` of a gateway's token", "cli.apps.gateway:EXPIRES_MS_MAX", "the option is refused"),
+        (
+            "characters of a certificate's name",
+            "cli.security.authority:COMMON_NAME_CHARS_MAX",
+            "it is not issued",
+        ),
+        ("a line for `kvctl import`", "cli.keys.export:LINE_BYTES_MAX", "the import fails"),
+        ("a dump of etcd for `kvctl import`", "cli.keys.etcd_dump:BYTES_MAX", "the import fails"),
+        (
+            "the time to live of an imported key, at least",
+            "cli.keys.item_lines:TTL_MS_MIN",
+            "a shorter one is raised",
+        ),
+        (
+            "operations of a client's batch in one request",
+            "client.batch:BATCH_OPS_MAX",
+            "it is sent in parts",
+        ),
+        ("their size", "client.batch:BATCH_BYTES_MAX", "it is sent in parts"),
+        (
+            "a line of a watch that a client reads",
+            "client.watching:LINE_BYTES_MAX",
+            "the stream counts as broken",
+        ),
+        (
+            "a client's wait for a lock at one place in its queue",
+            "client.coordination:WAIT_S_MAX",
+            "it queues again at the end",
+        ),
+        ("the counters of a local `Limiter`, by default", "apps.limiter:BYTES_MAX", "counters are evicted"),
+        ("its `bytes_max`, at least", "apps.limiter:BYTES_MAX_LEAST", "`InvalidArgument`"),
+        (
+            "local counters of a policy during an outage",
+            "apps.shared_limits:OUTAGE_BYTES_MAX",
+            "counters are evicted",
+        ),
+        ("closures without a name in one cache", "apps.functions:CLOSURES_MAX", "`TypeError`"),
+        ("a file with a program's saved documents", "apps.document_file:BYTES_MAX", "it is not used"),
+        (
+            "exposures that `exposure_once` remembers",
+            "apps.exposures:REPORTED_MAX",
+            "the oldest is reported again",
+        ),
+        (
+            "running calls of an `async def` `on_exposure`",
+            "apps.exposures:EXPOSURES_MAX",
+            "the exposure is logged as lost",
+        ),
+        ("the start of a node in `kvstore.testing`", "testing.cluster:READY_S_MAX", "the fixture fails"),
     ),
 }
 LAST_WORDS = """The limits on a backend's concurrent requests, its time and a route's bodies are
@@ -352,7 +551,9 @@ def row_of(limit):
 
 def value_of(source):
     """The value with the unit that its name states."""
-    if ":" in source:
+    if ":HttpLimits." in source:
+        value = getattr(HttpLimits(), source.rpartition(".")[2])
+    elif ":" in source:
         value = pkgutil.resolve_name(f"kvstore.{source}")
     else:
         value = attrgetter(source)(Config(cluster="any", nodes=()))

@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from tests.reference import markdown, metrics
+from kvstore.config.settings import describe_settings
+from tests.reference import internal_bounds, limits, markdown, metrics
 from tests.reference.pages import WRITERS
 from tests.support.pages import ROOT
 
@@ -20,6 +21,16 @@ def test_every_metric_that_the_code_declares_is_on_the_page() -> None:
     declared = set(re.findall(r'(?:counter|gauge|histogram|[Mm]etric)\(\s*"(kv\w+)"', code))
     assert len(declared) > 70
     assert declared - {family.name for family in metrics.families()} == set()
+
+
+def test_every_bound_in_the_code_has_a_row_among_the_limits_or_is_listed_as_internal() -> None:
+    bounds = {path for path, _, _ in describe_settings() if re.search("_(max|min)$", path)}
+    for path in ROOT.glob("kvstore/**/*.py"):
+        module = ".".join(path.relative_to(ROOT).with_suffix("").parts[1:])
+        names = re.findall(r"(?m)^([A-Z_\d]+)(?::[^=\n]+)? = ", path.read_text(encoding="utf-8"))
+        bounds |= {f"{module}:{name}" for name in names if {"MAX", "MIN"} & set(name.split("_"))}
+    with_rows = {name for rows in limits.GROUPS.values() for _, names, _ in rows for name in names.split()}
+    assert sorted(bounds - with_rows) == sorted(internal_bounds.names())
 
 
 def test_text_from_the_code_is_not_taken_for_markup() -> None:

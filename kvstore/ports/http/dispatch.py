@@ -60,8 +60,8 @@ _ORIGIN: Final = istr("Origin")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """The handlers for `/v1/kv/KEY` without a query string, by method. They skip the search of the routes."""
-_SMALL_BODY: Final = ("body_bytes_max", 65_536)
-"""The name and size of the body limit for routes that declare none."""
+BODY_BYTES_MAX: Final = 65_536
+"""For routes that declare no limit of their own."""
 
 
 class _Path(NamedTuple):
@@ -154,7 +154,7 @@ class Api:
         return (
             (route.body_limit, getattr(limits, route.body_limit))
             if route and route.body_limit
-            else _SMALL_BODY
+            else ("body_bytes_max", BODY_BYTES_MAX)
         )
 
     def _id_of(self, headers: Headers) -> bytes:

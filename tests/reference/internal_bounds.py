@@ -1,0 +1,181 @@
+"""The bounds that have no row in `limits.py`, because users never meet them as a limit of their own.
+Each is one of these:
+
+- the size of a batch, slice, page, queue or cache, beyond which the work goes on in another;
+- a pause, a time-out or a number of tries within one operation;
+- a threshold for a decision or a warning, or the length of a message's text;
+- a bound of a format, or a copy of a limit, that lies at or behind a limit with a row.
+
+A test fails for a setting that ends in `_max` or `_min`, or a constant with `MAX` or `MIN` in its name, that
+is in neither file."""
+
+SETTINGS = """
+limits.entry_commands_max limits.entry_bytes_max limits.peer_outbox_bytes_max timeouts.election_ms_min
+timeouts.election_ms_max
+"""
+CONSTANTS = """
+access.grants: PRINTABLE_CHARS_MAX
+apps.attributes: WARNED_MAX
+apps.caches: TTL_MS_MAX
+apps.experiments: WARNED_MAX
+apps.exposures: EXPOSURES_S_MAX
+apps.fastapi_limits: ROUTES_MAX
+apps.functions: KEY_CHARS_MAX DEPTH_MAX DEFAULTS_MAX
+apps.limiter: HELD_S_MAX
+apps.near_caches: SILENCE_S_MAX
+apps.shared_limits: KINDS_MAX PREFETCH_MIN
+apps.waiting: PAUSE_S_MAX
+backup.blocks: BLOCK_BYTES_MAX
+backup.pace: REST_S_MAX ROW_REST_S_MAX
+cache.lfu: USES_MAX
+cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
+cli.backup.commands: RATE_MIN
+cli.backup.requests: IN_FLIGHT_MAX
+cli.backup.restoring: CLOCK_RATE_MAX
+cli.cluster.resize: UNAWARE_POLLS_MAX
+cli.cluster.shard: POLL_TIMEOUT_S_MIN
+cli.cluster.shard_count: SHARDS_MAX
+cli.keys.etcd_import: NAMED_MAX
+cli.keys.export: LEASES_KNOWN_MAX
+cli.monitoring.samples: THREADS_MAX
+cli.monitoring.stored_patterns: NAMED_MAX
+cli.output: CELL_WIDTH_MAX
+cli.processes.process_group: KILLED_S_MAX
+cli.shell.suggestions: PAGES_MAX
+client.aio.http: CONNECT_S_MAX IDLE_S_MAX UNREAD_BYTES_MAX
+client.arguments: INT64_MAX INT64_MIN
+client.blocking.client: THREADS_MAX
+client.blocking.coordination: LEAVE_S_MAX
+client.blocking.http: CONNECT_S_MAX IDLE_CONNECTIONS_MAX IDLE_S_MAX RECEIVED_BYTES_MAX
+client.coalesce: HOLD_S_MAX OPS_MAX
+client.coordination: RENEWAL_S_MIN RELEASE_S_MAX
+client.http1: HEAD_BYTES_MAX CHUNK_HEAD_BYTES_MAX
+client.plan: BACKOFF_S_MIN BACKOFF_S_MAX ATTEMPT_S_MIN LAST_ATTEMPT_S_MIN SERVED_S_MAX CONTACT_S_MIN
+client.plan: REFRESH_S_MAX WRONG_ROUTES_MAX RESTARTS_MAX
+client.resolver: AGE_S_MAX
+client.routes: ROUTES_AGE_S_MAX FETCH_GAP_S_MIN SUSPECT_S_MIN SUSPECT_S_MAX CLOCK_AGE_S_MAX
+client.session_end: BACKGROUND_S_MAX
+client.sharing: END_S_MAX
+client.transactions: RERUN_S_MIN RERUN_S_MAX
+client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
+diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
+diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX
+documents: _FIELD_CHARS_MAX
+gateway.backends.heads: _KINDS_MAX
+gateway.steps.jwt: REMEMBERED_MAX
+gateway.steps.lookups: UNKNOWN_MAX
+gateway.store: TOKENS_MAX
+gateway.workers.supervisor: PAUSE_S_MIN PAUSE_S_MAX
+http.known_heads: HEAD_BYTES_MAX COUNT_MAX
+http.parser: _BODY_BYTES_MAX
+http.single_request: BODY_BYTES_MAX
+http.upload: WAITING_BYTES_MAX
+limiter.algorithms: AFTER_MAX
+limiter.allowance: GROWTH_MAX
+lua.process: _HOLD_S_MAX _FRAME_BYTES_MAX
+lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
+node.backup.cut: OPEN_S_MAX
+node.disk.full_nodes: LAG_ENTRIES_MAX
+node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
+node.disk.reclaim: RUNS_MAX
+node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
+node.health: DETAIL_CHARS_MAX
+node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
+node.leases.keepalive: ATTACHMENTS_MAX
+node.majority_loss.closed_shards: OPS_MAX NAMED_MAX
+node.meta.access: CALLERS_MAX
+node.meta.upgrade: NAMED_MAX
+node.moves.driver: ADDING_MAX
+node.peers.in_links: SOCKETS_PER_LANE_MAX
+node.peers.links: STRANGERS_MAX
+node.redis_sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
+node.repair.lineage: UNKNOWN_MAX
+node.replication.log_writer: INLINE_BYTES_MAX
+node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
+node.replication.state_hashes: SENT_MAX
+node.replication.waves: WRITES_MIN
+node.snapshots.sender: WAITING_MAX
+node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
+node.splits.copy: UNFLUSHED_RECORDS_MAX
+node.splits.driver: REST_S_MIN
+node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
+node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
+node.watch.interests: FILTERED_MAX
+node.watch.positions: _ORDINAL_MAX
+placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
+placement.balancer: LEADERS_FACTOR_MAX
+placement.planner: LOAD_FACTOR_MAX
+ports.etcd.grpc: TEXT_CHARS_MAX
+ports.etcd.http2: FLUSH_BYTES_MAX HEADER_TABLE_BYTES_MAX
+ports.redis.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
+redis.commands.hashes: _ORDERED_SIZE_MAX
+redis.commands.keys: _DROPPED_KEYS_MAX
+redis.commands.streams: _SEQUENCE_MAX _ID_MAX _ID_TEXT_BYTES_MAX
+redis.commands.strings: _REDIS_STRING_BYTES_MAX
+redis.cursors: _STRETCHES_MAX _SMALL_SIZE_MAX
+redis.database: PAGE_ROWS_MAX SLICE_WORK_MAX
+redis.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
+redis.replies: _PARTS_IN_A_PIECE_MAX
+redis.requests: ARGUMENTS_MAX
+redis.scores: NAMED_BYTES_MAX
+redis.table: _QUOTED_BYTES_MAX
+redis.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
+runtime.open_files: CONNECTIONS_MIN
+runtime.stacks: DEPTH_MAX
+service.batch: HISTORY_READS_MAX
+service.etcd.ranges: COUNTS_MAX
+service.etcd.space: GATHERED_OPS_MAX
+service.locks: _ENTER_TRIES_MAX
+service.overview: INTERVAL_S_MAX INTERVAL_S_MIN
+service.ranges: _DELETE_PASSES_MAX
+service.redis.batch: STEPS_MAX
+service.redis.confirmations: _AHEAD_MAX
+service.redis.delivery: STORED_BYTES_MAX
+service.redis.dispatch: PARCEL_BYTES_MAX
+service.redis.group: TASKS_MAX
+service.redis.overlay: SCAN_BYTES_MAX
+service.redis.parcel: BATCHES_MAX
+service.redis.script_store: _LOOKUPS_MAX
+service.redis.scripts: START_S_MAX IDLE_S_MAX
+store.counters.apply: LOOK_MS_MIN
+store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX
+store.engine.head_cache: RECORD_BYTES_MAX
+store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
+store.etcd.evaluation: KEPT_BYTES_MAX
+store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
+store.expiry: EXPIRED_MAX
+store.format.keys: REVISION_MAX
+store.format.records: INLINE_BYTES_MAX
+store.kv.attachments: AHEAD_MS_MAX
+store.kv.changes: LIMIT_MAX BYTES_MAX
+store.kv.compaction: PINS_MAX
+store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX
+store.kv.ops: LEASE_ID_BYTES_MAX
+store.kv.queries: KEYS_MAX BYTES_MAX COUNT_KEYS_MAX
+store.leases.ends: KEYS_MAX
+store.leases.ops: OWNER_BYTES_MAX
+store.leases.queries: LIST_MAX SEEKS_MAX
+store.locks.ops: CLAIM_BYTES_MIN CLAIM_BYTES_MAX
+store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
+store.majority_loss.queries: ROWS_MAX
+store.ops: INT64_MIN INT64_MAX
+store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
+store.sessions: CACHED_MAX
+store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
+store.txn.apply: GROUP_MAX
+store.txn.intents: KEPT_BYTES_MAX
+store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
+store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
+tls.transport: RECORD_BYTES_MAX
+wal.reclaim: READ_BYTES_MAX
+wal.recovery: INVENTORY_BYTES_MAX
+wal.segment: IDENTITY_BYTES_MAX
+wire.peer: FRAME_BYTES_MAX
+wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
+"""
+
+
+def names():
+    yield from SETTINGS.split()
+    for module, *constants in map(str.split, CONSTANTS.strip().splitlines()):
+        yield from (module + constant for constant in constants)
