@@ -65,6 +65,8 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
+    if options.bad_day and options.rocksdb:
+        parser.error("--bad-day reads and damages simulated disks, so it cannot use --rocksdb")
     chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
     kind = KINDS[chosen[0]] if chosen else Scenario
     flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)
