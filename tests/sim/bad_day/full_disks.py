@@ -122,7 +122,8 @@ class FullDisks:
 
     def _fill_one(self) -> None:
         day, world = self._day, self._day.world
-        full = day.someone()
+        leader = self._cluster.leader_of(self._cluster.shard_map.shards[0])
+        full = leader.name if leader is not None and day.rng.random() < 0.8 else day.someone()
         # With little or nothing left, the disk really runs out under the writes.
         leave_free(self._cluster, full, day.rng.choice((0, 100_000, FREE_BYTES_MIN - 1)))
         day.sleep(NOTICE_S)
