@@ -39,7 +39,7 @@ _ANY: Final = "?"
 
 
 class Pattern:
-    __slots__ = ("_covers", "_segments", "is_open_ended", "method", "path", "prefix", "text")
+    __slots__ = ("_shape", "is_open_ended", "method", "path", "prefix", "text")
 
     def __init__(self, text: Any, where: str = "a pattern") -> None:
         """Parses a pattern; `where` names it in errors. A pattern that is well-formed but can never match
@@ -58,20 +58,43 @@ class Pattern:
         self.text = f"{method} {path}".strip()
         """The spelling that is stored and shown."""
         self.is_open_ended = path.endswith("/*")
-        self._segments = segments = [
-            _ANY if each == "*" or is_placeholder(each) else _decoded(each)
+        self._shape = "".join(
+            f"/{_ANY if each == '*' or is_placeholder(each) else _decoded(each)}"
             for each in (written[:-1] if self.is_open_ended else written)
-        ]
-        self.prefix = "".join(f"/{each}" for each in segments).partition(_ANY)[0]
+        )
+        """The canonical path with its wildcards. A node may hold 64 MiB of patterns, and regular expressions
+        would take 25 times as much memory, and minutes to compile."""
+        self.prefix = self._shape.partition(_ANY)[0]
         """The common prefix of all canonical paths that the pattern covers."""
-        start = "(?:GET|HEAD) " if method == "GET" else f"{method} " if method else "(?:[^ /]+ )?"
-        inner = "".join("/[^/]+" if each == _ANY else f"/{re.escape(each)}" for each in segments)
-        end = "(?:/.*)?" if self.is_open_ended else "(?:/\n?)?"
-        self._covers = re.compile(start + inner + end, re.DOTALL).fullmatch
 
     def covers(self, endpoint: str) -> bool:
         """Whether the pattern matches an endpoint like `POST /api/x`, which must come from `canonical`."""
-        return self._covers(endpoint) is not None
+        if self.prefix not in endpoint:
+            return False
+        method, path = "", endpoint
+        if endpoint and endpoint[0] != "/":
+            method, space, path = endpoint.partition(" ")
+            if not space or not method or "/" in method:
+                return False
+        if self.method and method != self.method and (method != "HEAD" or self.method != "GET"):
+            return False
+        if not path.startswith(self.prefix):
+            return False
+        at = len(self.prefix)
+        if at < len(self._shape):
+            for literal in self._shape[at + 1 :].split(_ANY):
+                end = path.find("/", at)
+                end = len(path) if end < 0 else end
+                if end == at or not path.startswith(literal, end):
+                    return False
+                at = end + len(literal)
+        if at == len(path):
+            return True
+        return path[at] == "/" if self.is_open_ended else path[at : at + 3] in ("/", "/\n")
+
+    @property
+    def _segments(self) -> list[str]:
+        return self._shape.split("/")[1:]
 
     @property
     def has_placeholder(self) -> bool:
@@ -101,7 +124,7 @@ class Pattern:
 
     def is_hidden_by(self, earlier: Sequence[Pattern]) -> bool:
         """Whether the earlier patterns together cover everything that this one covers."""
-        path = "".join(f"/{each}" for each in self._segments)
+        path = self._shape
         example, start = f"{self.method or _ANY} {path}", f"{path}/"
         earlier = [each for each in earlier if start.startswith(each.prefix)]
         # Try this pattern's path with extra segments, up to one more than the longest earlier pattern has.

@@ -1,5 +1,9 @@
 from __future__ import annotations
 
+import re
+import tracemalloc
+from random import Random
+
 import pytest
 from hypothesis import given as for_all
 from hypothesis import strategies
@@ -140,3 +144,30 @@ def test_earlier_patterns_that_begin_differently_are_not_tried(monkeypatch):
     monkeypatch.setattr(Pattern, "covers", lambda self, _: tried.append(self.text))
     assert not Pattern("/a/b").is_hidden_by([Pattern("/x/*"), Pattern("POST /a/*"), Pattern("/a/c")])
     assert tried == ["POST /a/*"]
+
+
+def test_a_pattern_covers_what_its_regular_expression_matches() -> None:
+    rng, covered = Random(1), 0
+    for _ in range(300):
+        method, is_open = rng.choice(["", "GET", "PUT"]), rng.random() < 0.5
+        segments = rng.choices(["a", "ab", "{x}"], k=rng.randrange(4))
+        pattern = Pattern(f"{method} /" + "/".join(segments + ["*"] * is_open))
+        start = {"": "(?:[^ /]+ )?", "GET": "(?:GET|HEAD) ", "PUT": "PUT "}[method]
+        inner = "".join(f"/{each}" for each in segments).replace("{x}", "[^/]+")
+        expression = re.compile(start + inner + ("(?:/.*)?" if is_open else "(?:/\n?)?"), re.DOTALL)
+        for _ in range(200):
+            parts = rng.choices(["/a", "/a", "/ab", "/", "b", "\n", " "], k=rng.randrange(6))
+            endpoint = rng.choice(["", "GET ", "HEAD ", "PUT ", "GET", " ", "a/b "]) + "".join(parts)
+            assert pattern.covers(endpoint) == bool(expression.fullmatch(endpoint)), (pattern.text, endpoint)
+            covered += pattern.covers(endpoint)
+    assert covered > 2000
+
+
+def test_a_pattern_takes_a_few_times_the_memory_of_its_text() -> None:
+    texts = [f"GET /{number}" + "/*/ab" * 200 for number in range(20)]
+    tracemalloc.start()
+    try:
+        patterns = [Pattern(text) for text in texts]
+        assert tracemalloc.get_traced_memory()[0] < 5 * sum(len(each.text) for each in patterns)
+    finally:
+        tracemalloc.stop()
