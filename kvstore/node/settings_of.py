@@ -12,9 +12,11 @@ from kvstore.raft import RaftSettings
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId
 from kvstore.wal import WalSettings
+from kvstore.wire.peer import FRAME_BYTES_MAX
 
-COMMAND_OVERHEAD_BYTES = 4096
-"""Room in a log entry beside the batch itself: for the timestamp, the request's session and the encoding."""
+ENTRY_BYTES_MAX = FRAME_BYTES_MAX - (512 << 10)
+"""A log entry must fit into a frame between nodes. It may be larger than any request: that of a Redis command
+holds its writes and its reply."""
 
 
 def guards_peers(config: Config, me: NodeId) -> bool:
@@ -66,7 +68,7 @@ def maintenance_settings(config: Config) -> MaintenanceSettings:
 
 
 def raft_settings(config: Config) -> RaftSettings:
-    timeouts, limits = config.timeouts, config.limits
+    timeouts = config.timeouts
     # Our election timeout must outlast another leader's lease, which is up to 9/10 of the configured timeout.
     # Add two ticks, because ticks can come early.
     surely = -(-timeouts.election_ms_min * 9 // (10 * timeouts.tick_ms)) + 2
@@ -75,7 +77,7 @@ def raft_settings(config: Config) -> RaftSettings:
         election_ticks_min=election_ticks_min,
         election_ticks_max=max(timeouts.election_ms_max // timeouts.tick_ms, election_ticks_min + 1),
         heartbeat_ticks=timeouts.heartbeat_ms // timeouts.tick_ms,
-        entry_bytes_max=limits.batch_bytes_max + limits.key_bytes_max + COMMAND_OVERHEAD_BYTES,
+        entry_bytes_max=ENTRY_BYTES_MAX,
     )
 
 

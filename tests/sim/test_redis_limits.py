@@ -9,6 +9,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
+from kvstore.node import settings_of
 from kvstore.redis.outcomes import PAUSE
 from kvstore.redis.table import COMMANDS
 from kvstore.runtime.promises import sleep
@@ -144,3 +145,19 @@ def test_exec_sees_an_ordinary_key_that_came_and_went_in_one_pipeline(script) ->
     revision = script.watch(N2, database=16)
     assert script.replies(script.begin(N3, "SET w 1", "DEL w", database=16)) == [OK, b":1\r\n"]
     assert script.say(N2, multi("INCR n", w=revision), 16) == NO_ARRAY
+
+
+@pytest.mark.slow
+def test_an_entry_may_be_larger_than_any_request(script):
+    """The entry of this command holds a new value and the old one, 10 MiB together."""
+    value = "v" * 5 * MIB
+    assert script.say(N1, f"SET k {value}") == OK
+    assert script.say(N2, f"SET k {value} GET") == bulk(value)
+
+
+def test_a_write_that_fits_into_no_entry_is_refused_and_stops_no_node():
+    with patch.object(settings_of, "ENTRY_BYTES_MAX", 50_000):
+        script = RedisScript()
+    assert b"a log entry of more than 50000 bytes" in script.say(N1, "SET k " + "v" * 60_000)
+    assert script.say(N1, "GET k") == NIL
+    assert not script.exits
