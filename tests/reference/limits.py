@@ -121,6 +121,7 @@ GROUPS = {
         ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
         ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
+        ("the log entry of one write", "node.settings_of:ENTRY_BYTES_MAX", TOO_LARGE),
         ("unsent responses of a node", "limits.answers_bytes_max", "large responses get 429"),
         (
             "free disk space, at least",
@@ -260,6 +261,7 @@ GROUPS = {
         ("their wait", "ports.etcd.large_requests:WAIT_S_MAX", "an error"),
         ("large reads that a node runs at once", "service.etcd.reading:RUNNING_MAX", "the others wait"),
         ("the answer to a Range", "etcd.answer_bytes_max", "an error"),
+        ("its keys; more if that setting is raised", "service.etcd.ranges:KEYS_MAX", "an error"),
         (
             "requests and unread answers of a node; at least twice `etcd.answer_bytes_max`",
             "limits.answers_bytes_max",

@@ -21,6 +21,9 @@ from kvstore.store.ops import Packed
 COUNTS_MAX: Final = 256
 ROW_BYTES: Final = 200
 """About the memory of a row beside its key and value."""
+KEYS_MAX: Final = 1 << 20
+"""Of an answer, since tiny keys take far more memory than their bytes. A raised `etcd.answer_bytes_max`
+allows one for each 128 bytes."""
 SORTED_AT_ONCE: Final = 10_000
 
 
@@ -93,6 +96,12 @@ class Ranges:
         if byte_count > (allowed := backend.config.etcd.answer_bytes_max):
             detail = (
                 f"the answer is larger than etcd.answer_bytes_max, {allowed}: read the range with a limit"
+            )
+            raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
+        if held.count - byte_count > ROW_BYTES * (keys_max := max(KEYS_MAX, allowed // 128)):
+            detail = (
+                f"the answer has more than {keys_max} keys, which is the most for etcd.answer_bytes_max: "
+                "read the range with a limit"
             )
             raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
         reading.after_page()

@@ -178,6 +178,13 @@ def test_an_answer_above_the_limit_is_refused_by_name_and_frees_its_memory(small
     assert len(node.call("Range", **ALL, limit=5, sort_order=tree.DESCENDING).kvs) == 5
 
 
+def test_an_answer_of_very_many_tiny_keys_is_refused_by_name(small_pages, monkeypatch):
+    node = filled(100, b"", etcd=EtcdSettings(answer_bytes_max=2_000))
+    monkeypatch.setattr("kvstore.service.etcd.ranges.KEYS_MAX", 50)
+    assert "more than 50 keys" in refusal(node, "Range", **ALL, keys_only=True)[1]
+    assert len(node.call("Range", **ALL, limit=20).kvs) == 20
+
+
 def test_a_read_that_fails_frees_its_rows_without_a_garbage_collection(small_pages):
     node = filled(100, bytes(100), etcd=EtcdSettings(answer_bytes_max=2_000))
     gc.disable()
