@@ -1,6 +1,6 @@
 """Shows whether memory and disk level off under a light, steady load on all three ports:
 
-    python -m tests.bench.soak [--minutes 60] [--rounds-per-s 5] [--directory /var/tmp]
+    python -m tests.bench.soak [--minutes 60] [--rounds-per-s 2] [--directory /var/tmp]
 
 A round is about twenty requests: keys that are overwritten, deleted or expire, a transaction, a lease, a
 lock, a rate limit, Redis' lists and hashes, and etcd's keys, all under a watch. The data does not grow.
@@ -36,7 +36,7 @@ SETTINGS = {"etcd": {"history_minutes": 10}}
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.soak")
     parser.add_argument("--minutes", type=int, default=60)
-    parser.add_argument("--rounds-per-s", type=float, default=5)
+    parser.add_argument("--rounds-per-s", type=float, default=2)
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))
     options = parser.parse_args()
     with (
