@@ -91,8 +91,8 @@ class Sessions:
         return session
 
     def may_know(self, identity: RequestIdentity) -> bool:
-        """Whether an earlier try of the request may have been applied. Call only between write batches.
-        Bypasses the cache, because most callers are refused rate limit checks that never create a session."""
+        """Whether an earlier try of the request may have been applied. Bypasses the cache, which is ahead of
+        the engine between two slices, and which refused rate limit checks would fill with absent sessions."""
         header, result = self._engine.get_many(
             [keys.session(identity.session), keys.result(identity.session, identity.sequence)]
         )
@@ -107,7 +107,7 @@ class Sessions:
 
     def first_result(self, identity: RequestIdentity) -> Result | None:
         """The stored result of a request's first op: None if the request `is_new`, and SESSION_UNKNOWN if it
-        is forgotten. Call only between write batches."""
+        is forgotten. Like `may_know`, it sees only the entries that have taken effect."""
         if not self.may_know(identity):
             return None
         record = self._engine.get(keys.result(identity.session, identity.sequence))
