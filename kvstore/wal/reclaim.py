@@ -42,12 +42,16 @@ def holders(index: Index, segment: int) -> tuple[Key, ...]:
     return tuple(key for key, replica in index.replicas.items() if replica.live_pieces(segment))
 
 
-def is_worth_copying(index: Index, segment: int, capacity: int, idle: Collection[Key] = ()) -> bool:
-    """Whether little enough of the segment is live. Entries of quarantined and `idle` replicas do not count:
-    these replicas never flush, and must not block the reclaiming of the shared log."""
+def stuck(index: Index, idle: Collection[Key]) -> set[Key]:
+    """The quarantined and `idle` replicas. They never flush, and must not block the reclaiming of the log."""
+    return {*idle, *(key for key, replica in index.replicas.items() if Quarantined in replica.newest)}
+
+
+def is_worth_copying(index: Index, segment: int, capacity: int, uncounted: Collection[Key]) -> bool:
+    """Whether little enough of the segment is live, apart from the entries of the `uncounted` replicas."""
     live_bytes = 0
     for key, replica in index.replicas.items():
-        if Quarantined not in replica.newest and key not in idle:
+        if key not in uncounted:
             live_bytes += sum([piece.entry_bytes for piece in replica.live_pieces(segment)])
     return live_bytes <= capacity // LIVE_SHARE
 

@@ -43,6 +43,8 @@ class Wal:
         self._sequence = tail.next_sequence
         self._checksum = tail.checksum or 0
         self._last_segment = tail.segment
+        self._copies_from = tail.segment + 1
+        """The newest segment that an append has begun. From here on, segments may be full of copies."""
         self._since_inventory = 0
         self._poisoned: str | None = None
         self.sync_count = 0
@@ -105,15 +107,17 @@ class Wal:
         """Release each replica's entries below its index in `needed`, and drop the segments that this frees.
 
         A replica that is not in `needed` keeps all its entries. `idle` replicas will release nothing before a
-        restart, so their entries are copied regardless of size. Return True if the read budget ran out and
-        another call is needed.
+        restart, so their entries are copied regardless of size, but not again before appends have filled
+        another segment. Return True if the read budget ran out and another call is needed.
 
         Raises: as `append`; Corrupt, if live entries have become unreadable."""
         self._refuse_if_poisoned()
         self._index.drop_below(needed)
         budget = reclaim.READ_BYTES_MAX
         while budget > 0 and self.segment_count > 1:
-            if not reclaim.is_worth_copying(self._index, *self._segments.segments[0], idle):
+            number, capacity = self._segments.segments[0]
+            stuck = reclaim.stuck(self._index, idle) if number < self._copies_from else ()
+            if not reclaim.is_worth_copying(self._index, number, capacity, stuck):
                 break
             budget = self._drop_oldest(budget)
         with self._poisoned_by_failure():
@@ -249,6 +253,8 @@ class Wal:
             if self._active is not None:
                 self._active.close()
             self._active, self._last_segment = segment, number
+            if not is_own:
+                self._copies_from = number
 
     @contextmanager
     def _poisoned_by_failure(self) -> Iterator[None]:

@@ -144,6 +144,25 @@ def test_an_idle_replica_keeps_what_it_needs_and_does_not_pin_the_log() -> None:
     assert log.wal.segment_count > pinned + 6, "without being called idle it pins the log"
 
 
+@pytest.mark.parametrize("is_quarantined", [True, False])
+def test_entries_that_fill_several_segments_are_not_copied_in_circles(
+    monkeypatch: pytest.MonkeyPatch, is_quarantined: bool
+) -> None:
+    monkeypatch.setattr(reclaim, "READ_BYTES_MAX", SMALL.segment_bytes // 2)
+    log = _Log()
+    log.append(created(1), created(2))
+    log.fill(2, 30)
+    if is_quarantined:
+        log.append(Quarantined(*key(2), "rot"))
+    idle = () if is_quarantined else (2,)
+    log.fill(1, 30)
+    assert not all(log.reclaim(*idle, s1=log.last(1) + 1) for _ in range(100))
+    written = log.wal.bytes_written
+    assert not log.reclaim(*idle, s1=log.last(1) + 1)
+    assert log.wal.bytes_written == written
+    log.check()
+
+
 def test_a_call_that_stops_for_what_it_may_read_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reclaim, "READ_BYTES_MAX", 1)
     log = _Log()
