@@ -21,6 +21,7 @@ from typing import Final
 from kvstore.errors import Fatal
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.aside import Aside
+from kvstore.node.repair.lineage import supersedes
 from kvstore.node.repair.quarantine import Quarantine, QuarantinedReplica
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -158,6 +159,11 @@ class Hosting:
         if not self._host.features.may_move and (hosted is None or hosted.incarnation <= key[1]):
             # At this feature level the leader may run an old release, which does not confirm the removal
             # first (`orphans.py`). So obey only if a newer incarnation is hosted here.
+            return
+        is_leader = hosted is not None and hosted.incarnation == key[1] and hosted.led_term is not None
+        if is_leader and supersedes(key[1], 0) and not message.is_superseded:
+            # A superseded leader of a release before 0.4 answers so when the recovered leader shows its id
+            # (`majority_loss/superseded.py`). A leader that was really removed steps down, and asks again.
             return
         if self.destroy(key, puts_aside=message.is_superseded):
             self._on_end(message.shard, node)

@@ -55,6 +55,7 @@ class Instant:
 class StubReplica:
     def __init__(self, incarnation: int) -> None:
         self.shard, self.incarnation, self.me = SHARD, incarnation, ReplicaId(f"n1/{incarnation}")
+        self.led_term = None
         self.is_closed = False
         self.machine = self
 
@@ -272,6 +273,17 @@ def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: Stub
     for other in (NEW, THIRD, ReplicaId("n2/1")):
         keep.host.hear(peer.DestroyReplica(SHARD, other))
     assert keep.kinds() == []
+
+
+def test_a_superseded_leader_of_an_earlier_release_cannot_end_the_recovered_leader(keep: StubNode) -> None:
+    """Releases before 0.4 order the end of every replica that is not in their group."""
+    recovered = keep.host.replicas[SHARD] = StubReplica(1003)
+    recovered.led_term = 7
+    keep.host.hear(peer.DestroyReplica(SHARD, recovered.me))
+    assert keep.kinds() == []
+    recovered.led_term = None
+    keep.host.hear(peer.DestroyReplica(SHARD, recovered.me))
+    assert keep.kinds() == [ShardDestroyed]
 
 
 def test_all_nodes_are_notified_of_every_copy_again_and_again(keep: StubNode) -> None:
