@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
@@ -28,6 +29,7 @@ class Link:
         self._on_reply = on_reply
         self._world = process.cluster.world
         self._arrives_at = {"node": 0.0, "client": 0.0}
+        self._on_its_way: deque[Callable[[], None]] = deque()
         self._at_node(self._connect)
 
     def send(self, *commands: Sequence[object]) -> None:
@@ -49,7 +51,9 @@ class Link:
         self._connection = process.redis_port.connect(_Socket(self), ("10.0.0.9", 1))
 
     def _at_node(self, action: Callable[[], None]) -> None:
-        self._travel("node", self.process.runtime.call_soon, action)
+        """Keeps the order even where a pause is extended, which reorders the events that wait for it."""
+        self._on_its_way.append(action)
+        self._travel("node", self.process.runtime.call_soon, lambda: self._on_its_way.popleft()())
 
     def _travel(self, to: str, deliver: Callable[..., None], *arguments: Any) -> None:
         self._arrives_at[to] = max(self._arrives_at[to], self._world.now + self._rng.uniform(*DELAY_S))
