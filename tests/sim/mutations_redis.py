@@ -62,7 +62,7 @@ def redis_term_not_checked() -> Iterator[None]:
 @planted(
     23,
     "no replies are kept, so a batch that is sent again runs again",
-    aim=Aim("redis", faults=("transfer", "bad_network"), clients=("registers",), nodes=3),
+    aim=Aim("redis", faults=("bad_network", "one_way_cut"), clients=("registers",), nodes=3, fault_s=8),
 )
 def redis_kept_replies_not_used() -> Iterator[None]:
     with patch.object(Sessions, "keep_decided"):
@@ -154,7 +154,7 @@ def redis_cancelled_wait_pops() -> Iterator[None]:
 @planted(
     0,
     "an element is popped for a waiter whose node has not confirmed its client",
-    aim=Aim("redis", faults=("pause",)),
+    aim=Aim("redis", faults=("pause",), clients=("leaving",), nodes=3, fault_s=15),
     sign="a client that had left",
 )
 def redis_frozen_waiter_pops() -> Iterator[None]:

@@ -29,6 +29,7 @@ from tests.sim.plant import planted
 ELECTIONS = "tests/sim/test_pitfalls_elections.py::"
 DISKS = "tests/sim/test_pitfalls_disks.py::"
 CLIENTS = "tests/sim/test_pitfalls_clients.py::"
+SNAPSHOTS = "tests/sim/test_pitfalls_snapshots.py::"
 
 # --- 1: applied index and data
 
@@ -230,7 +231,8 @@ def snapshot_lacks_last_write() -> Iterator[None]:
 @planted(
     18,
     "an abandoned snapshot pins the log forever",
-    aim=Aim(faults=("move",), clients=("registers",), keeps_little=True, nodes=4, fault_s=3),
+    shown_by=SNAPSHOTS + "test_pitfall_18_a_snapshot_that_is_not_fetched_any_more_releases_the_log",
+    sign="the log is released",
 )
 def pins_never_end() -> Iterator[None]:
     with patch.object(SnapshotSender, "_sweep", lambda self: None):

@@ -20,8 +20,8 @@ from tests.sim.mutations import MUTATIONS, Mutation
 from tests.sim.verdicts import Accident, Result, Verdict, try_seed, try_staged
 
 SEEDS_FILE = Path(__file__).with_name("planted_seeds.json")
-TRIES = 20
-"""A bug that every second seed finds is missed once in a million replays."""
+TRIES = 50
+"""A bug that one seed in five finds is missed once in 70,000 replays."""
 
 
 class Finding(NamedTuple):

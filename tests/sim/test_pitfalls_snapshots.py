@@ -7,6 +7,7 @@ names it.
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.errors import DiskFailed
 from kvstore.node.disk.maintenance import Maintenance
@@ -15,12 +16,12 @@ from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.raft.messages import SnapshotMeta
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, NodeId
-from tests.sim.script import N1, N2, N3, Script
+from tests.sim.script import N1, N2, N3, Edit, Script
 
 
-def _lagging_n3() -> tuple[Script, dict[str, str]]:
+def _lagging_n3(**how: Edit) -> tuple[Script, dict[str, str]]:
     """n3 is down, and the other nodes have compacted their logs past n3's last entry."""
-    script = Script()
+    script = Script(**how)
     script.start()
     script.lead(N1)
     written = script.fill(N1, 6)
@@ -152,3 +153,14 @@ def test_pitfall_18_a_log_without_pins_is_caught_without_its_guard(monkeypatch: 
     _pin_nothing(monkeypatch)
     with pytest.raises(AssertionError, match="a snapshot was too old|not within 10.0 s: n3 is level"):
         log_is_cut_again_and_again_under_a_slow_snapshot()
+
+
+def test_pitfall_18_a_snapshot_that_is_not_fetched_any_more_releases_the_log() -> None:
+    script, _ = _lagging_n3(
+        edit=lambda config: replace(config, snapshot=replace(config.snapshot, keep_s=2.0))
+    )
+    script.restart(N3)
+    snapshots = script.process(N1).node.snapshots
+    script.run_until(lambda: bool(snapshots.pins()), 6.0, "a snapshot is offered")
+    script.kill(N3)
+    script.run_until(lambda: not snapshots.pins(), 6.0, "the log is released")
