@@ -22,12 +22,12 @@ from kvstore.apps.shared_limits import (
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.waiting import Queues
 from kvstore.client import Client, codec
+from kvstore.client.base.driver import now_s
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
-from kvstore.clock import now_s
 from kvstore.errors import KvError
 from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS

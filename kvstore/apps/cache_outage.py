@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.apps.contact import Contact
+from kvstore.client.base.driver import now_s
 from kvstore.client.plan import is_session_unknown
-from kvstore.clock import now_s
 from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
 
 if TYPE_CHECKING:

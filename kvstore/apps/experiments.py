@@ -20,7 +20,7 @@ from kvstore.apps.exposures import OnExposure, Reporter
 from kvstore.apps.flag_overrides import overridden, overrides
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Resynced, arguments
-from kvstore.clock import now_s
+from kvstore.client.base.driver import now_s
 from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments import stored

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from kvstore.apps.verdict import Verdict
-from kvstore.clock import now_s
+from kvstore.client.base.driver import now_s
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.units import period_ms_of
 

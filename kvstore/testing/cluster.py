@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.cli.cluster.init import cluster_yaml
 from kvstore.client import Client
-from kvstore.clock import now_s
+from kvstore.client.base.driver import now_s
 from kvstore.config.addresses import split_address
 from kvstore.errors import KvError
 from kvstore.http.single_request import request_once

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from kvstore.client.base.driver import now_s
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
@@ -14,7 +15,6 @@ from kvstore.client.changes import Change, elected
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
 from kvstore.client.results import Leader
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
-from kvstore.clock import now_s
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
