@@ -1,15 +1,12 @@
 """Rate limits as a FastAPI dependency, which sees the user that other dependencies have authenticated."""
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
-from functools import lru_cache
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextvars import ContextVar
 from inspect import Parameter, Signature, signature
 from typing import Any, Final
 
 from fastapi import Depends, HTTPException, Response, params
-from fastapi.dependencies.utils import get_dependant, solve_dependencies
-from fastapi.exceptions import RequestValidationError, WebSocketRequestValidationError
 from fastapi.requests import HTTPConnection
 
 from kvstore.apps.asgi import origin_of
@@ -20,8 +17,7 @@ from kvstore.apps.verdict import Verdict
 
 Dependency = Callable[..., Any] | params.Depends | None
 
-ROUTES_MAX: Final = 4096
-"""For how many routes the analysis of the dependencies is kept."""
+_CURRENT: Final[ContextVar[object]] = ContextVar("override", default=None)
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +41,7 @@ class _Dependency(params.Depends):
         self.__signature__ = Signature(parameters)  # FastAPI finds the dependencies of a function here
 
     def __eq__(self, other: object) -> bool:
-        return self is other
+        return self is other or NotImplemented
 
     async def __call__(self, **arguments: Any) -> Any:
         return await self._function(**arguments)
@@ -66,9 +62,8 @@ def limit_fastapi(
         @app.get("/report", dependencies=[Depends(limit_fastapi(limiter, user=current_user))])
 
     The arguments are those of `RequestLimiter`, but `user`, `tier`, `key` and `cost` are dependencies. A
-    function with one bare parameter, like `lambda request: …`, gets the request instead. With `skip`, the
-    dependencies run apart from those of the route, and only for requests that are not skipped."""
-    skip = skip if isinstance(skip, str) else list(skip)
+    function with one bare parameter, like `lambda request: …`, gets the request instead. For a request that
+    `skip` covers, they run only if the route needs them too."""
     given = {"user": user, "tier": tier, "key": key, "cost": cost}
     functions: dict[str, Any] = {
         name: each.dependency if isinstance(each, params.Depends) else each for name, each in given.items()
@@ -93,51 +88,60 @@ def limit_fastapi(
         if isinstance(each, params.Depends) or (callable(each) and not _takes_request(each))
     ]
     whole = _Dependency(limited, [*fixed, *dependencies])
-    if not (skip and dependencies):
-        return whole
-    if _needs_route(_dependant(whole, ())):
-        log.warning(
-            "the limit's dependencies run for skipped endpoints too, because they need a body, background "
-            "tasks or the lifespan: put the limit on a router that does not have those endpoints"
-        )
-        return whole
-
-    async def unless_skipped(request: HTTPConnection, response: Response) -> Any:
-        if limits.is_skipped(origin_of(request.scope)):
-            return await limited(request, response)
-        return await _solved(whole, request, response)
-
-    return _Dependency(unless_skipped, fixed)
+    return _unless_skipped(whole, limits, fixed) if skip and dependencies else whole
 
 
-async def _solved(dependency: _Dependency, request: Any, response: Response) -> Any:
-    """Run a dependency with those that it needs. FastAPI has no public way to do that on a condition: it runs
-    all that a signature names, so one that answers 401 would also reject a probe."""
-    async with AsyncExitStack() as stack:
-        solved = await solve_dependencies(
-            request=request,
-            dependant=_dependant(dependency, tuple(request.path_params)),
-            response=response,
-            dependency_overrides_provider=request.app,
-            async_exit_stack=stack,
-            embed_body_fields=False,
-        )
-        if solved.errors:
-            is_http = request.scope["type"] == "http"
-            raise (RequestValidationError if is_http else WebSocketRequestValidationError)(solved.errors)
-        return await dependency(**solved.values)
+def _unless_skipped(whole: _Dependency, limits: RequestLimiter, fixed: list[Parameter]) -> _Dependency:
+    """FastAPI runs every dependency that a signature names, so one that answers 401 would also reject a
+    probe. It has no conditional dependencies, but it looks up `dependency_overrides` just before it solves
+    each. So a dependency in front of `whole` overrides it for a skipped request. All other requests keep the
+    one graph, with FastAPI's cache and OpenAPI."""
+    has_warned = False
+
+    async def override_if_skipped(request: HTTPConnection) -> AsyncIterator[None]:
+        nonlocal has_warned
+        if not limits.is_skipped(origin_of(request.scope)):
+            yield
+            return
+        overrides, key = getattr(request.app, "dependency_overrides", {}), _InThisRequest(whole)
+
+        async def replacement(request: HTTPConnection, response: Response) -> Any:
+            del overrides[key]  # at once, because any override slows all requests
+            return await whole(request=request, response=response)
+
+        overrides[key] = _Dependency(replacement, fixed)
+        try:
+            yield
+        finally:
+            if overrides.pop(key, None) and not has_warned:
+                has_warned = True
+                log.warning(
+                    "the limit's dependencies run for skipped endpoints too, because their router is not "
+                    "part of a FastAPI application: add it with include_router"
+                )
+
+    async def verdict_of(_skip: None, verdict: Verdict) -> Verdict:
+        return verdict
+
+    steps = {"_skip": Depends(override_if_skipped, use_cache=False), "verdict": Depends(whole)}
+    return _Dependency(
+        verdict_of, [Parameter(name, Parameter.KEYWORD_ONLY, default=each) for name, each in steps.items()]
+    )
 
 
-@lru_cache(ROUTES_MAX)
-def _dependant(dependency: _Dependency, path_parameters: tuple[str, ...]) -> Any:
-    return get_dependant(path="".join(f"/{{{each}}}" for each in path_parameters), call=dependency)
+class _InThisRequest:
+    """A key that equals `dependency` only for the request that made it, so that no other request, on
+    whatever thread, finds its override."""
 
+    def __init__(self, dependency: _Dependency) -> None:
+        self._dependency = dependency
+        _CURRENT.set(self)
 
-def _needs_route(dependant: Any) -> bool:
-    """Whether a dependency takes what FastAPI provides only to those that a route names."""
-    is_of_lifespan = getattr(dependant, "scope", None) == "lifespan"
-    takes = dependant.body_params or dependant.background_tasks_param_name
-    return bool(takes) or is_of_lifespan or any(map(_needs_route, dependant.dependencies))
+    def __hash__(self) -> int:
+        return hash(self._dependency)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or (other is self._dependency and _CURRENT.get() is self)
 
 
 def _takes_request(function: Callable[..., Any]) -> bool:

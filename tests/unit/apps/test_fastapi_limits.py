@@ -1,11 +1,13 @@
 """The dependency for FastAPI."""
 
+import asyncio
 from typing import Annotated
 
 import httpx
 import pytest
 from fastapi import APIRouter, Body, Depends, FastAPI, Header, HTTPException
 from fastapi.responses import PlainTextResponse
+from fastapi.security import HTTPBearer
 
 from kvstore.apps import AsyncLimiter, LimitASGI, LimitExceeded, limit_fastapi
 from kvstore.client import AsyncClient
@@ -118,7 +120,7 @@ async def test_a_skipped_endpoint_runs_no_dependency_of_the_limit():
     assert (await get(app, "ann"))[0] == 422
 
 
-async def test_with_skip_a_dependency_still_gets_the_routers_path_and_the_body(caplog):
+async def test_with_skip_a_dependency_still_gets_the_routers_path_and_the_body():
     def from_path(tenant: str):
         return tenant
 
@@ -134,4 +136,59 @@ async def test_with_skip_a_dependency_still_gets_the_routers_path_and_the_body(c
         by_path = [await client.post(f"/path/{each}/x?tenant={n}") for n, each in enumerate("aba")]
         by_body = [await client.post("/body/x", json=each) for each in "aba"]
     assert [each.status_code for each in by_path + by_body] == [200, 200, 429] * 2
-    assert caplog.text.count("run for skipped endpoints too") == 1
+
+
+def client_of(app):
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test")
+
+
+@pytest.mark.parametrize("has_overrides", [False, True])
+async def test_with_skip_the_limit_shares_its_dependencies_with_the_route(has_overrides):
+    runs = []
+
+    async def user(token=Depends(HTTPBearer())):  # noqa: B008
+        runs.append(token.credentials)
+        await asyncio.sleep(0)
+        yield token.credentials
+
+    limited = limit_fastapi("1/hour", user=user, skip=["/v1/livez", "/v1/me"])
+    app, router = FastAPI(dependencies=[limited]), APIRouter(dependencies=[limited])
+    router.get("/{name}")(lambda name: name)
+    app.get("/v1/me")(lambda who=Depends(user): who)  # noqa: B008
+    app.get("/shared")(lambda who=Depends(user): who)  # noqa: B008
+    app.include_router(router, prefix="/v1")
+    overrides = {current_user: lambda: "eve"} if has_overrides else {}
+    app.dependency_overrides = dict(overrides)
+    asked = [("/v1/livez", ""), ("/shared", "a"), ("/v1/livez", ""), ("/v1/x", "b"), ("/v1/me", "c")]
+    async with client_of(app) as client:
+        for expected in ([200] * 5, [200, 429, 200, 429, 200]):
+            runs.clear()
+            answers = await asyncio.gather(
+                *(client.get(path, headers={"Authorization": f"Bearer {who}"}) for path, who in asked)
+            )
+            assert ([each.status_code for each in answers], sorted(runs)) == (expected, ["a", "b", "c"])
+        assert (await client.get("/v1/x")).status_code in (401, 403)
+    assert app.dependency_overrides == overrides
+    assert {"HTTPBearer": []} in app.openapi()["paths"]["/v1/{name}"]["get"]["security"]
+
+
+async def test_a_mounted_router_cannot_skip_dependencies_and_says_so_once(caplog):
+    entered, leave = asyncio.Event(), asyncio.Event()
+
+    async def user(session: str = Header()):
+        if session == "slow":
+            entered.set()
+            await leave.wait()
+        return session
+
+    limited = limit_fastapi("1/hour", user=user, skip=["/sub/livez"])
+    app, router = app_with(limited), APIRouter(dependencies=[limited])
+    router.get("/livez")(lambda: "ok")
+    app.mount("/sub", router)
+    async with client_of(app) as client:
+        probe = asyncio.create_task(client.get("/sub/livez", headers={"session": "slow"}))
+        await entered.wait()
+        assert [(await get(app, "ann"))[0] for _ in range(2)] == [200, 429], "the override is the probe's"
+        leave.set()
+        assert [(await probe).status_code, (await client.get("/sub/livez")).status_code] == [200, 422]
+    assert (caplog.text.count("run for skipped endpoints too"), app.dependency_overrides) == (1, {})

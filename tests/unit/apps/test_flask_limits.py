@@ -1,5 +1,7 @@
 """The decorator for Flask views."""
 
+from types import SimpleNamespace
+
 import flask
 import flask_login
 import pytest
@@ -54,6 +56,17 @@ def test_the_user_of_flask_login_is_the_default():
     app.get("/")(limit_flask("1/hour")(lambda: "hello"))
     answers = [app.test_client().get(target) for target in ("/?u=ann", "/?u=bob", "/", "/?u=ann")]
     assert [each.status_code for each in answers] == [200, 200, 200, 429]
+
+
+@pytest.mark.parametrize("name", [None, ""])
+def test_a_user_of_flask_login_without_a_name_is_counted_by_its_id(name):
+    def user_of(request):
+        return SimpleNamespace(id=request.args["u"], is_authenticated=True, get_id=lambda: name)
+
+    app = flask.Flask(__name__)
+    flask_login.LoginManager(app).request_loader(user_of)
+    app.get("/")(limit_flask("1/hour")(lambda: "hello"))
+    assert [app.test_client().get(f"/?u={each}").status_code for each in (1, 2, 1)] == [200, 200, 429]
 
 
 def test_what_a_policy_of_the_endpoint_needs_and_cannot_get_is_logged_once(caplog):
