@@ -1,6 +1,6 @@
 """Attributes of the types that programs have at hand."""
 
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from uuid import UUID
@@ -60,3 +60,29 @@ def test_what_cannot_be_compared_meets_no_condition_and_is_logged_once(meets, ca
 def test_text_differs_from_every_number_but_not_silently(meets, caplog, written, given):
     assert meets({"not_in": [written]}, given)
     assert f"but got a value of the type {type(given).__name__}" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("given", "written", "sign"),
+    [
+        (datetime.fromisoformat("2027-01-31T01"), "2027-01-31 10:00:00", -1),
+        (datetime.fromisoformat("2027-01-31T10"), "2027-01-31 10:00", 0),
+        (datetime.fromisoformat("2027-01-31T15"), "2027-01-31T10:00:00-05:00", 0),
+        (datetime(2027, 1, 31, 11, tzinfo=UTC), "2027-01-31T10:00:00-05:00", -1),
+        (datetime(2027, 1, 31, 10, 0, 0, 5000, UTC), "2027-01-31T10:00:00Z", 1),
+        (datetime(2027, 2, 1, 1, tzinfo=timezone(timedelta(hours=2))), "2027-01-31", 0),
+        (datetime.fromisoformat("2027-02-01"), "2027-01-31", 1),
+        (date(2027, 1, 31), "2027-01-31T00:00:00Z", 0),
+        (date(2027, 1, 31), "2027-01-31 10:00", -1),
+        (UUID(int=0xAB), str(UUID(int=0xAB)).upper(), 0),
+        (UUID(int=0xAB), UUID(int=0xAB).hex, 0),
+        (UUID(int=0xAB), str(UUID(int=0xAC)).upper(), -1),
+        (date(2027, 1, 31), "2027-13-45", -1),
+        ("2027-01-31T01:00:00", "2027-01-31 10:00:00", 1),
+    ],
+)
+def test_a_date_or_uuid_is_compared_by_value_and_text_as_text(meets, given, written, sign):
+    expected = {"lt": sign < 0, "le": sign <= 0, "gt": sign > 0, "ge": sign >= 0, "eq": not sign}
+    assert {each: meets({each: written}, given) for each in expected} == expected
+    assert meets({"in": ["x", written]}, given) == meets({"contains": written}, [given]) == (not sign)
+    assert meets({"ne": written}, given) == meets({"not_in": [written]}, [given]) == bool(sign)
