@@ -19,6 +19,7 @@ from kvstore.apps.functions import (
     qualified_name,
     spellings,
     unwrapped,
+    warn_if_impossible,
 )
 from kvstore.apps.loads import ABSENT, Absent, Loads
 from kvstore.cache.entries import Entries
@@ -34,6 +35,9 @@ TTL_MS_MAX: Final = 3650 * 86_400_000
 _KEYS: Final = "_kvstore_local_keys"
 """The name of an attribute that `cached` sets on a function if it was given a `key` or a `name`. The
 attribute maps the id of each cache to the function that builds the cache keys."""
+_CACHED: Final = "_kvstore_cached"
+"""The attribute in which a decorated function stores what must accept the arguments of `forget`: its `key`,
+or else the function that `cached` was given."""
 
 
 class CachedOptions(TypedDict, total=False):
@@ -187,6 +191,7 @@ class Cache(Generic[K, V]):
                 return calls.get_or_load(key_of(args, keywords), lambda _: function(*args, **keywords))
 
         functools.update_wrapper(made, function)
+        setattr(made, _CACHED, key or function)
 
         def keys_to_forget(args: tuple[Any, ...], keywords: dict[str, Any]) -> list[Hashable]:
             call = FunctionCall(function, args, keywords)
@@ -202,6 +207,10 @@ class Cache(Generic[K, V]):
         """Remove a decorated function's result for these arguments, and return whether it was cached:
         `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
         layers = list(unwrapped(FunctionCall(cached, args, keywords)))
+        for layer in layers:
+            if hasattr(layer.function, _CACHED) and not isinstance(layer.function, MethodType):
+                warn_if_impossible(layer._replace(function=getattr(layer.function, _CACHED)))
+                break
         for layer in layers:
             keys_of = getattr(layer.function, _KEYS, {}).get(id(self))
             # A bound method exposes its function's attributes, but its arguments lack `self`.

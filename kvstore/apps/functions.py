@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from itertools import combinations
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
@@ -63,6 +63,8 @@ class Keys(NamedTuple):
 
     def to_forget(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> list[str]:
         keys = [self.of(args, keywords)]
+        if self.key is None:
+            warn_if_impossible(FunctionCall(self.function, args, keywords))
         for call in () if self.key else spellings(FunctionCall(self.function, args, keywords)):
             with suppress(TypeError):  # no result is stored for a default that JSON cannot hold
                 keys.append(self.of(call.args, call.keywords))
@@ -94,6 +96,24 @@ def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
                 break
             args, keywords = args[:-1], {parameter.name: args[-1], **keywords}
             yield FunctionCall(call.function, args, keywords)
+
+
+def warn_if_impossible(call: FunctionCall) -> None:
+    """Log that `forget` got arguments which the function does not take. It is no error, because earlier
+    releases returned False. A wrapper's own signature counts, since it may add arguments."""
+    try:
+        signature = inspect.signature(call.function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return
+    try:
+        signature.bind(*call.args, **call.keywords)
+    except TypeError as error:
+        _warn_once(qualified_name(call.function), str(error))
+
+
+@lru_cache(CLOSURES_MAX)
+def _warn_once(function: str, problem: str) -> None:
+    log.warning("forget removes nothing, because %s cannot be called that way: %s", function, problem)
 
 
 def _is_default(value: Any, default: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
+from functools import wraps
 
 import msgpack
 import pytest
@@ -50,6 +51,22 @@ def test_a_key_chooses_the_arguments_that_count(cache):
     assert Shop().price("tea", []) == 0
     with pytest.raises(TypeError, match="is not decorated by this cache"):
         cache.forget(Shop.price.__wrapped__, None, "tea", None)
+
+
+def test_forget_warns_once_of_arguments_that_the_function_does_not_take(cache, caplog, request):
+    def price(item, currency="eur"):
+        return 1
+
+    @wraps(price)
+    def of_tea():
+        return price("tea")
+
+    price.__qualname__ += request.node.name  # the warning comes once for each name
+    cached, wrapped = cache.cached(price), cache.cached(of_tea)
+    assert [cached("tea"), cache.forget(cached, "tea"), wrapped(), cache.forget(wrapped)] == [1, True] * 2
+    assert "forget" not in caplog.text
+    assert [cache.forget(cached), cache.forget(cached)] == [False, False]
+    assert caplog.text.count("cannot be called that way: missing a required argument: 'item'") == 1
 
 
 def test_functions_of_one_name_share_results(cache):
