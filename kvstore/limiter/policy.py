@@ -65,13 +65,14 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """True if the policy only counts and reports, and never refuses or delays a request."""
 
     def limit(self, revision: int, rate: int | None = None, period_ms: int | None = None) -> Limit:
-        """The policy's limit. If another `rate` is given, the burst is scaled in proportion."""
+        """The policy's limit. If another `rate` is given, the burst is scaled in proportion. With another
+        period it is at least the policy's burst or the whole `rate`, whichever is less."""
         rate, period_ms = self.rate if rate is None else rate, period_ms or self.period_ms
         if not rate:
             return Block(self.algorithm, 0, period_ms, 0, revision)
         burst = min(RATE_MAX, -(-self.burst * rate // self.rate)) if self.rate else rate
         if period_ms != self.period_ms or not self.rate:
-            burst = max(burst, _least_burst(rate, period_ms))
+            burst = max(burst, min(self.burst, rate), _least_burst(rate, period_ms))
         return Limit(self.algorithm, rate, period_ms, burst if self.algorithm in BUCKETS else 0, revision)
 
 

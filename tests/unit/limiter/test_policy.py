@@ -190,3 +190,10 @@ def test_a_rate_may_have_its_own_period_and_is_stored_cautiously_for_older_progr
 def test_a_bucket_with_a_shorter_period_keeps_the_least_burst():
     parsed = parse_policy({"by": "user", "rate": "1000/day", "algorithm": "token-bucket", "burst": 1})
     assert parsed.limit(1, 1000, 1000).burst == 50
+
+
+@pytest.mark.parametrize(("rate", "burst"), [(2, 2), (50, 20), (1000, 200)])
+def test_a_rate_with_its_own_period_keeps_the_burst_that_it_can_use(rate, burst):
+    parsed = parse_policy({"by": "key", "rate": "100/second", "algorithm": "token-bucket", "burst": 20})
+    assert parsed.limit(1, rate, 86_400_000).burst == burst
+    assert parsed.limit(1, 50).burst == 10
