@@ -166,8 +166,8 @@ class Documents(NamedTuple):
 
     def _written(self, name: str, before: Any, after: Any) -> str:
         if before is None:
-            return f"{name}: {output.cell(after)}"
-        was, will_be = output.cell(before), output.cell(after)
+            return f"{name}: {_field(after)}"
+        was, will_be = _field(before), _field(after)
         if was == will_be:  # different values can print alike, such as 1 and "1"
             was, will_be = json.dumps(before), json.dumps(after)
         note = " (another order)" if name in self.ordered and _is_reordered(before, after) else ""
@@ -228,3 +228,10 @@ def _is_reordered(before: Document | None, after: Document | None) -> bool:
     if not before or not after:
         return False
     return [name for name in before if name in after] != [name for name in after if name in before]
+
+
+def _field(value: Any) -> str:
+    """Formats a field as one line. A list of mappings is the rules of a target, which must stay apart."""
+    if isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
+        return " or ".join(f"({output.cell(each) if each else 'all'})" for each in value)
+    return output.cell(value)

@@ -106,6 +106,12 @@ def test_apply_shows_every_difference_that_matters(
     assert (cluster.keys[b"_experiments/e"].value == stored) == (shown == "same")
 
 
+def test_apply_shows_the_rules_apart(run: Run) -> None:
+    text = b"e: {enabled: true, target: [{plan: {eq: pro}, age: {ge: 18}}, {plan: {eq: free}}]}"
+    shown = run("experiment", "apply", "-", "--dry-run", stdin=text).stdout
+    assert "target: (plan=eq=pro, age=ge=18) or (plan=eq=free)" in shown
+
+
 def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run) -> None:
     deep = "[" * 150 + "]" * 150
     text = f"first: {{variants: {{a: 1}}}}\nsecond: {{variants: {{a: {{weight: 1, value: {deep}}}}}}}"
