@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Final
@@ -16,6 +17,8 @@ _NOT_FOR_SALE: Final = re.compile(
 )
 """Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains (RFC
 6761, RFC 6762 G, RFC 8375)."""
+_AUTHENTICATED: Final = b64encode(b"authenticate").decode()
+"""How the gateway's X-Proxy-State begins for a caller with a token: base64 encodes three bytes at a time."""
 
 
 def refuse_cross_origin(headers: Headers) -> None:
@@ -39,15 +42,25 @@ def refuse_rebinding(headers: Headers, addresses: Iterable[str], listed: Iterabl
 
     Only a request without a user and without TLS needs this: the site has no token, and the node has no
     certificate for the site's name. Sec-Fetch-Site shows that the browser uses TLS, also through a proxy."""
-    host = _host_of(headers.get("Host", ""))
-    if "Sec-Fetch-Site" in headers or _NOT_FOR_SALE.fullmatch(host) or host in map(_host_of, addresses):
+    if "Sec-Fetch-Site" in headers:
         return
-    if any(fnmatchcase(host.removesuffix("."), each.lower().removesuffix(".")) for each in listed):
-        return
-    raise Denied(
-        f"a browser must not write through the name {host!r:.100}, which may belong to another site: if the "
-        "name is yours, add it to the nodes' setting browser_hosts; or use TLS or authentication"
-    )
+    own, patterns = set(map(_host_of, addresses)), [each.lower().removesuffix(".") for each in listed]
+    for host in map(_host_of, (headers.get("Host", ""), *_forwarded_hosts(headers))):
+        is_listed = any(fnmatchcase(host.removesuffix("."), each) for each in patterns)
+        if not (is_listed or host in own or _NOT_FOR_SALE.fullmatch(host)):
+            raise Denied(
+                f"a browser must not write through the name {host!r:.100}, which may belong to another site: "
+                "if the name is yours, add it to the nodes' setting browser_hosts; or use TLS or "
+                "authentication"
+            )
+
+
+def _forwarded_hosts(headers: Headers) -> list[str]:
+    """The names that the browser used, if a proxy has replaced Host. They do not count if the gateway has
+    authenticated the caller. A page cannot claim that, because the gateway replaces X-Proxy-State."""
+    if headers.get("X-Proxy-State", "").startswith(_AUTHENTICATED):
+        return []
+    return [each.strip() for line in headers.getall("X-Forwarded-Host", ()) for each in line.split(",")]
 
 
 def _host_of(address: str) -> str:

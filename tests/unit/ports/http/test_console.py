@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import force_setattr
 
+from kvstore.gateway.call import Principal
+from kvstore.gateway.steps.identity_headers import proxy_state
 from kvstore.ports.http import console
 from tests.support.api_node import ApiNode
 from tests.support.users import as_user, secured, set_mode
@@ -104,6 +106,27 @@ def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host), **as_user("root")).status == 201
     set_mode(guarded, "observe")
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 403
+
+
+@pytest.mark.parametrize(
+    ("host", "caller", "site", "status"),
+    [
+        ("other.example:8080", None, None, 403),
+        ("kv.lan, other.example", None, None, 403),
+        ("kv.lan:8080", None, None, 201),
+        ("kv.example", None, None, 201),
+        ("other.example", None, "same-origin", 201),
+        ("other.example", Principal("ann", "jwt"), None, 201),
+    ],
+)
+def test_the_name_that_a_proxy_has_replaced_counts_too(host, caller, site, status) -> None:
+    node = ApiNode()
+    force_setattr(node.api.service.backend.config, "browser_hosts", ("kv.example",))
+    headers = {"Origin": "http://page.example", "Host": "10.0.0.1:7401", "X-Forwarded-Host": host}
+    headers |= {"X-Proxy-State": proxy_state(caller, "")} | ({"Sec-Fetch-Site": site} if site else {})
+    assert node.ask("PUT", "/v1/kv/a", b"", headers).status == status
+    assert node.ask("PUT", "/v1/kv/a", b"", headers | {"Host": "other.example"}).status == 403 or site
+    assert node.ask("POST", "/ofrep/v1/evaluate/flags", b"{}", headers).status != 403
 
 
 def test_a_setting_that_the_refusal_names_lists_further_names() -> None:
