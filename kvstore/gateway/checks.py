@@ -161,6 +161,9 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield f"{where}.keys", f"{expected}, found {jwt.keys!r}"
         if not jwt.algorithms:
             yield f"{where}.algorithms", "expected at least one algorithm"
+        for setting, value in (("issuer", jwt.issuer), ("audience", jwt.audience)):
+            if value is not None and not "".join(value).strip():
+                yield f"{where}.{setting}", "is blank, so every token is refused; leave it out to accept any"
 
 
 def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:

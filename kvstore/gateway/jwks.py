@@ -109,7 +109,13 @@ class JwtKeys:
             wanted.algorithms,
             wanted.issuer,
             wanted.audience,
-            ClaimReader(wanted.subject_claim, wanted.scope_claim, wanted.tier_claim, wanted.claims),
+            ClaimReader(
+                wanted.subject_claim,
+                wanted.scope_claim,
+                wanted.tier_claim,
+                wanted.claims,
+                splits_scopes=wanted.splits_scopes,
+            ),
             names_issuer=names_issuer,
         )
         if jwks is not None:

@@ -12,6 +12,7 @@ from kvstore.patterns import METHODS
 
 def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
     yield from _unknown_methods("cors", parsed.cors)
+    yield from _guessed_splits(parsed)
     for number, route in enumerate(parsed.routes):
         where = f"routes[{number}]"
         yield from _unknown_methods(f"{where}.cors", route.cors)
@@ -26,6 +27,17 @@ def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
             if found := re.search(r"/:(\w+)", section.path.partition("?")[0]):
                 problem = f":{found[1]} is sent as written; a parameter is written {{{found[1]}}}"
                 yield f"pages.{path}.sections.{name}.path", problem
+
+
+def _guessed_splits(parsed: Settings) -> Iterator[tuple[str, str]]:
+    for where, jwt in parsed.jwt_sections.items():
+        if jwt.split_scopes is None and not re.search(r"(scopes?|scp)$", jwt.scope_claim, re.IGNORECASE):
+            reading = "two scopes" if jwt.splits_scopes else "one scope"
+            problem = (
+                f'a single text like "Former Admin" in {jwt.scope_claim} counts as {reading}: '
+                "set split_scopes to true for two, or to false for one"
+            )
+            yield f"{where}.scope_claim", problem
 
 
 def _unfilled_words(where: str, parameters: PageParameters, page: PageSettings) -> Iterator[tuple[str, str]]:

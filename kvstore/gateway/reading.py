@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +30,7 @@ SETTABLE: Final = {path.replace(".", "_"): path for path in (*_TEXTS, *_LISTS, "
 MAY_BE_EMPTY: Final = (
     *("listen", "admin", "tls", "store", "store_token", "policies_file", "trusted_proxies", "auth", "jwt"),
     *("cors", "backends", "routes", "pages", "store_tls", "store_tls.certificate", "store_tls.key"),
+    "passport",
     *("backends.*.health", "backends.*.tls", "backends.*.tls.certificate", "backends.*.tls.key"),
     *("routes.idempotency", "routes.request_headers", "routes.response_headers"),
     "pages.*.sections.*.fallback.**",
@@ -76,9 +77,20 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))
-    doubts = (*idle_settings(parsed), *likely_mistakes(parsed))
+    doubts = (*idle_settings(parsed), *likely_mistakes(parsed), *_blank_variables(parsed, environment))
     warnings += [printable(f"{path}: {problem}") for path, problem in doubts]
     return msgspec.structs.replace(parsed, unused=tuple(warnings), ineffective=ineffective)
+
+
+def _blank_variables(parsed: Settings, environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Find the blank variables that leave a check of tokens off. They are not refused, because Compose passes
+    a variable that is not set as a blank one."""
+    for variable, name, text in conversion.variables_of(environment, PREFIX):
+        if not text and name in ("jwt_issuer", "jwt_audience"):
+            setting = name.removeprefix("jwt_")
+            for where, jwt in parsed.jwt_sections.items():
+                if getattr(jwt, setting) is None:
+                    yield f"{where}.{setting}", f"{variable} is blank, so tokens of any {setting} pass"
 
 
 def _is_left_empty(name: str, value: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import urlsplit
 
@@ -21,6 +22,8 @@ Passport = Literal["signed", "plain"]
 Algorithm = Literal[
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256"
 ]
+_GROUPS: Final = re.compile(r"((group|role|team)s?([-_]?(name|id)s?)?|member[-_]?of)$", re.IGNORECASE)
+"""The end of the name of a claim that has groups or roles."""
 
 
 class Seconds(float):
@@ -251,7 +254,10 @@ class JwtSettings(SettingsGroup, frozen=True):
     subject_claim: str = "sub"
     """The claim that names the user. Here and below, `a.b` is the claim `b` inside of `a`."""
     scope_claim: str = "scope"
-    """The claim that has the scopes, as a list or separated by spaces."""
+    """The claim that has the scopes, as a list or as one text."""
+    split_scopes: bool | None = None
+    """Whether one text is several scopes, separated by spaces. By default it is, unless the claim is named
+    like groups or roles."""
     tier_claim: str = "tier"
     """The claim that has the user's tier, by which policies choose a rate."""
     claims: tuple[str, ...] = ()
@@ -261,6 +267,11 @@ class JwtSettings(SettingsGroup, frozen=True):
     def issuers(self) -> tuple[str, ...]:
         """Empty if every issuer is accepted."""
         return (self.issuer,) if isinstance(self.issuer, str) else self.issuer or ()
+
+    @property
+    def splits_scopes(self) -> bool:
+        """Some issuers send a user's only group as text, and its name may hold a space."""
+        return not _GROUPS.search(self.scope_claim) if self.split_scopes is None else self.split_scopes
 
 
 class TlsSettings(SettingsGroup, frozen=True):

@@ -28,3 +28,19 @@ def test_a_likely_mistake_only_gets_a_warning(route, top, said):
 
 def test_other_colons_get_none():
     assert not parse(to("http://b") + PAGE % "/u:list?a=/:b", "gateway.yaml", {}).warnings()
+
+
+@pytest.mark.parametrize("setting", ["issuer", "audience"])
+def test_a_blank_issuer_or_audience_is_named(setting):
+    def parsed(written, **environment):
+        return parse(to("http://b") + f"jwt: {{keys: k, {written}}}", "gateway.yaml", environment)
+
+    variable = f"KVGATEWAY_JWT_{setting.upper()}"
+    unset = parsed("", **{variable: ""})
+    assert unset.warnings() == [f"jwt.{setting}: {variable} is blank, so tokens of any {setting} pass"]
+    assert not unset.ineffective
+    assert not parsed("").warnings()
+    assert not parsed(f"{setting}: a", **{variable: ""}).warnings()
+    for blank in ('""', '[" "]'):
+        [problem] = parsed(f"{setting}: {blank}").ineffective
+        assert problem.startswith(f"jwt.{setting}: is blank")

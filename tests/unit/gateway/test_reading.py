@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.config import ConfigError
 from kvstore.gateway.reading import parse
-from kvstore.gateway.settings import origin_of
+from kvstore.gateway.settings import Settings, origin_of
 
 USERS = "backends: {users: {urls: ['http://users']}}\n"
 ROUTE = "routes: [{match: /a, backend: users, auth: none}]\n"
@@ -177,3 +177,9 @@ def test_example_of_the_manual_is_good():
     settings = parse(example, "gateway.yaml", {})
     assert settings.warnings() == []
     assert settings.pages["/home"].sections["ads"].fallback == []
+
+
+def test_all_settings_at_the_top_but_two_may_be_empty():
+    names = set(Settings.__struct_fields__) - {*Settings.NOT_IN_FILE, "address_limit", "without_policies"}
+    text, routes = "".join(f"{name}:\n" for name in sorted(names)), {"KVGATEWAY_ROUTES": "/*=http://b"}
+    assert parse(text, "gateway.yaml", routes).passport == "signed"

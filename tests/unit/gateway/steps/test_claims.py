@@ -9,6 +9,8 @@ import jwt
 import pytest
 
 from kvstore.errors import Unauthenticated
+from kvstore.gateway.jwks import JwtKeys
+from kvstore.gateway.reading import parse
 from kvstore.gateway.steps.claims import ClaimReader
 from kvstore.gateway.steps.jwt import JwtVerifier
 from tests.support.gateway import backend, gateway, to
@@ -20,7 +22,7 @@ SECRET = b"s" * 48
 @asynccontextmanager
 async def guarded(route):
     """Yields the backend, and a function that sends a token with the given claims and returns the status."""
-    verifier = JwtVerifier(["HS256"], None, None, ClaimReader(scope="groups"))
+    verifier = JwtVerifier(["HS256"], None, None, ClaimReader(scope="groups", splits_scopes=False))
     verifier.set_keys(json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]}))
 
     async def ask(**claims):
@@ -38,7 +40,8 @@ async def guarded(route):
     ("needed", "groups", "status"),
     [
         ("Admin", ["Admin"], 200),
-        ("Admin", "Former Admin", 200),
+        ("Admin", "Former Admin", 403),
+        ("Former Admin", "Former Admin", 200),
         ("Admin", ["Former Admin"], 403),
         ("Admin", [["x", "Admin"], {"a": "x Admin y"}], 403),
         ("Domain Admins", ["Domain Admins"], 200),
@@ -83,3 +86,34 @@ def test_a_claim_that_is_an_object_gets_one_warning(caplog):
     for _ in range(2):
         assert not reader.principal({"sub": "ann", "realm_access": {"roles": ["a"]}}, "").scope
     assert caplog.text.count("realm_access") == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "scope", "warning"),
+    [
+        ("scope_claim: scope", "Former Admin", ""),
+        ("scope_claim: scp", "Former Admin", ""),
+        ("scope_claim: permissions", "Former Admin", "two scopes"),
+        ("scope_claim: groups", "", "one scope"),
+        ("scope_claim: 'https://a.example/claims/Role'", "", "one scope"),
+        ("scope_claim: memberOf", "", "one scope"),
+        ("scope_claim: roles, split_scopes: true", "Former Admin", ""),
+        ("scope_claim: permissions, split_scopes: false", "", ""),
+    ],
+)
+def test_a_single_text_is_split_unless_it_names_a_group(settings, scope, warning):
+    parsed = parse(to("http://b") + f"jwt: {{keys: k, algorithms: [HS256], {settings}}}", "gateway.yaml", {})
+    keys = json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]})
+    verifier = JwtKeys(None, None, None).configure(parsed.jwt, keys)
+    token = jwt.encode({"sub": "ann", "exp": 100, parsed.jwt.scope_claim: "Former Admin"}, SECRET)
+    assert verifier.verify(token, 0).scope == scope
+    said = [f"counts as {warning}" in each for each in parsed.warnings() if "scope_claim" in each]
+    assert said == [True] * bool(warning)
+
+
+def test_a_tier_with_several_items_gets_one_warning(caplog):
+    reader = ClaimReader(tier="plan")
+    assert (reader.principal({"sub": "ann", "plan": ["pro"]}, "").tier, caplog.text) == ("pro", "")
+    for _ in range(2):
+        assert reader.principal({"sub": "ann", "plan": ["pro", "banned"]}, "").tier == "pro banned"
+    assert caplog.text.count("claim plan has several items") == 1
