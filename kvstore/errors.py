@@ -279,3 +279,12 @@ def _leaves(base: type[KvError]) -> dict[str, type[KvError]]:
 
 BY_CODE: dict[str, type[KvError]] = _leaves(KvError)
 """Error class of each wire code, for clients and for peers."""
+
+
+def drop_frames(error: BaseException | None) -> None:
+    """Call this for an error that has become an answer. Its traceback holds frames, which hold the request
+    and often the error itself. That cycle would keep the request's body until the garbage collector runs."""
+    while error is not None:
+        earlier = error.__cause__ or error.__context__
+        error.__traceback__ = error.__cause__ = error.__context__ = None
+        error = earlier

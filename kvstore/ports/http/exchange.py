@@ -11,7 +11,7 @@ from multidict import istr
 
 from kvstore.access.caller import Caller
 from kvstore.access.tokens import claimed_user
-from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated
+from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, drop_frames
 from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.node.meta.access import Credentials
 from kvstore.node.telemetry.metrics import NodeMetrics
@@ -194,6 +194,8 @@ class Exchange:
 
     def fail(self, error: BaseException | None, head: bytes = b"") -> None:
         """Answer with a problem document. An error that is not a `KvError` is a bug, and is logged."""
+        if isinstance(error, KvError):
+            drop_frames(error)
         if isinstance(error, Redirect):
             self._redirect(error.fields["address"])
             return

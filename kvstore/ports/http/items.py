@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from operator import setitem
 from typing import Any, Required, TypedDict
 
-from kvstore.errors import KvError, OutcomeUnknown
+from kvstore.errors import KvError, OutcomeUnknown, drop_frames
 from kvstore.service.key_ops import Outcome
 from kvstore.store.kv import ops
 from kvstore.store.kv.queries import Row
@@ -125,6 +125,7 @@ def failure_fields(error: BaseException) -> dict[str, Any]:
     if not isinstance(error, KvError):
         log.error("an operation of a batch failed", exc_info=error)
         error = OutcomeUnknown("the node failed to handle this operation; see its log")
+    drop_frames(error)
     document = api.problem_document(error)
     del document["type"], document["title"]
     return document

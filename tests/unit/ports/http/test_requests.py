@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from typing import Any
@@ -208,3 +209,24 @@ def test_answers_that_wait_are_not_held_as_json(
     items = [body["prev"] for body in bodies] if kind == "prev" else bodies[0]["results"]
     assert [item["value"] for item in items] == [value] * len(keys)
     assert node.api.service.backend.answers.held_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("path", "content"),
+    [
+        ("/v1/txn", {"unknown": 1}),
+        ("/v1/txn", {"then": [{"op": "put", "key": "k", "value": "", "lease": "none"}]}),
+        ("/v1/batch", {"ops": [{"op": "put", "key": "k" * 5000, "value": ""}]}),
+        ("/v1/caches/none", {"ops": [{"op": "get", "key": "k"}]}),
+    ],
+)
+def test_a_refused_request_lets_go_of_its_body_too(node: ApiNode, path: str, content: Any) -> None:
+    body = json.dumps(content).encode()
+    holders = sys.getrefcount(body)
+    gc.disable()
+    try:
+        assert b"code" in node.ask("POST", path, body).body
+        node.runtime.run(1.0)
+        assert sys.getrefcount(body) == holders
+    finally:
+        gc.enable()
