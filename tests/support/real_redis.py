@@ -31,9 +31,9 @@ def read_reply(stream):
 class RespPeer:
     """`address` is a host and a port, or the path of a Unix socket."""
 
-    def __init__(self, address):
+    def __init__(self, address, wait_s=WAIT_S):
         self._socket = socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET)
-        self._socket.settimeout(WAIT_S)
+        self._socket.settimeout(wait_s)
         self._stream = self._socket.makefile("rb")
         try:
             self._socket.connect(address)
@@ -47,7 +47,10 @@ class RespPeer:
         for words in commands:
             parts += [b"*%d\r\n" % len(words), *(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)]
         self._socket.sendall(b"".join(parts))
-        return [read_reply(self._stream) for _ in commands]
+        return [self.read() for _ in commands]
+
+    def read(self):
+        return read_reply(self._stream)
 
     def close(self):
         self._stream.close()

@@ -1,0 +1,498 @@
+"""The most expensive requests of the HTTP port."""
+
+import json
+import re
+import time
+from contextlib import closing, contextmanager
+from functools import cache
+from http.client import HTTPConnection
+from itertools import count, cycle, islice
+from urllib.parse import quote, urlencode
+
+import msgpack
+import msgspec
+
+from kvstore.access import directory
+from kvstore.config.settings import MIB
+from kvstore.experiments import document
+from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
+from kvstore.limiter import policy
+from kvstore.service import leases, watch
+from kvstore.store.locks import ops as locks
+from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces
+from tests.support.api_node import ApiNode
+
+LIMITS = DEFAULTS.limits
+ESCAPED = b"\1" * MIB
+"""Six times as long in JSON."""
+IN_A_BODY = LIMITS.batch_bytes_max // MIB - 1
+IN_AN_ANSWER = LIMITS.answer_bytes_max // MIB + 8
+PREFIX = "{a}/"
+"""All large values are in one shard."""
+PACKED = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
+JSON = {"Accept": "application/json"}
+
+CASES = Cases()
+EXEMPT = {
+    "node_add node_remove node_drain shard_move rebuild": "needs another node or a damaged replica; the data "
+    "then moves as files, in chunks of `snapshot.chunk_bytes`",
+    "recover": "needs a lost majority",
+}
+
+
+@cache
+def routes():
+    return {route.name: route for route in ApiNode().api.routes}
+
+
+class Http:
+    def __init__(self, nodes):
+        self.nodes = nodes
+
+    def close(self):
+        """Each request has closed its own connection."""
+
+    @contextmanager
+    def open(self, name, *arguments, body=None, headers=None, **query):
+        """Sends a request to the route with this name, and yields the response unread."""
+        route, rest = routes()[name], iter(arguments)
+        path = re.sub(r"\{\w+\}", lambda _: quote(str(next(rest))), route.path)
+        if body is not None and not isinstance(body, bytes):
+            body, headers = msgspec.msgpack.encode(body), PACKED | (headers or {})
+        self.nodes.sent.add(name)
+        with closing(HTTPConnection(self.nodes.cluster.client[self.nodes.asked], timeout=WAIT_S)) as link:
+            link.request(route.method, path + f"?{urlencode(query, True)}" * bool(query), body, headers or {})
+            with link.getresponse() as response:
+                yield response
+
+    def __call__(self, name, *arguments, refused=None, **request):
+        """Returns the decoded answer. The request, or some of its operations, must be refused by the limit
+        `refused`, and by no other."""
+        with self.open(name, *arguments, **request) as response:
+            media, answer = response.headers.get("Content-Type", ""), response.read()
+        if "msgpack" in media:
+            answer = msgspec.msgpack.decode(answer)
+        elif "json" in media:
+            answer = msgspec.json.decode(answer)
+        results = answer.get("results", ()) if isinstance(answer, dict) else ()
+        failed = [answer] if response.status >= 400 else [each for each in results if "code" in each]
+        assert {each.get("limit", "?") for each in failed} == {refused} - {None}, f"{name}: {failed[:1]}"
+        self.nodes.refusals |= {refused} - {None}
+        return answer
+
+    def get_escaped(self, name, *arguments):
+        """Sends a batch that gets the key `escaped` again and again. Its answer is too long to keep."""
+        count = self.nodes.size.other_values
+        body = {"ops": ops("get", ["escaped"] * count)}
+        with self.open(name, *arguments, body=body, headers=JSON) as response:
+            end = b""
+            while piece := response.read(MIB):
+                end = end[-1000:] + piece[-1000:]
+        assert (b"answer_bytes_max" if count > IN_AN_ANSWER else b"\\u0001") in end
+
+    def stream(self, name, **request):
+        """Yields the start of each line."""
+        with self.open(name, **request) as response:
+            assert response.status == 200, response.read()
+            while line := response.readline():
+                yield line[:40]
+
+    def keys(self):
+        """The keys of the large values. They belong to the lease `large`."""
+
+        def fill(count):
+            self.nodes.stocks["position"] = self("scan", prefix="none")["pos"]
+            with self.open("lease_grant", body={"id": "large", "ttl": "24h"}) as response:
+                assert response.status in (200, 201, 412)
+            return self.put_all(count, lambda: {"lease": "large"})
+
+        return self.nodes.stock("keys", fill)
+
+    def use_up_keys(self):
+        keys = self.keys()
+        del self.nodes.stocks["keys"]
+        return keys
+
+    def put_all(self, count, options, prefix=PREFIX):
+        keys = [f"{prefix}{number:04}" for number in range(count)]
+        for some in pieces(keys, IN_A_BODY):
+            self("batch", body={"ops": ops("put", some, value=VALUE, **options())})
+        return keys
+
+    def wait_until_gone(self, prefix=PREFIX):
+        def is_gone():
+            return not self("scan", prefix=prefix, keys_only=1, limit=1)["items"]
+
+        self.nodes.cluster.wait_until(is_gone, WAIT_S, "keys are left", pause_s=0.2)
+
+
+def ops(op, keys, **fields):
+    return [{"op": op, "key": key, **fields} for key in keys]
+
+
+def repeated(items, count):
+    return list(islice(cycle(items), count))
+
+
+# ---- requests that leave the large values as they are
+
+
+@CASES.add("get", "put", "delete", "incr", "explain")
+def one_key(http):
+    key = "k" * LIMITS.key_bytes_max
+    for _ in range(2):
+        revision = http("put", key, body=ESCAPED, prev=1)["revision"]
+    assert http("get", key, revision=revision - 1) == ESCAPED
+    http("explain", key)
+    with http.open("incr", key, op="incr") as response:
+        assert json.load(response)["code"] == "not-a-number"
+    assert http("delete", key, prev=1)["deleted"] == 1
+
+
+@CASES.add("scan")
+def scans(http):
+    keys = http.keys()
+    assert http("scan", prefix=PREFIX, limit=len(keys), order="desc")["items"]
+    assert len(http("scan", prefix=PREFIX, keys_only=1, with_ttl=1)["items"]) > 1
+    assert http("scan", prefix=PREFIX, count_only=1)["count"] == len(keys)
+    lines = list(http.stream("scan", prefix=PREFIX, headers={"Accept": "application/x-ndjson"}))
+    assert len(lines) == len(keys) + 1
+    assert b'"end"' in lines[-1]
+
+
+@CASES.add("batch")
+def batch_of_gets(http):
+    keys = repeated(http.keys(), LIMITS.batch_ops_max)
+    http("put", "escaped", body=ESCAPED)
+    revision = http("put", PREFIX, body=b"")["revision"]
+    http("batch", body={"ops": ops("get", keys)}, refused="answer_bytes_max")
+    http("batch", body={"ops": ops("get", keys, revision=revision)}, refused="answer_bytes_max")
+    http.get_escaped("batch")
+    http("delete", PREFIX)
+
+
+def inner(method, target, body=None):
+    return {"method": method, "target": target, "body": b"" if body is None else msgspec.json.encode(body)}
+
+
+def send_together(http, requests):
+    """Reads the answers of `/v1/requests` one by one. Each is a success or names a limit."""
+    with http.open("requests", body={"requests": requests}) as response:
+        answers = 0
+        for _, status, _, body in msgpack.Unpacker(response, read_size=MIB, max_buffer_size=1 << 30):
+            answers += 1
+            if status >= 400:
+                http.nodes.refusals.add(json.loads(body)["limit"])
+    assert answers == len(requests)
+
+
+@CASES.add("requests")
+def requests_that_read(http):
+    keys = http.keys()
+    send_together(http, [inner("GET", f"/v1/kv/{quote(key)}") for key in keys])
+    few = keys[: http.nodes.size.other_values]
+    send_together(http, [inner("POST", "/v1/txn", {"then": ops("get", [key] * 3)}) for key in few])
+    batch = {"ops": ops("get", repeated(keys, 100))}
+    send_together(http, [inner("POST", "/v1/batch", batch) for _ in few[::8]])
+    http("put", "escaped", body=ESCAPED)
+    send_together(http, [inner("POST", "/v1/batch", {"ops": ops("get", ["escaped"] * len(few))})])
+
+
+@CASES.add("txn")
+def transactions_that_read(http):
+    keys = repeated(http.keys(), LIMITS.txn_ops_max - 1)
+    compares = [{"key": key, "value": {"ne": "x"}} for key in keys]
+    for then in (ops("get", ["none"]), ops("put", [PREFIX + "x"], value="x"), ops("put", ["{b}"], value="x")):
+        http("txn", body={"if": compares, "then": then})
+    http("delete", PREFIX + "x")
+    http("txn", body={"then": ops("get", keys)}, refused="txn_read_bytes_max")
+    http("txn", body={"then": ops("delete", sorted(set(keys)), prev=True)}, refused="shard_answer_bytes")
+
+
+@CASES.add("backup", "backup_page", "backup_keepalive", "backup_release")
+def backup(http):
+    left = len(http.keys())
+    for shard in http("backup", id="b")["shards"]:
+        page = {"revision": shard["revision"]}
+        while page.get("after", "") is not None:
+            http("backup_keepalive", shard["id"], id="b", revision=shard["revision"])
+            answer = http("backup_page", shard["id"], headers=PACKED, **page)
+            page["after"], left = answer["next"], left - len(answer["items"])
+        http("backup_release", shard["id"], id="b")
+    assert left <= 0
+
+
+@CASES.add("lease_grant", "lease_get", "lease_list", "lease_keepalive", "lease_keepalive_many")
+def leases_with_large_keys(http):
+    keys = http.keys()
+    assert len(http("lease_get", "large", limit=leases.PAGE_ITEMS_MAX)["keys"]) == len(keys)
+    http("lease_grant", body={"id": "l" * 64, "ttl": "24h"})
+    http("lease_list", limit=leases.PAGE_ITEMS_MAX)
+    http("lease_keepalive", "large")
+    http("lease_keepalive_many", body={"leases": ["large"] * LIMITS.batch_ops_max})
+
+
+REPORTS = "cluster nodes shards routes overview info debug livez readyz metrics index console openapi"
+
+
+@CASES.add(*REPORTS.split(), "shard", "console_file", "upgrade", "transfer")
+def reports(http):
+    http.keys()
+    for name in (*REPORTS.split(), "upgrade"):
+        http(name)
+    http("console_file", "main.js")
+    http("transfer", 0, body={"to": http("shard", 0)["replicas"][0]["node"]})
+
+
+@CASES.add("cluster_set")
+def split(http):
+    http.keys()
+    http("cluster_set", body={"shards": 2 * SHARDS})
+    http.nodes.cluster.wait_until(
+        lambda: http("cluster")["shards"] == 2 * SHARDS, WAIT_S, "the split has not ended", pause_s=0.5
+    )
+
+
+# ---- deletions
+
+
+@CASES.add("txn", "watch")
+def transaction_that_deletes_and_its_watches(http):
+    keys = http.use_up_keys()
+    for some in pieces(keys, LIMITS.txn_ops_max):
+        http("txn", body={"then": ops("delete", some)})
+    http.nodes.check()
+    http.nodes.restart()
+    http("put", PREFIX + "end", body=b"")
+    since = {"from": http.nodes.stocks["position"], "prev": 1}
+    # The first watch gets all values twice. The second must read past them.
+    for watched, least in (
+        ({"prefix": PREFIX}, 2 * len(keys)),
+        ({"key": [PREFIX + "end", *map(str, range(watch.KEYS_MAX - 1))]}, 0),
+    ):
+        with closing(http.stream("watch", **since, **watched)) as lines:
+            assert next(number for number, line in enumerate(lines) if b"/end" in line) > least
+    http("delete", PREFIX + "end")
+
+
+@CASES.add("txn")
+def transaction_that_replaces_in_two_shards(http):
+    others = [f"other/{number}" for number in range(8 * SHARDS)]
+    for some in pieces(http.use_up_keys(), LIMITS.txn_ops_max - len(others)):
+        assert len(http("txn", body={"then": ops("put", some + others, value="x")})["revisions"]) > 1
+
+
+@CASES.add("batch")
+def batch_that_replaces(http):
+    keys = http.use_up_keys()
+    refused = "answer_bytes_max" if len(keys) > IN_AN_ANSWER else None
+    http("batch", body={"ops": ops("put", keys, value="x", prev=True)}, refused=refused)
+    http("batch", body={"ops": ops("put", repeated(keys, LIMITS.batch_ops_max), value="x")})
+
+
+@CASES.add("requests")
+def requests_that_delete(http):
+    send_together(http, [inner("DELETE", f"/v1/kv/{quote(key)}?prev=1") for key in http.use_up_keys()])
+
+
+@CASES.add("range_delete")
+def range_delete(http):
+    keys = http.use_up_keys()
+    assert http("range_delete", prefix=PREFIX, confirm="*")["deleted"] >= len(keys)
+
+
+@CASES.add("lease_revoke")
+def lease_that_is_revoked(http):
+    http.use_up_keys()
+    http("lease_revoke", "large")
+    http.wait_until_gone()
+
+
+@CASES.add("lease_grant")
+def lease_that_expires(http):
+    """If the lease ends before it has all its keys, a longer one is tried."""
+    keys = [f"{{a}}lease/{number}" for number in range(http.nodes.size.other_values)]
+    for ttl in (2, 20, 200):
+        lease = http("lease_grant", body={"ttl": ttl})["lease"]
+        for some in pieces(keys, IN_A_BODY):
+            with http.open("batch", body={"ops": ops("put", some, value=VALUE, lease=lease)}) as response:
+                response.read()
+            with http.open("lease_keepalive", lease) as response:
+                if response.status == 404:
+                    break
+        else:
+            assert response.status == 200
+            break
+    http.wait_until_gone("{a}lease/")
+
+
+@CASES.add("put")
+def keys_that_expire_together(http):
+    """On a slow machine some expire earlier, which costs less."""
+    count = http.nodes.size.other_values
+    end = time.monotonic() + count * http.nodes.size.nodes / 40
+    http.put_all(count, lambda: {"ttl": max(0.1, round(end - time.monotonic(), 3))}, "{a}ttl/")
+    http("put", "{a}ttl/", body=VALUE, ttl="100ms")
+    http.wait_until_gone("{a}ttl/")
+
+
+@CASES.add("reclaim")
+def reclaim(http):
+    http.keys()
+    http("reclaim")
+
+
+@CASES.add("restore", "etcd_import")
+def imports(http):
+    http("range_delete", prefix="", confirm="*")
+    http.nodes.stocks.pop("keys", None)
+    for lease in http("lease_list")["leases"]:
+        http("lease_revoke", lease["lease"])
+    step = {"id": http("restore", body={"step": "begin", "id": b"backup", "revision": 1 << 30})["id"]}
+    words = http.nodes.size.words
+    for rows in ([VALUE] * IN_A_BODY, [b""] * words):
+        rows = [[b"r/%d" % number, value, None, None, None] for number, value in enumerate(rows)]
+        http("restore", body=step | {"step": "keys", "rows": rows})
+    http("restore", body=step | {"step": "end"})
+    for values in ([VALUE] * IN_A_BODY, [b""] * words):
+        http("etcd_import", body={"items": [[b"%d" % number, value] for number, value in enumerate(values)]})
+
+
+# ---- locks and applications
+
+
+@CASES.add(
+    "lock", "lock_holder", "lock_keepalive", "unlock", "campaign", "election", "election_keepalive", "resign"
+)
+def locks_and_elections(http):
+    name = "n" * (LIMITS.key_bytes_max - 20)
+    for (take, show, keep, leave), body in (
+        (("lock", "lock_holder", "lock_keepalive", "unlock"), {}),
+        (("campaign", "election", "election_keepalive", "resign"), {"value": "v" * locks.VALUE_BYTES_MAX}),
+    ):
+        token = http(take, name, body={"ttl": "1h"} | body)["token"]
+        http(show, name)
+        http(keep, name, token)
+        http(leave, name, token)
+
+
+@contextmanager
+def documents(http, kind, listing, make):
+    """Stores documents of nearly 1 MiB: as many as the limit allows, at the full size."""
+    count = min(LIMITS.documents_bytes_max // MIB, max(1, http.nodes.size.other_values // 16))
+    names = [f"d{number}" for number in range(count)]
+    for name in names:
+        body = msgspec.json.encode(make(name))
+        assert 0.8 * MIB < len(body) <= MIB, len(body)
+        http(f"{kind}_put", name, body=body)
+    http(kind, names[0])
+    http(listing)
+    yield names
+    for name in names:
+        http(f"{kind}_delete", name)
+
+
+@CASES.add(
+    "limit_policy_put",
+    "limit_policy",
+    "limit_policies",
+    "limit_policy_delete",
+    "limit_check",
+    "limit_peek",
+    "limit_reset",
+    "limit_allowance",
+)
+def rate_limits(http):
+    def largest(name):
+        endpoints = [f"GET /{name}/{number}/" + "*/a/" * 195 for number in range(policy.ENDPOINTS_MAX - 1)]
+        rates = {f"user:{number}": 1000 + number for number in range(policy.RATES_MAX)}
+        numbers = {"rate": 1000, "period": "hour", "algorithm": "token-bucket", "prefetch": 0.1}
+        return {"by": "user", "endpoints": [*endpoints, f"GET /{name}"], "rates": rates} | numbers
+
+    with documents(http, "limit_policy", "limit_policies", largest) as names:
+        own = [
+            {"name": f"l{n}", "subject": "s", "rate": policy.LOG_RATE_MAX, "period": "hour"}
+            for n in range(OWN_LIMITS_MAX)
+        ]
+        checks = [{"user": f"u{number}", "limits": own} for number in range(LIMITS.checks_max)]
+        http("limit_check", body={"checks": checks[: http.nodes.size.words // OWN_LIMITS_MAX]})
+        caller = {"user": "u", "endpoint": f"GET /{names[0]}"}
+        count = min(LIMITS.checks_max, LIMITS.check_patterns_max // policy.ENDPOINTS_MAX // len(names))
+        http("limit_check", body={"checks": [caller] * count})
+        http("limit_peek", body=caller | {"limits": own})
+        http("limit_allowance", body=caller | {"policy": names[0], "wanted": 1000})
+        http("limit_reset", body={"policy": names[0], "subject": "user:u"})
+
+
+@CASES.add("experiment_put", "experiment", "experiments", "experiment_delete", "evaluate", "evaluate_all")
+def experiments(http):
+    def of_short_values(name):
+        values = (f"{number:x}" for number in count(int(name[1:]) << 8))
+        rules = [{f"a{rule}": {"in": list(islice(values, document.VALUES_MAX))}} for rule in range(13)]
+        return {"enabled": True, "target": rules}
+
+    def of_a_large_value(name):
+        return {"variants": {"a": {"weight": 1, "value": "v" * (MIB - 100)}}}
+
+    for make in (of_short_values, of_a_large_value):
+        with documents(http, "experiment", "experiments", make) as names:
+            context = msgspec.json.encode({"context": {"targetingKey": "u" * 16_000}})
+            http("evaluate", names[0], body=context)
+            assert len(http("evaluate_all", body=context)["flags"]) == len(names)
+
+
+@CASES.add(
+    "cache_put",
+    "cache",
+    "caches",
+    "cache_delete",
+    "cached_put",
+    "cached_get",
+    "cached_batch",
+    "cached_delete",
+)
+def caches(http):
+    http("cache_put", "c", body={"capacity": LIMITS.cache_bytes_max})
+    keys = [f"k{number}" for number in range(min(http.nodes.size.values, 300))]
+    for some in pieces(keys, IN_A_BODY):
+        http("cached_batch", "c", body={"ops": ops("put", some, value=VALUE)})
+    http("cached_put", "c", "escaped", body=ESCAPED)
+    assert http("cached_get", "c", "escaped") == ESCAPED
+    gets = {"ops": ops("get", ["escaped"] * LIMITS.batch_ops_max)}
+    http("cached_batch", "c", body=gets, refused="answer_bytes_max")
+    http.get_escaped("cached_batch", "c")
+    http("cached_delete", "c", "escaped")
+    http("cache", "c")
+    http("caches")
+    http("cache_delete", "c")
+
+
+# ---- users
+
+
+@CASES.add(
+    "role_put",
+    "role",
+    "roles",
+    "role_delete",
+    "auth",
+    "auth_put",
+    "user_put",
+    "user_tokens",
+    "user",
+    "users",
+    "user_delete",
+)
+def users_and_roles(http):
+    grants = [f"read {number:050}" for number in range(directory.GRANTS_MAX)]
+    roles = [f"r{number}" for number in range(directory.BYTES_MAX // len(json.dumps(grants)) - 1)]
+    for role in roles:
+        http("role_put", role, body={"grants": grants})
+    http("user_put", "u", body={"roles": roles})
+    http("user_tokens", "u", body={"tokens": {f"u.{number}": f"{number:064}" for number in range(500)}})
+    http("auth_put", body={"mode": "off"})
+    for name, *arguments in (("auth",), ("users",), ("user", "u"), ("roles",), ("role", roles[0])):
+        http(name, *arguments)
+    http("user_delete", "u")
+    for role in roles:
+        http("role_delete", role)
