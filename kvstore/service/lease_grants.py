@@ -78,11 +78,19 @@ class LeaseGrants:
         return [denials.get(lease_id) or generations.get(lease_id) for lease_id in lease_ids]
 
     async def authorize_attachments(self, context: Context, attachments: Sequence[Attachment]) -> None:
-        """Refuse to attach a key to the lease of another user who may not write it. Raises: Denied."""
-        caller = context.caller
-        if not _is_restricted(caller):
+        """Refuse to attach a key to the lease of another user who may not write it, or to a lease without an
+        owner that has keys of others. Raises: Denied."""
+        caller, deadline = context.caller, context.deadline
+        if not _is_restricted(caller) or self._view.feature_level() < LeaseUses.LEVEL:
             return
-        owners = await owners_of(self._router, [lease_id for _, lease_id in attachments], context.deadline)
+        uses = await uses_of(self._router, [lease_id for _, lease_id in attachments], deadline)
+        unowned = {lease_id: use for lease_id, use in uses.items() if not use.owner}
+        is_foreign = await leases_with_keys_outside(
+            self._router, unowned, caller.rights.write_bounds(), deadline
+        )
+        if is_foreign and (denial := _denial(caller, _FOREIGN_KEY)):
+            raise denial
+        owners = {lease_id: use.owner for lease_id, use in uses.items() if use.owner}
         others = set(owners.values()) - {caller.name.encode()}
         rights = {owner: self._access.rights_of(owner.decode()) for owner in sorted(others)}
         for key, lease_id in attachments:

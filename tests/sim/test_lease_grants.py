@@ -195,6 +195,7 @@ def test_a_lease_without_an_owner_goes_to_a_user_who_may_write_its_keys(port) ->
     assert users.do(users.grant("ann")) is users.do(users.put("ann", b"ann/1")) is None
     users.set("/v1/auth", mode="on")
     assert isinstance(users.do(users.keys("bob")), Denied)
+    assert isinstance(users.do(users.put("bob", b"bob/1")), Denied)
     assert users.do(users.renew("ann")) is None
     assert isinstance(users.do(users.renew("amy")), Denied)
 
