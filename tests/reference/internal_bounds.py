@@ -19,7 +19,6 @@ apps.attributes: WARNED_MAX
 apps.caches: TTL_MS_MAX
 apps.experiments: WARNED_MAX
 apps.exposures: EXPOSURES_S_MAX
-apps.fastapi_limits: ROUTES_MAX
 apps.functions: KEY_CHARS_MAX DEPTH_MAX DEFAULTS_MAX
 apps.limiter: HELD_S_MAX
 apps.near_caches: SILENCE_S_MAX
