@@ -117,7 +117,7 @@ def ranges(etcd):
     most = ALL | {"limit": IN_AN_ANSWER}
     for options in ({"revision": revision}, {"sort_target": SortTarget.VALUE}):
         assert len(etcd("Range", **most, **options).kvs) == min(len(keys), IN_AN_ANSWER)
-    assert len(etcd("Range", **ALL, keys_only=True, sort_target=SortTarget.VALUE).kvs) == len(keys)
+    assert len(etcd("Range", **ALL, keys_only=True, sort_target=SortTarget.MOD).kvs) == len(keys)
     with etcd.post("Range", most) as response:
         assert len(response.read()) > min(len(keys), IN_AN_ANSWER) * MIB
 
