@@ -74,8 +74,9 @@ def requests(exchange: Exchange) -> None:
 
 
 def _cut(parts: Iterable[bytes]) -> Iterator[memoryview]:
-    for part in map(memoryview, parts):
-        yield from (part[at : at + SMALL_BYTES] for at in range(0, len(part), SMALL_BYTES))
+    for part in parts:
+        for at in range(0, len(part), SMALL_BYTES):
+            yield memoryview(part)[at : at + SMALL_BYTES]
 
 
 class _Inner(Request):
