@@ -427,7 +427,7 @@ def rate_limits(http):
 @CASES.add("experiment_put", "experiment", "experiments", "experiment_delete", "evaluate", "evaluate_all")
 def experiments(http):
     def of_short_values(name):
-        values = (f"{number:x}" for number in count(int(name[1:]) << 8))
+        values = (f"{number:x}" for number in count())
         rules = [{f"a{rule}": {"in": list(islice(values, document.VALUES_MAX))}} for rule in range(13)]
         return {"enabled": True, "target": rules}
 
