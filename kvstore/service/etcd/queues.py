@@ -8,6 +8,7 @@ users and those of this service exclude each other.
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -18,10 +19,13 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.etcd.keys import Keys
 from kvstore.service.etcd.leases import Leases
+from kvstore.service.etcd.queue_reads import QueueReads
+from kvstore.service.etcd.space import Space
 from kvstore.service.etcd.watches import Wanted, Watch, Watches, row_of_item
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.space import KeyValue
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Txn
+from kvstore.store.ops import Packed
 
 DEFAULT_TTL_S: Final = 60
 """Of the lease that a contender gets if it names none."""
@@ -38,9 +42,10 @@ class Place(NamedTuple):
 class Queues:
     """Needs the grants for the keys under `NAME/`. Operations that wait end when `until` is done."""
 
-    def __init__(self, backend: Backend, keys: Keys, leases: Leases, watches: Watches) -> None:
+    def __init__(self, backend: Backend, space: Space, keys: Keys, leases: Leases, watches: Watches) -> None:
         self._backend = backend
         self._keys = keys
+        self._reads = QueueReads(backend, space, keys.line)
         self._leases = leases
         self._watches = watches
 
@@ -56,11 +61,11 @@ class Queues:
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place, but is written again. That makes void the withdrawal of an earlier
         # call, which could otherwise arrive late and delete the key of a holder.
-        join = Txn([], [Put(key, value, lease), Range(key), _first_of(name)], [])
-        joined = await self._keys.run(step, join)
-        mine, first = (KeyValue(*found.rows[0]) for found in joined.response.responses[1:])
+        join: list[tree.Tree] = [Put(key, value, lease), Range(key)]
+        joined = await self._keys.run(step, Txn([_is_empty(name)], join, join))
+        mine = KeyValue(*joined.response.responses[1].rows[0])
         place = Place(key, mine.create_revision, lease)
-        if first.key == key and not (until.is_done and mine.version == 1):
+        if joined.response.succeeded and not until.is_done:
             return joined.revision, place
         try:
             return await self._await_turn(_Step(self._backend, context), name, place, until)
@@ -108,26 +113,23 @@ class Queues:
         self, step: _Step, name: bytes, place: Place, until: Promise[None]
     ) -> tuple[int, Place | None]:
         """Each contender waits only for the one before it, so a release wakes one of them."""
-        before = Range(
-            *_range_of(name),
-            limit=1,
-            sort_order=tree.DESCENDING,
-            sort_target=tree.BY_CREATE,
-            keys_only=True,
-            max_create_revision=place.create_revision - 1,
-        )
         changes = _Changes(self._watches, step, until)
         while True:
             _check_waiting(until)
             self._backend.guard.authenticate_again(step)
-            ran = await self._keys.run(step, Txn([_is_kept(place)], [before], []))
+            self._backend.guard.read_etcd(step.caller, *_range_of(name))
+            found = await self._reads.read(step, *_range_of(name))
             _check_waiting(until)
-            if not ran.response.succeeded:
-                return ran.revision, None
-            rows = ran.response.responses[0].rows
-            if not rows:
-                return ran.revision, place
-            await changes.next(Wanted(KeyValue(*rows[0]).key, b"", ran.revision + 1, has_puts=False))
+            rows = found.rows
+            start = bisect_left(rows, place.create_revision, key=_create_revision_of)
+            stop = bisect_right(rows, place.create_revision, key=_create_revision_of)
+            if all(KeyValue(*row).key != place.key for row in rows[start:stop]):
+                return found.revision, None
+            if not start:
+                return found.revision, place
+            gone = Wanted(KeyValue(*rows[start - 1]).key, b"", found.revision + 1, has_puts=False)
+            del found, rows  # Each waiter would keep a copy of the queue.
+            await changes.next(gone)
 
 
 def _check_waiting(until: Promise[None]) -> None:
@@ -141,6 +143,15 @@ def _range_of(name: bytes) -> tuple[bytes, bytes]:
 
 def _first_of(name: bytes) -> Range:
     return Range(*_range_of(name), limit=1, sort_order=tree.ASCENDING, sort_target=tree.BY_CREATE)
+
+
+def _create_revision_of(row: Packed) -> int:
+    return KeyValue(*row).create_revision
+
+
+def _is_empty(name: bytes) -> Compare:
+    """It reads one key at most, however long the queue is."""
+    return Compare(*_range_of(name), tree.CREATE, tree.EQUAL, 0)
 
 
 def _is_kept(place: Place) -> Compare:

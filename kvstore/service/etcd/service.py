@@ -20,7 +20,7 @@ class Etcd:
         self.keys = Keys(backend, self.space)
         self.leases = Leases(backend, self.space)
         self.watches = Watches(backend, self.space)
-        self.queues = Queues(backend, self.keys, self.leases, self.watches)
+        self.queues = Queues(backend, self.space, self.keys, self.leases, self.watches)
         self.leader_probe = LeaderProbe(backend.runtime, self.space)
         self.imports = Imports(backend, self.space)
         self.cluster = Cluster(backend, self.space)

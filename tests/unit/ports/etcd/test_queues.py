@@ -1,9 +1,13 @@
 """etcd's Lock and Election services. `tests/integration/test_etcd_queues.py` compares them with etcd's."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from kvstore.ports.etcd.messages import pb
 from kvstore.ports.etcd.status import Status
-from tests.support.etcd_calls import EtcdNode, secured_etcd
+from kvstore.store.etcd import evaluation, pages
+from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, token_of
 
 
@@ -120,3 +124,21 @@ def test_a_waiter_and_an_observer_end_when_their_grant_goes():
     add_user(node, "ann", "etcd-read other", by="root")
     assert [each.failure.code for each in calls] == [7, 7]
     assert node.call("Range", key=b"l/", range_end=b"l0", token=token_of("root")).count == 1
+
+
+def test_a_crowd_that_comes_and_leaves_at_once_reads_each_key_a_few_times(node, monkeypatch):
+    leases = range(100, 200)
+    for number in leases:
+        node.call("LeaseGrant", ID=number, TTL=60)
+    node.call("Lock", name=b"l", lease=1)
+    row_of = Mock(wraps=evaluation.row_of)
+    for module in (evaluation, pages):
+        monkeypatch.setattr(module, "row_of", row_of)
+    calls = [LocalCall(node.port, "Lock", pb.LockRequest(name=b"l", lease=number)) for number in leases]
+    node.runtime.turn()
+    for call in calls[:-1:2] + calls[1:-1:2]:
+        call.cancel()
+    node.call("Unlock", key=b"l/1")
+    assert queue_of(node) == [calls[-1].result().key]
+    assert row_of.call_count < 10 * len(leases)
+    assert not node.watches.open_count
