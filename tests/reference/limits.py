@@ -249,7 +249,11 @@ GROUPS = {
         ("the nesting of transactions", "store.etcd.tree:DEPTH_MAX", "an error"),
         ("objects, lists and their items in a JSON body", "ports.etcd.json_messages:VALUES_MAX", "an error"),
         ("the nesting of a JSON body", "ports.etcd.json_messages:DEPTH_MAX", "an error"),
-        ("the metadata of a gRPC call", "limits.header_bytes_max", "the connection is closed"),
+        (
+            "the metadata of a gRPC call",
+            "limits.header_bytes_max",
+            "an error; beyond twice as much, the connection is closed",
+        ),
         ("the time to send a gRPC message", "timeouts.body_s", ENDED),
         ("the time of a write, and of each wait of a read for its shard", "timeouts.request_s", ENDED),
         ("the time of a read, if its client allows so much", "service.etcd.reading:READ_S_MAX", ENDED),

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.etcd.header import Headers
+from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Method
 from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
@@ -49,6 +50,7 @@ class Port(Protocol):
 
     service: Service
     headers: Headers
+    held: HeldBytes
     request_s: float
 
     @property

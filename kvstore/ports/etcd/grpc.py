@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from struct import Struct
 from typing import Final
 from urllib.parse import quote
@@ -23,6 +24,7 @@ from kvstore.ports.etcd.status import (
     CANCELLED,
     INTERNAL,
     INVALID_ARGUMENT,
+    RESOURCE_EXHAUSTED,
     UNAVAILABLE,
     UNIMPLEMENTED,
     Status,
@@ -32,6 +34,8 @@ from kvstore.ports.etcd.status import (
 from kvstore.runtime.turns import Slices, detach
 
 TEXT_CHARS_MAX: Final = 1000
+_FIELD_BYTES: Final = 32
+"""What HTTP/2 counts for a header beside its name and value."""
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
 _CONTENT_TYPES: Final = (b"application/grpc", b"application/grpc+proto")
 _HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -53,11 +57,17 @@ class GrpcConnection:
         self.runtime = port.service.backend.runtime
         self.address = address
         self.client_name = client_name
+        self._header_bytes_max = limits.header_bytes_max
         self.http2 = Http2(socket, self.runtime, limits, port.held, self._on_stream)
 
     def _on_stream(self, stream: Stream, fields: Fields) -> None:
         channel = stream.receiver = _Channel(self, stream)
-        channel.open(dict(fields))
+        size = sum(map(len, chain.from_iterable(fields))) + _FIELD_BYTES * len(fields)
+        if size > self._header_bytes_max:
+            detail = f"the metadata has {size} bytes, limits.header_bytes_max is {self._header_bytes_max}"
+            channel.finish(None, Status(RESOURCE_EXHAUSTED, f"kvstore: {detail}"))
+        else:
+            channel.open(dict(fields))
 
 
 class _Channel:

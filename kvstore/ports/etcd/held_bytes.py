@@ -1,11 +1,13 @@
 """Bounds the memory of all connections of the port together: their open calls, requests and unsent answers.
 
-Back-pressure comes first: large reads wait for `has_room`, and watches pause while `is_crowded`. What cannot
-wait, such as a request that is arriving, may pass `bytes_max`. Then single calls are ended.
+Back-pressure comes first: large reads wait for `has_room` before they begin and for `admit` when they are
+built, and watches pause while `is_crowded`. What cannot wait, such as a request that is arriving, may pass
+`bytes_max`. Then single calls are ended.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 
@@ -26,6 +28,13 @@ class HeldBytes:
         self._bytes_max = bytes_max
         self._holders: dict[Holder, None] = {}
         self._is_shedding = False
+        self._built: list[object] = []
+        """A ticket for each answer that waits in `admit`."""
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether others wait for the memory of unread answers."""
+        return bool(self._built) or self.is_crowded or not self.has_room(0)
 
     @property
     def is_crowded(self) -> bool:
@@ -35,6 +44,18 @@ class HeldBytes:
         """For a large answer, on a connection with so many unsent bytes. One connection gets only a part of
         what is left, so that a client that does not read leaves room for the others."""
         return 4 * own_bytes + self.unsent < self._bytes_max * 3 // 4
+
+    async def admit(self, count: int, sleep: Callable[[], Awaitable[None]]) -> None:
+        """Wait, in the order of arrival, until an answer of this size fits and leaves some room for requests.
+        The caller must hand it to its connection in the same turn."""
+        self._built.append(ticket := object())
+        try:
+            while self._built[0] is not ticket or (
+                self.unsent and self.total + count > self._bytes_max * 7 // 8
+            ):
+                await sleep()
+        finally:
+            self._built.remove(ticket)
 
     def add(self, holder: Holder) -> None:
         self._holders[holder] = None

@@ -51,6 +51,9 @@ turn."""
 FLUSH_BYTES_MAX: Final = 1 << 19
 HEADER_TABLE_BYTES_MAX: Final = 4096
 """`h2` would remember as many of the headers that it has sent as the peer allows."""
+HEADER_EXCESS: Final = 2
+"""Headers must be decoded even if their call is refused, because they change the connection's table. Beyond
+this multiple of their limit, the connection is closed instead."""
 _LAST_STREAM_ID: Final = (1 << 31) - 1
 _DATA, _HEADERS = 0, 1
 """Frame types."""
@@ -250,7 +253,7 @@ class Http2:
         """`on_stream` must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
         self.held_bytes = self._unsent_bytes = 0
-        self.meter = FrameMeter(limits.header_bytes_max, runtime.now())
+        self.meter = FrameMeter(HEADER_EXCESS * limits.header_bytes_max, runtime.now())
         self._socket = socket
         self._runtime = runtime
         self._limits = limits
@@ -275,7 +278,7 @@ class Http2:
             SettingCodes.MAX_HEADER_LIST_SIZE: limits.header_bytes_max,
         }
         h2.local_settings = Settings(client=False, initial_values=settings)
-        h2.decoder.max_header_list_size = limits.header_bytes_max
+        h2.decoder.max_header_list_size = HEADER_EXCESS * limits.header_bytes_max
         h2.initiate_connection()
         held.add(self)
 
@@ -531,7 +534,7 @@ class Http2:
 
     def _write_s_of(self, stream: Stream) -> float:
         """A lasting stream may stay unread for as long as its memory is not needed."""
-        if self._held.is_crowded or not self._held.has_room(0):
+        if self._held.is_wanted:
             return CROWDED_WRITE_S
         if stream.is_lasting:
             return math.inf if self.has_room else CROWDED_WRITE_S

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from kvstore.errors import KeyNotFound
 from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.large_messages import LARGE_BYTES
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
 from kvstore.service.etcd import checks
@@ -76,7 +77,10 @@ def _reading(call: Call) -> Reading:
 
 async def _run(call: Call, root: tree.Tree, reading: Reading, *, is_serializable: bool = False) -> Message:
     ran = await call.service.etcd.keys.run(call, root, is_serializable=is_serializable, reading=reading)
-    return await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
+    answer = await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
+    if call.answer_bytes > LARGE_BYTES and reading.may_wait:
+        await call.port.held.admit(call.answer_bytes, reading.sleep)
+    return answer
 
 
 # ---- requests ------------------------------------------------------------------------------------

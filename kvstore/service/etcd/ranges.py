@@ -105,10 +105,7 @@ class Ranges:
             )
             raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
         reading.after_page()
-        if (
-            byte_count > SMALL_BYTES
-            and backend.answers.held_bytes - held.count >= backend.limits.answers_bytes_max
-        ):
+        if byte_count > SMALL_BYTES and reading.foreign_bytes >= backend.limits.answers_bytes_max:
             raise Overloaded("this node holds too many bytes of answers", limit="answers_bytes_max")
 
 

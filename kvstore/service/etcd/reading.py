@@ -3,6 +3,7 @@
 A few large reads run at once, and the others wait in line. So the first finish early and free their memory,
 where sharing the processor would make all of them late. A read learns that it is large only from its first
 page. If it then has to wait, it drops that page and later begins again, so that a waiting read holds nothing.
+While memory is short, only the oldest of the running reads goes on. It waits for none of the others.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from kvstore.errors import ReadTimeout
-from kvstore.runtime.promises import Promise
+from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.turns import Slices
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
@@ -44,13 +45,14 @@ class Line:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self.running: set[Reading] = set()
+        self.running: dict[Reading, None] = {}
+        """The oldest is first."""
         self._waiting: dict[Reading, Promise[None]] = {}
         self._is_polling = False
 
     def try_enter(self, reading: Reading) -> bool:
         if len(self.running) < RUNNING_MAX and reading.has_room:
-            self.running.add(reading)
+            self.running[reading] = None
         return reading in self.running
 
     def wait(self, reading: Reading) -> Promise[None]:
@@ -61,7 +63,7 @@ class Line:
 
     def leave(self, reading: Reading) -> None:
         if reading in self.running:
-            self.running.remove(reading)
+            del self.running[reading]
             self._advance()
 
     def _advance(self) -> None:
@@ -124,12 +126,23 @@ class Reading:
         """For the next wait for the shard."""
         return min(self._backend.runtime.now() + self._request_s, self._last_s())
 
+    @property
+    def foreign_bytes(self) -> int:
+        """Of the node's answers, without this one and those with which it takes turns."""
+        readings = {self, *self._line.running} if self.may_wait else {self}
+        return self._backend.answers.held_bytes - sum(each.held.count for each in readings)
+
     def is_over(self, now_s: float) -> bool:
         return now_s >= self._last_s() or not (self._client is None or self._client.is_open)
 
     async def pause(self) -> None:
         """Call this between short steps. Raises: ReadTimeout."""
         await self._slices.pause()
+        self._check()
+
+    async def sleep(self) -> None:
+        """Waits a moment for memory. Raises: ReadTimeout."""
+        await sleep(self._backend.runtime, POLL_S)
         self._check()
 
     async def before_page(self) -> None:
@@ -139,6 +152,8 @@ class Reading:
         # A local replica answers at once, which would never let the loop go on.
         await self._backend.turns.next()
         self._check()
+        while self._gives_way():
+            await self.sleep()
 
     def after_page(self) -> None:
         """Call this once the page is counted. Raises: MustWait."""
@@ -158,6 +173,11 @@ class Reading:
         is_plentiful = self.has_room and backend.answers.held_bytes < backend.limits.answers_bytes_max // 4
         if self.may_wait and (is_long or not is_plentiful) and not self._line.try_enter(self):
             raise MustWait
+
+    def _gives_way(self) -> bool:
+        backend, running = self._backend, self._line.running
+        is_short = backend.answers.held_bytes >= backend.limits.answers_bytes_max // 2
+        return is_short and self in running and self is not next(iter(running))
 
     def _last_s(self) -> float:
         timeout_s = self._context.timeout_s

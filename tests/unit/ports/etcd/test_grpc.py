@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvstore.config import Limits
 from kvstore.ports.etcd import dispatch, frame_meter, grpc, http2, large_requests
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.held_bytes import HeldBytes
@@ -247,7 +248,7 @@ def test_many_frames_are_read_over_several_turns(node):
     ("sent", "text"),
     [
         (b"\xff\xff\xff\0\0\0\0\0\1", "a frame has 16777215 bytes"),
-        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1, bytes(16_000)) * 3, "more than 32768"),
+        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1, bytes(16_000)) * 5, "more than 65536"),
         (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1) * 100, "Too many continuation"),
         (frame(wire.HEADERS, 4, 1, b"\x40\1a\x7f\x81\x1e" + bytes(3968) + b"\xbe" * 20), "header"),
         (frame(wire.HEADERS, 4, 1, b"\xff\xff"), "header"),
@@ -367,6 +368,29 @@ def test_large_reads_wait_until_their_client_has_read_the_earlier_ones(node):
     hoarder.wait(1)
     assert {hoarder.status(each) for each in streams} == {(0, "")}
     assert (node.port.held.total, node.port.held.unsent) == (0, 0)
+
+
+def test_answers_that_together_pass_the_nodes_memory_wait_their_turn(monkeypatch):
+    monkeypatch.setattr("kvstore.store.etcd.pages.PAGE_COST_MAX", 100)
+    node = EtcdNode(limits=Limits(answers_bytes_max=3_000_000))
+    node.port.held = HeldBytes(3_000_000)
+    for number in range(14):
+        node.call("Put", key=b"a%d" % number, value=bytes(100_000))
+    peer, streams = Peer(node, window=0), range(1, 13, 2)
+    peer.send(b"".join(unary(each, "Range", pb.RangeRequest(key=b"a", range_end=b"b")) for each in streams))
+    peer.wait(1)
+    peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 21)))
+    peer.wait(1)
+    assert [peer.status(each) for each in streams] == [(0, "")] * 6
+    assert (node.port.held.total, node.api.service.backend.answers.held_bytes) == (0, 0)
+
+
+def test_too_much_metadata_ends_only_its_call(node, monkeypatch):
+    monkeypatch.setitem(globals(), "LIMITS", LIMITS._replace(header_bytes_max=1000))
+    peer = Peer(node)
+    peer.send(headers(1, "Put", token="a" * 1000))
+    assert (peer.status(1)[0], "limits.header_bytes_max" in peer.status(1)[1]) == (8, True)
+    assert_usable(peer)
 
 
 def test_requests_beyond_the_nodes_memory_fail_one_by_one(node):

@@ -141,7 +141,7 @@ def test_the_reads_of_clients_that_have_left_end_whether_they_run_or_wait(small_
     node.runtime.run(1)
     assert (len(node.router.calls), node.runtime._timers) == (30, [])
     assert (node.api.service.etcd.keys.line.running, node.api.service.backend.answers.held_bytes) == (
-        set(),
+        {},
         0,
     )
 
