@@ -9,7 +9,7 @@ from kvstore import __version__
 from kvstore.ports.redis.handlers import ANSWERED, Answered, handles
 from kvstore.redis import globs
 from kvstore.redis.commands.connection import WITH_HELP
-from kvstore.redis.replies import OK, CommandError, Map, Reply, Set, Status, Verbatim, encode
+from kvstore.redis.replies import OK, CommandError, Map, Reply, Set, Status, TooLarge, Verbatim, encode
 from kvstore.redis.table import COMMANDS, NO_KEYS, Arguments, Command
 from kvstore.service.redis.batch import WINDOW
 from kvstore.service.redis.checks import may_use
@@ -129,6 +129,14 @@ async def _key_counts(connection: Connection) -> dict[str, object]:
     return counts
 
 
+def with_key_count(text: bytes, database: int, count: int) -> Verbatim:
+    """Replaces the count of one database in a text of INFO, whose last section is `keyspace`."""
+    before, title, section = text.rpartition(b"# Keyspace\r\n")
+    lines = {int(line[2:].partition(b":")[0]): line for line in section.splitlines(keepends=True)}
+    lines[database] = b"db%d:keys=%d\r\n" % (database, count) if count else b""
+    return Verbatim(b"".join([before, title, *(lines[each] for each in sorted(lines))]))
+
+
 # ---- CONFIG --------------------------------------------------------------------------------------
 
 
@@ -230,5 +238,5 @@ def _is_known(name: bytes) -> bool:
 
 def _names(arguments: Arguments) -> list[bytes]:
     if len(arguments) > NAMES_MAX:
-        raise CommandError(f"ERR the command has {len(arguments)} names, and the limit is {NAMES_MAX}")
+        raise TooLarge(f"ERR the command has {len(arguments)} names, and the limit is {NAMES_MAX}")
     return [word.lower() for word in arguments]

@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.ports.redis.greeting import database_of
 from kvstore.ports.redis.handlers import ANSWERED, HANDLERS, Answered, handles
-from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply
+from kvstore.ports.redis.server import with_key_count
+from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, Reply, TooLarge, Verbatim, encode
 from kvstore.redis.requests import ARGUMENT_BYTES
 from kvstore.redis.table import Arguments, Command, lookup
 from kvstore.runtime.promises import Promise
 from kvstore.service.redis.batch import WINDOW, Multi, Watch
+from kvstore.service.redis.checks import may_use
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.connection import Connection
@@ -30,7 +32,7 @@ class Transaction:
         self.commands: list[list[bytes] | bytes] = []
         self.own_places: list[int] = []
         """Of the commands that the connection answers itself."""
-        self._has_writes = False
+        self._first_write_place: int | None = None
         self.has_errors = False
         self.watches: dict[tuple[int, bytes], int] = {}
         """The revision of each watched key, by database and key."""
@@ -59,20 +61,19 @@ class Transaction:
             raise
         if command.handler is None:
             self.own_places.append(len(self.commands))
-        self._has_writes |= "write" in command.flags
+        if self._first_write_place is None and "write" in command.flags:
+            self._first_write_place = len(self.commands)
         self.commands.append(words)
         self._connection.pipeline.add_reply(_QUEUED)
 
     def _check(self, command: Command, words: list[bytes]) -> None:
-        """Refuses what would change the connection, and what it cannot answer before the others have run."""
+        """Refuses what would change the connection."""
         is_refused = "no_multi" in command.flags
         if command.name == "select":
             with suppress(CommandError):
                 is_refused = database_of(words[1]) != self._connection.database
         if is_refused:
             raise CommandError("ERR Command not allowed inside a transaction")
-        if command.name == "info" and self._has_writes and b"keyspace" in map(bytes.lower, words):
-            raise CommandError("ERR INFO keyspace is not allowed behind a write in a transaction: use DBSIZE")
 
     def grow(self, byte_count: int) -> None:
         """Raises `CommandError` if the commands and watches would pass their limit."""
@@ -81,28 +82,46 @@ class Transaction:
             raise connection.too_large("transaction", total)
         self.byte_count = total
 
-    async def answer_own(self) -> None:
-        """Replaces the connection's own commands by their replies. They change nothing."""
-        connection = self._connection
+    async def answer_own(self) -> dict[int, bytes]:
+        """Replaces the connection's own commands by their replies. They change nothing.
+
+        `INFO keyspace` behind a write becomes a DBSIZE instead. Returns the texts of these by place."""
+        connection, infos = self._connection, {}
         await connection.pipeline.finish()
         for place in self.own_places:
             if not connection.is_open:
-                return
+                break
             commands, words = self.commands, self.commands[place]
             assert isinstance(words, list)
             connection.authorize([words])
-            reply = commands[place] = await self._answer(lookup(words), words)
-            self.grow(len(reply) - sum(map(len, words)) - ARGUMENT_BYTES * (len(words) - 1))
+            reply = await self._answer(lookup(words), words)
+            encoded = commands[place] = await connection.encoded(reply)
+            if isinstance(reply, Verbatim) and self._counts_own_writes(place, words):
+                commands[place], infos[place] = [b"dbsize"], reply.text
+            self.grow(len(encoded) - sum(map(len, words)) - ARGUMENT_BYTES * (len(words) - 1))
             await connection.pause()
+        return infos
 
-    async def _answer(self, command: Command, words: list[bytes]) -> bytes:
-        connection = self._connection
+    async def _answer(self, command: Command, words: list[bytes]) -> Reply:
         try:
-            reply = await HANDLERS[command.name](connection, words[command.name_words :])
+            reply = await HANDLERS[command.name](self._connection, words[command.name_words :])
+        except TooLarge:
+            raise
         except CommandError as error:
-            reply = error.reply
+            return error.reply
         assert not isinstance(reply, Answered)
-        return await connection.encoded(reply)
+        return reply
+
+    def _counts_own_writes(self, place: int, words: list[bytes]) -> bool:
+        connection = self._connection
+        return (
+            self._first_write_place is not None
+            and self._first_write_place < place
+            and lookup(words).name == "info"
+            and b"keyspace" in map(bytes.lower, words)
+            and connection.database != WINDOW
+            and may_use(connection.caller, connection.database)
+        )
 
 
 @handles("multi")
@@ -125,14 +144,46 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
             return NULL_ARRAY
         if any(database != connection.database for database, _ in transaction.watches):
             raise CommandError(f"{_DISCARDED}: a watched key is in another database")
-        if transaction.own_places:
-            await transaction.answer_own()
+        infos = await transaction.answer_own() if transaction.own_places else None
         step = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
         connection.authorize(step.distinct)
-        connection.pipeline.add(step, transaction.byte_count)
+        if infos:
+            for reply in await connection.pipeline.run(connection.database, [step]):
+                connection.write(await _with_infos(connection, reply, infos))
+        else:
+            connection.pipeline.add(step, transaction.byte_count)
         return ANSWERED
     finally:
         transaction.clear()
+
+
+async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:
+    """In the reply of EXEC, replaces the counts at the places of `infos` by those texts with these counts."""
+    if not reply.startswith(b"*") or reply.startswith(b"*-1"):
+        return reply
+    pieces, copied, at = [], 0, reply.index(b"\n") + 1
+    for place in range(max(infos) + 1):
+        start, at = at, await _end_of(connection, reply, at)
+        if place in infos and reply.startswith(b":", start):
+            info = with_key_count(infos[place], connection.database, int(reply[start + 1 : at]))
+            pieces += [reply[copied:start], encode(info, connection.protocol)]
+            copied = at
+    return b"".join([*pieces, reply[copied:]])
+
+
+async def _end_of(connection: Connection, encoded: bytes, at: int) -> int:
+    """Where the reply ends that begins at `at`."""
+    left = 1
+    while left:
+        end = encoded.index(b"\r\n", at)
+        kind, rest = encoded[at : at + 1], encoded[at + 1 : end]
+        at, left = end + 2, left - 1
+        if kind in b"$=" and rest != b"-1":
+            at += int(rest) + 2
+        elif kind in b"*~%" and rest != b"-1":
+            left += int(rest) * (2 if kind == b"%" else 1)
+        await connection.pause()
+    return at
 
 
 @handles("discard")

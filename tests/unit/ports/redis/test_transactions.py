@@ -2,6 +2,8 @@
 
 import tracemalloc
 
+import pytest
+
 from kvstore.service.redis.batch import Watch
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
@@ -58,12 +60,30 @@ def test_a_watch_of_many_keys_ends_with_its_connection(node, client):
     assert asked == []
 
 
-def test_questions_are_answered_at_exec_and_never_before_a_write_that_they_would_show(node, client):
+def test_questions_are_answered_at_exec(node, client):
     client.send("MULTI", "INFO keyspace", "PUBSUB NUMSUB c")
     node.client().send("SET a 1", "SUBSCRIBE c")
     assert client("EXEC") == [b"# Keyspace\r\ndb0:keys=1\r\n", [b"c", 1]]
-    refusal, reply = client.send("MULTI", "SET b 1", "INFO keyspace", "EXEC")[2:]
-    assert ("use DBSIZE" in refusal, reply) == (True, ABORTED)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_info_counts_the_keys_at_its_place_in_a_multi(client, protocol):
+    client.send(
+        f"HELLO {protocol}", "SELECT 10", "SET a 1", "SELECT 2", "MULTI", ["HSET", "h", "f", "\r\n:7\r\n"]
+    )
+    client.send("HGETALL h", "GET no", "INCR h", "INFO keyspace", "DEL h", "INFO cluster KEYSPACE", "PING")
+    *_, first, deleted, second, pong = client("EXEC")
+    assert first.endswith(b"# Keyspace\r\ndb2:keys=1\r\ndb10:keys=1\r\n")
+    assert second.endswith(b"cluster_enabled:0\r\n\r\n# Keyspace\r\ndb10:keys=1\r\n")
+    assert (deleted, pong) == (1, "+PONG")
+
+
+@pytest.mark.parametrize(
+    "words", [["PUBSUB", "CHANNELS", "c" * 1025], ["INFO", *"x" * 1001], ["CONFIG", "GET", *"x" * 1001]]
+)
+def test_a_question_that_passes_a_limit_undoes_its_multi(client, words):
+    assert "the limit is" in client.send("MULTI", "SET a 1", words, "EXEC")[-1]
+    assert client("GET", "a") is None
 
 
 def test_a_closed_connection_frees_its_multi_and_its_half_sent_command_at_once(client):
