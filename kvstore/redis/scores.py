@@ -6,7 +6,6 @@ record counts only if the tree has its item.
 """
 
 import struct
-from bisect import bisect_left
 from hashlib import blake2b
 from typing import Final
 
@@ -46,13 +45,21 @@ class SortedSet:
     def count_below(self, score: float, or_equal: bool) -> int:
         return self.tree.rank((int.from_bytes(pack_score(score)) + or_equal).to_bytes(SCORE_BYTES))
 
-    def count_before(self, member: bytes) -> int:
-        """As in Redis, this has a meaning only if the order of the scores is also that of the names."""
+    def ranks_by_name(self, low: bytes, high: bytes | None) -> Work[list[range]]:
+        """Of the members from `low` to before `high`. If the scores differ, these may lie anywhere."""
         tree = self.tree
         lowest = tree.item(0)[:SCORE_BYTES]
         if tree.item(tree.size - 1).startswith(lowest):
-            return tree.rank(lowest + member)
-        return bisect_left(range(tree.size), member, key=lambda rank: tree.item(rank)[SCORE_BYTES:])
+            return [range(tree.rank(lowest + low), tree.size if high is None else tree.rank(lowest + high))]
+        spans: list[range] = []
+        for first, run in tree.runs(0, tree.size):
+            for rank, item in enumerate(run, first):
+                member = item[SCORE_BYTES:]
+                if low <= member and (high is None or member < high):
+                    start = spans.pop().start if spans and spans[-1].stop == rank else rank
+                    spans.append(range(start, rank + 1))
+            yield from self.database.pace(len(run) // 8)
+        return spans
 
     def set(self, member: bytes, score: float, old_score: float | None) -> None:
         if old_score is not None:

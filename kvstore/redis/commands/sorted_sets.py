@@ -19,8 +19,8 @@ from kvstore.redis.tree import positions
 
 _By: TypeAlias = Literal["rank", "score", "lex"]
 _Aggregate: TypeAlias = Callable[[float, float], float]
-_Span: TypeAlias = Callable[[SortedSet], tuple[int, int]]
-"""Gives the first rank of a range, and the one after its last."""
+_Span: TypeAlias = Callable[[SortedSet], Work[list[range]]]
+"""Gives the ranks of a range, in rising order. Only a range of names may have several parts."""
 
 _HELD_OVERHEAD_BYTES: Final = 48
 """Less than a member takes in the writes, beside its own bytes."""
@@ -235,36 +235,44 @@ def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bo
     zset = _find(database, name)
     if zset is None:
         return []
-    start, stop = span(zset)
-    if by != "rank":
-        start, stop = _limited(start, stop, offset, count_max, reverse)
-    elif reverse:
-        start, stop = zset.tree.size - stop, zset.tree.size - start
-    items = yield from zset.tree.read(start, stop, reverse)
+    spans = yield from span(zset)
+    if by == "rank":
+        offset, size = 0, zset.tree.size
+        spans = [range(size - each.stop, size - each.start) for each in spans] if reverse else spans
+    items: list[bytes] = []
+    for ranks in _limited(spans, offset, count_max, reverse):
+        if ranks:
+            items += yield from zset.tree.read(ranks.start, ranks.stop, reverse)
+        yield from database.pace(1)
     flat = yield from _flat(database, items, has_scores)
     return Pairs(flat) if has_scores else flat
 
 
-def _limited(start: int, stop: int, offset: int, count_max: int, reverse: bool) -> tuple[int, int]:
-    length = stop - start - offset if offset >= 0 else 0
-    length = max(length if count_max < 0 else min(length, count_max), 0)
-    start = stop - offset - length if reverse else start + offset
-    return start, start + length
+def _limited(spans: list[range], offset: int, count_max: int, reverse: bool) -> Iterator[range]:
+    """What LIMIT leaves of each span, in the order of the reply."""
+    left = math.inf if count_max < 0 else count_max
+    for ranks in reversed(spans) if reverse else spans:
+        if offset < 0 or not left:
+            return
+        length = int(max(min(len(ranks) - offset, left), 0))
+        start = ranks.stop - offset - length if reverse else ranks.start + offset
+        yield range(start, start + length)
+        offset, left = max(offset - len(ranks), 0), left - length
 
 
 @command("zcount", 4, "readonly")
-def zcount(database: Database, arguments: Arguments) -> Reply:
+def zcount(database: Database, arguments: Arguments) -> Work[Reply]:
     return _count(database, arguments, "score")
 
 
 @command("zlexcount", 4, "readonly")
-def zlexcount(database: Database, arguments: Arguments) -> Reply:
+def zlexcount(database: Database, arguments: Arguments) -> Work[Reply]:
     return _count(database, arguments, "lex")
 
 
-def _count(database: Database, arguments: Arguments, by: _By) -> Reply:
+def _count(database: Database, arguments: Arguments, by: _By) -> Work[Reply]:
     span, zset = _span(by, *arguments[1:]), _find(database, arguments[0])
-    return 0 if zset is None else len(range(*span(zset)))
+    return 0 if zset is None else sum(map(len, (yield from span(zset))))
 
 
 @command("zremrangebyrank", 4, "write")
@@ -284,21 +292,30 @@ def zremrangebylex(database: Database, arguments: Arguments) -> Work[Reply]:
 
 def _remove_range(database: Database, arguments: Arguments, by: _By) -> Work[Reply]:
     span, zset = _span(by, *arguments[1:]), _find(database, arguments[0])
-    if zset is None or not (ranks := range(*span(zset))):
+    if zset is None or not (spans := list(filter(None, (yield from span(zset))))):
         return 0
-    zset.remove(ranks.start, ranks.stop)
+    for ranks in reversed(spans):
+        zset.remove(ranks.start, ranks.stop)
+        yield from database.pace(1)
     yield from zset.save()
-    return len(ranks)
+    return sum(map(len, spans))
 
 
 def _span(by: _By, low: bytes, high: bytes) -> _Span:
     """Reads the bounds at once, because Redis reports their errors before it looks at the key."""
     if by == "rank":
         first, last = integer(low), integer(high)
-        return lambda zset: positions(first, last, zset.tree.size)
-    bound = _score_bound if by == "score" else _lex_bound
-    start, stop = bound(low, is_high=False), bound(high, is_high=True)
-    return lambda zset: (start(zset), stop(zset))
+        return lambda zset: _known(range(*positions(first, last, zset.tree.size)))
+    if by == "score":
+        start, stop = _score_bound(low, is_high=False), _score_bound(high, is_high=True)
+        return lambda zset: _known(range(start(zset), stop(zset)))
+    lowest, beyond = _lex_bound(low, is_high=False), _lex_bound(high, is_high=True)
+    return lambda zset: _known(range(0)) if lowest is None else zset.ranks_by_name(lowest, beyond)
+
+
+def _known(ranks: range) -> Work[list[range]]:
+    yield from ()
+    return [ranks]
 
 
 def _score_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
@@ -314,13 +331,13 @@ def _score_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
     return lambda zset: zset.count_below(score, or_equal=is_high != word.startswith(b"("))
 
 
-def _lex_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
+def _lex_bound(word: bytes, is_high: bool) -> bytes | None:
+    """The first name of a range, or the first behind it. None is behind all names."""
     if word in (b"-", b"+"):
-        return lambda zset: 0 if word == b"-" else zset.tree.size
+        return b"" if word == b"-" else None
     if not word.startswith((b"(", b"[")):
         raise CommandError("ERR min or max not valid string range item")
-    member = word[1:] + (b"\0" if is_high == word.startswith(b"[") else b"")
-    return lambda zset: zset.count_before(member)
+    return word[1:] + (b"\0" if is_high == word.startswith(b"[") else b"")
 
 
 # Popping

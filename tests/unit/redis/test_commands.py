@@ -250,3 +250,18 @@ def test_floats_are_added_with_more_digits_than_a_double_has(redis):
 def test_a_pattern_with_many_stars_does_not_backtrack():
     assert not matcher(b"a*" * 500 + b"b")(b"a" * 16_000)
     assert matcher(b"a*" * 500 + b"b")(b"a" * 16_000 + b"b")
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_range_of_names_takes_exactly_its_members_whatever_their_scores(redis, seed):
+    dice = random.Random(seed)
+    scores = {b"value%d" % number: dice.randrange(1 + 20 * seed) for number in range(400)}
+    redis("zadd", "z", *(word for name, score in scores.items() for word in (score, name)))
+    names = sorted(scores, key=lambda name: (scores[name], name))
+    low, high = sorted(dice.sample(names, 2))
+    inside, bounds = [name for name in names if low < name <= high], (b"(" + low, b"[" + high)
+    assert redis("zrangebylex", "z", *bounds) == inside
+    assert redis("zrangebylex", "z", *bounds, "limit", 3, 20) == inside[3:23]
+    assert redis("zrevrangebylex", "z", *bounds[::-1], "limit", 3, 20) == inside[::-1][3:23]
+    assert redis("zlexcount", "z", *bounds) == redis("zremrangebylex", "z", *bounds) == len(inside)
+    assert redis("zrange", "z", 0, -1) == [name for name in names if name not in inside]
