@@ -159,7 +159,7 @@ class Scenario:
                 burst_records_min=1,
                 quiet_records_max=10**9,
                 memory_log_bytes_max=2_000,
-                log_age_s=2.0,
+                age_s=2.0,
             )
         self.append_bytes_max = Random(f"{seed}/appends").choice((1 << 20, 1 << 20, 400, 1))
         self.states = States()

@@ -65,7 +65,7 @@ def test_nothing_is_trimmed_while_the_writes_go_on():
 
 def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_away():
     script = Script()
-    script.cluster.trim = TrimSettings(interval_s=1.0, log_age_s=3.0)
+    script.cluster.trim = TrimSettings(interval_s=1.0, age_s=3.0)
     script.cluster.maintenance = MaintenanceSettings(flush_after_s=1.0)
     script.start()
     script.lead(N1)
@@ -77,6 +77,10 @@ def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_a
 
     write_for(15)
     assert all(2_000 < log_bytes(script, name) < 9_000 for name in (N1, N2, N3))
+    heads = script.replica(N1).machine._heads
+    assert heads.young or heads._old
+    script.run(7.0)
+    assert not (heads.young or heads._old)
     script.kill(N3)
     write_for(15)
     assert log_bytes(script, N1) > 15_000

@@ -3,8 +3,8 @@
 The caches and the in-memory log are bounded, but they stay full of data that may be dead, such as the rate
 limit counters of a million one-time callers. Steady load, high or low, never triggers a trim.
 
-Under a light load the in-memory log would grow for hours before it meets its bound. So while all peers are
-reachable, it also drops the entries that are older than `log_age_s`.
+Under a light load they would grow for hours before they meet their bounds, which looks like a leak. So while
+all peers are reachable, they also drop what has not been needed for `age_s`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import msgspec
 
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
+from kvstore.store.engine.head_cache import HeadCacheBudget
 from kvstore.store.engine.interface import Engines
 from kvstore.types import LogIndex, NodeId, ShardId
 from kvstore.wal import Wal
@@ -29,8 +30,8 @@ class TrimSettings(msgspec.Struct, frozen=True):
     quiet_records_max: int = 1_500
     memory_log_bytes_max: int = MIB
     """Bytes of log that stay in memory after a trim, summed over all shards."""
-    log_age_s: float = 300.0
-    """An entry stays in memory for at least this long, and for at most twice as long."""
+    age_s: float = 300.0
+    """A log entry, or a cached key that is not used, stays for this long, and for at most twice as long."""
 
 
 class Trim:
@@ -42,6 +43,7 @@ class Trim:
         maintenance: Maintenance,
         wal: Wal,
         engines: Engines,
+        heads: HeadCacheBudget,
         reached: Callable[[], Collection[NodeId]],
         release_memory: Callable[[], None],
     ) -> None:
@@ -49,6 +51,7 @@ class Trim:
         self._maintenance = maintenance
         self._wal = wal
         self._engines = engines
+        self._heads = heads
         self._reached = reached
         self._steps = (self._flush, self._drop, self._release)
         self._next: int | None = None
@@ -77,18 +80,25 @@ class Trim:
             self._next = self._next + 1 if self._next + 1 < len(self._steps) else None
         else:
             self._next = 0
-        self._drop_old_entries()
+        self._age()
         self.start()
 
-    def _drop_old_entries(self) -> None:
+    def _age(self) -> None:
         now, replicas = self._host.runtime.now(), self._host.replicas
         if not self._reaches_all():
             self._marked_at = now
-        elif now - self._marked_at >= self.settings.log_age_s:
+        elif now - self._marked_at >= self.settings.age_s:
             for shard, replica in replicas.items():
                 self._maintenance.cut(replica, through=self._old_entries.get(shard, LogIndex(0)))
             self._old_entries = {shard: replica.machine.applied for shard, replica in replicas.items()}
             self._marked_at = now
+            self._heads.age()
+            self._trim_read_cache()
+
+    def _trim_read_cache(self) -> None:
+        self._engines.trim_cache(
+            sum(replica.machine.byte_count() for replica in self._host.replicas.values())
+        )
 
     def _reaches_all(self) -> bool:
         return {*self._host.peers} <= {*self._reached()}
@@ -112,7 +122,7 @@ class Trim:
 
     def _release(self) -> None:
         host = self._host
-        self._engines.trim_cache(sum(replica.machine.byte_count() for replica in host.replicas.values()))
+        self._trim_read_cache()
         host.log.run(self._wal.drop_spare, self._done)
         host.runtime.in_thread(self.release_memory, self._done, lane="files")
 

@@ -40,9 +40,13 @@ class HeadCacheBudget:
         """Accounts for `count` more records in the young generations. `count` may be negative."""
         self._young_count += count
         if self._young_count > self._generation_max:
-            for heads in self._sharers:
-                heads.age()
-            self._young_count = 0
+            self.age()
+
+    def age(self) -> None:
+        """Drops the records that no write has used since the previous call."""
+        for heads in self._sharers:
+            heads.age()
+        self._young_count = 0
 
 
 class HeadCache:
