@@ -77,10 +77,11 @@ def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_a
 
     write_for(15)
     assert all(2_000 < log_bytes(script, name) < 9_000 for name in (N1, N2, N3))
+    script.fill(N1, 1)
     heads = script.replica(N1).machine._heads
     assert heads.young or heads._old
     script.run(7.0)
-    assert not (heads.young or heads._old)
+    assert heads.young == heads._old == {}
     script.kill(N3)
     write_for(15)
     assert log_bytes(script, N1) > 15_000
