@@ -35,6 +35,7 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.config.extras",
         "kvstore.ports.etcd.frame_meter",
+        "kvstore.ports.etcd.outbox",
         "kvstore.ports.etcd.grpc",
         "kvstore.ports.etcd.held_bytes",
         "kvstore.ports.etcd.http2",
