@@ -35,12 +35,11 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.config.extras",
         "kvstore.ports.etcd.frame_meter",
-        "kvstore.ports.etcd.outbox",
         "kvstore.ports.etcd.grpc",
-        "kvstore.ports.etcd.held_bytes",
         "kvstore.ports.etcd.http2",
         "kvstore.ports.etcd.json_api",
         "kvstore.ports.etcd.not_built",
+        "kvstore.ports.etcd.outbox",
         "kvstore.server.etcd_listener",
     ),
     "tests.sim.redis_link (the socket of the Redis port)": (
