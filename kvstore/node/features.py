@@ -162,6 +162,8 @@ LEVELS: Final = (
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
+FINAL_REMOVALS_LEVEL: Final = 3
+"""From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
 SPLITS_LEVEL: Final = 2
 """The level that has splits, and `shards: auto`."""
 ETCD_LEVEL: Final = 2

@@ -95,6 +95,8 @@ class Server:
             lambda node: self._node.cluster_map.has_removed(node),
             self._features,
             speaks_tls=config.tls.client is not None,
+            member_at=lambda node: self._node.cluster_map.member_at(node),
+            locks_out=lambda node, member_at: self._node.cluster_map.locks_out(node, member_at),
         )
         self._links = PeerLinks(
             self._handshake,

@@ -127,7 +127,7 @@ SAMPLES: list[peer.PeerMessage] = [
 
 _by_kind = {type(sample): sample for sample in SAMPLES}
 GROWN: list[peer.PeerMessage] = [
-    replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True),
+    replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True, member_at=9),
     replace(
         _by_kind[peer.NodeHeartbeat], level=1, hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),)
     ),
@@ -166,4 +166,5 @@ GROWN: list[peer.PeerMessage] = [
     ),
     replace(_by_kind[peer.TakeCopy], ancestor=ShardId(1)),
     replace(_by_kind[peer.DestroyReplica], is_superseded=True),
+    replace(_by_kind[peer.NodeRemoved], revision=9),
 ]

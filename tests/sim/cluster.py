@@ -185,11 +185,12 @@ class Process:
         link, heard = (self.name, other.name), self.node.address_of(other.name)
         is_found = other.place in (self._seeds.get(other.name), heard and heard.peer)
         is_closed = self.cluster.world.now < self.cluster.network.closed_until.get(link, 0.0)
-        if is_closed or not is_found or other.node.cluster_map.has_removed(self.name):
+        member_at = self.node.cluster_map.member_at(self.name)
+        if is_closed or not is_found or other.node.cluster_map.locks_out(self.name, member_at):
             self.cluster.network.astray.add(link)
             return
         self.cluster.network.astray.discard(link)
-        hello = replace(self.hello, cluster_id=self.node.boot.identity.cluster_id)
+        hello = replace(self.hello, cluster_id=self.node.boot.identity.cluster_id, member_at=member_at)
         other.runtime.call_soon(other.node.on_hello, hello)
         self.node.greet(other.name)
 

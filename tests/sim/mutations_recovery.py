@@ -9,6 +9,7 @@ from unittest.mock import patch
 from kvstore.node.majority_loss.plan import Survey
 from kvstore.node.majority_loss.steps import Canvass, Recovery
 from kvstore.node.majority_loss.superseded import Superseded
+from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.repair.aside import Aside
 from kvstore.node.splits.births import Births
@@ -94,4 +95,15 @@ def survivor_is_not_announced_again() -> Iterator[None]:
 )
 def old_repair_is_taken_for_new() -> Iterator[None]:
     with patch.object(Births, "recall_doubts", lambda self: False):
+        yield
+
+
+@planted(
+    0,
+    "a removal that the recovery has missed stops a survivor",
+    shown_by="tests/sim/test_recovery_unknown_nodes.py::test_a_removal_that_the_recovery_has_missed_stops_no_node",
+    sign="has stopped",
+)
+def superseded_removal_holds() -> Iterator[None]:
+    with patch.object(ClusterMap, "member_at", lambda self, node: 0):
         yield

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, Unsupported
-from kvstore.node.features import PLACEMENT_PREFIX
+from kvstore.node.features import FINAL_REMOVALS_LEVEL, PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
 from kvstore.node.majority_loss.plan import Loss, Survey, desired_nodes_without
@@ -232,9 +232,9 @@ class Recovery:
         def wanted(held: bytes | None) -> bytes | None:
             # The meta shard may have been recovered from before the node joined.
             record = self._map.nodes.get(node, _UNKNOWN_NODE) if held is None else decode_node(held)
-            if held is not None and record.state == REMOVED:
-                return None
-            return encode(replace(record, state=REMOVED, is_leaving=False))
+            is_final = self._host.features.level >= FINAL_REMOVALS_LEVEL
+            removed = replace(record, state=REMOVED, is_leaving=False, is_final=is_final)
+            return None if held is not None and record == removed else encode(removed)
 
         return await self._records.replace(node_key(node), wanted, deadline)
 

@@ -12,10 +12,14 @@
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
 decides where its replicas really are.
+
+A removal lasts, unless a recovery continues the meta shard from a copy that lacks it. So if a node is a
+member at a later revision than one at which this map shows it as removed, this map is *superseded*.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
@@ -26,6 +30,7 @@ from kvstore.config import Config
 from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import (
     ACCESS_KEY,
+    FINAL_REMOVALS_LEVEL,
     LEVEL_KEY,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
@@ -35,6 +40,8 @@ from kvstore.node.features import (
 from kvstore.placement import ShardMap
 from kvstore.placement.splits import Splits
 from kvstore.types import NodeId, ShardId
+
+log = logging.getLogger(__name__)
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
 """Prefixes of the meta shard's keys that go into backups. The restore service must handle each of them."""
@@ -74,6 +81,9 @@ class NodeRecord(msgspec.Struct, frozen=True):
     """The address of the node's etcd port, if it has one. It is announced from feature level 2 on."""
     resp: str = ""
     """The same for the Redis port."""
+    is_final: bool = False
+    """A recovery has ordered or confirmed the node's removal, so no other recovery undoes it. It is written
+    from feature level 3 on."""
 
 
 def is_expected(record: NodeRecord) -> bool:
@@ -103,11 +113,11 @@ decode_splits = msgspec.json.Decoder(Splits).decode
 
 
 def encode(record: _Record) -> bytes:
-    """A node without an etcd or Redis port has the same record as in releases that lack these fields."""
+    """A node that does not use the newer fields has the same record as in releases that lack them."""
     fields = msgspec.to_builtins(record)
-    for port in ("etcd", "resp") if isinstance(record, NodeRecord) else ():
-        if not fields[port]:
-            del fields[port]
+    for name in ("etcd", "resp", "is_final") if isinstance(record, NodeRecord) else ():
+        if not fields[name]:
+            del fields[name]
     return msgspec.json.encode(fields)
 
 
@@ -126,7 +136,7 @@ def merge_announcement(stored: bytes | None, reported: NodeRecord) -> bytes | No
         return encode(reported)
     record = decode_node(stored)
     state = MEMBER if record.state == JOINING else record.state
-    updated = replace(reported, state=state, is_leaving=record.is_leaving)
+    updated = replace(reported, state=state, is_leaving=record.is_leaving, is_final=record.is_final)
     return None if updated == record else encode(updated)
 
 
@@ -165,6 +175,8 @@ class ClusterMap:
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
+        self._member_at: dict[NodeId, int] = {}
+        """For each peer, the revision at which its own map showed it as a member when it last connected."""
 
     def present(self) -> list[NodeId]:
         """Return the nodes that have not been removed, sorted."""
@@ -181,6 +193,22 @@ class ClusterMap:
 
     def has_removed(self, node: NodeId) -> bool:
         return node in self.nodes and self.nodes[node].state == REMOVED
+
+    def member_at(self, node: NodeId) -> int:
+        """Return the revision at which this map shows that the node is not removed, or 0."""
+        return 0 if self.has_removed(node) else self.revision
+
+    def locks_out(self, node: NodeId, member_at: int) -> bool:
+        """Whether the node's removal holds, although its own map shows it as a member at that revision."""
+        return self.has_removed(node) and (
+            member_at <= self.revision or self.nodes[node].is_final or self.level < FINAL_REMOVALS_LEVEL
+        )
+
+    def hear_member(self, node: NodeId, member_at: int) -> None:
+        """Take note of a peer's `member_at`, which undoes its removal if this map is superseded."""
+        self._member_at[node] = member_at
+        if self.has_removed(node):
+            self.take((), self.revision)
 
     def going(self) -> list[NodeId]:
         """Return the nodes whose removal is in progress."""
@@ -200,6 +228,10 @@ class ClusterMap:
         for key, value in rows:
             self._take(key, value)
         self.revision = revision
+        for node, member_at in self._member_at.items():
+            if self.has_removed(node) and not self.locks_out(node, member_at):
+                log.warning("node %s is a member again: a recovery has superseded its removal", node)
+                self.nodes[node] = replace(self.nodes[node], state=MEMBER)
         if before != self._state():
             for callback in list(self.on_change):
                 callback()

@@ -77,7 +77,8 @@ class Addresses:
 
 class Handshake:
     """Builds our Hello and validates those of peers. `cluster_id` is set once this node is a member.
-    `is_known` returns whether the configuration file or the cluster map names a node."""
+    `is_known` returns whether the configuration file or the cluster map names a node. `member_at` and
+    `locks_out` are those of the cluster map."""
 
     def __init__(
         self,
@@ -90,6 +91,8 @@ class Handshake:
         is_removed: Callable[[NodeId], bool],
         features: Features | None = None,
         speaks_tls: bool = False,
+        member_at: Callable[[NodeId], int] = lambda node: 0,
+        locks_out: Callable[[NodeId, int], bool] = lambda node, member_at: True,
     ) -> None:
         self.cluster_id: bytes | None = None
         self._cluster = cluster
@@ -101,6 +104,8 @@ class Handshake:
         self.is_removed = is_removed
         self._features = features or Features()
         self._speaks_tls = speaks_tls
+        self._member_at = member_at
+        self._locks_out = locks_out
 
     def hello(self, lane: Lane) -> Hello:
         address = self._addresses.get(self.node)
@@ -118,6 +123,7 @@ class Handshake:
             self._features.supported,
             self._features.release,
             self._speaks_tls,
+            self._member_at(self.node),
         )
 
     def is_own(self, hello: Hello) -> bool:
@@ -128,7 +134,11 @@ class Handshake:
     def refusal_of_caller(self, theirs: Hello) -> str | None:
         """Like `refusal`, for incoming links: also refuses removed nodes. Outgoing links to removed nodes
         stay allowed, so that those nodes learn of their removal."""
-        if self.cluster_id and self.is_removed(theirs.node):
+        if (
+            self.cluster_id
+            and self.is_removed(theirs.node)
+            and self._locks_out(theirs.node, theirs.member_at)
+        ):
             return f"node {theirs.node} was removed from cluster {self._cluster!r}: its id never comes back"
         return self.refusal(theirs)
 

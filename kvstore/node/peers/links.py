@@ -327,7 +327,9 @@ class PeerLinks:
             link.wake.clear()
             is_removed = self._handshake.is_removed(link.node)
             if is_removed and link.lane != Lane.CONTROL:
-                return  # a removed node only gets `NodeRemoved`, on the control lane
+                # A removed node only gets `NodeRemoved`, on the control lane. A recovery may bring it back.
+                await link.wake.wait()
+                continue
             if await self._dial(link, addresses[failures % 2]):
                 failures = 0
             is_rare = is_removed and link.node not in self._seeds

@@ -473,7 +473,7 @@ class Router:
         connected, a read goes to any peer. A write does not: if it got lost, its outcome would be unknown."""
         nodes = self.desired_nodes.get(call.shard, ())
         connected = [node for node in nodes if self._transport.is_connected(node)]
-        if nodes and not connected and not call.is_write:
+        if nodes and connected in ([], [self._host.me]) and not call.is_write:
             connected = [node for node in self._host.peers if self._transport.is_connected(node)]
         return self._host.runtime.rng.choice(connected) if connected else None
 

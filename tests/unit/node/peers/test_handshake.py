@@ -145,3 +145,14 @@ def test_peers_are_everybody_but_me() -> None:
     addresses = Addresses([NodeAddress(N1, 1, "a:1", ""), NodeAddress(N2, 1, "b:1", "")])
     assert addresses.peers(but=N1) == {N2: "b:1"}
     assert [each.node for each in addresses.as_message().addresses] == [N1, N2]
+
+
+def test_a_removed_caller_is_accepted_only_if_its_removal_is_superseded() -> None:
+    def with_map(node: NodeId, revision: int) -> Handshake:
+        handshake = handshake_of(node, b"a" * 16)
+        handshake._member_at = lambda _: revision
+        handshake._locks_out = lambda _, member_at: member_at <= revision
+        return handshake
+
+    assert "was removed" in with_map(N1, 7).refusal_of_caller(with_map(N4, 7).hello(Lane.CONTROL))
+    assert with_map(N1, 7).refusal_of_caller(with_map(N4, 8).hello(Lane.CONTROL)) is None
