@@ -77,7 +77,7 @@ def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_a
 
     write_for(15)
     assert all(2_000 < log_bytes(script, name) < 9_000 for name in (N1, N2, N3))
-    script.fill(N1, 1)
+    script.fill(N1, 1, "small")
     heads = script.replica(N1).machine._heads
     assert heads.young or heads._old
     script.run(7.0)

@@ -38,6 +38,7 @@ from kvstore.service.cluster_state import (
     MoveRow,
     NodeRow,
     RebuildRow,
+    ReclaimRow,
     RecoveryRow,
     ReplicaRow,
     RouteNode,
@@ -400,6 +401,9 @@ class StubCluster:
 
     def term_of(self, shard: ShardId) -> int:
         return 1
+
+    async def reclaim(self, deadline: float, *, keeps_history: bool) -> ReclaimRow:
+        return ReclaimRow(0, [], [])
 
     def cluster_id(self) -> bytes:
         return b"c1"

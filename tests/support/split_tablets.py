@@ -13,7 +13,7 @@ from kvstore.store.counters.ops import Charge, Reset, Take
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases import ops as leases
 from kvstore.store.locks import ops as locks
-from kvstore.store.restore.ops import PinHistory
+from kvstore.store.restore.ops import PinHistory, PinNamed
 from kvstore.store.results import OK
 from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import NO_OBSTACLE, Seal
@@ -144,6 +144,7 @@ class Load:
                 txn.Finish(list(self.tablet.machine.intents.pending)),
                 txn.Pause(b"backup", 10),
                 PinHistory(None, 100),
+                PinNamed(b"backup", None, 100),
                 leases.Ended([(lease, generation, kind)], 2),
                 leases.ShardDone([(generation, rng.choice(shards))]),
             ]

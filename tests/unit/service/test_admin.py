@@ -110,7 +110,7 @@ class TestCluster:
         assert row.health == "degraded"  # type: ignore[attr-defined]
         [trouble] = row.troubles  # type: ignore[attr-defined]
         assert (trouble.node, trouble.name) == (N2, "disk_space")
-        assert "only deletes are accepted" in trouble.detail
+        assert "other nodes take the writes" in trouble.detail
         rows = {each.id: each.troubles for each in wait(script, view_of(script).nodes())}  # type: ignore[attr-defined]
         assert rows == {"n1": [], "n2": [trouble], "n3": [], "n4": []}
 
@@ -122,7 +122,7 @@ class TestCluster:
         assert [each.release for each in rows] == [__version__] * 4  # type: ignore[attr-defined]
         row = wait(script, view_of(script).cluster())
         assert row.feature_level == SUPPORTED  # type: ignore[attr-defined]
-        assert row.feature_levels == {"n1": 2, "n2": 2, "n3": 2, "n4": None}  # type: ignore[attr-defined]
+        assert row.feature_levels == {"n1": 3, "n2": 3, "n3": 3, "n4": None}  # type: ignore[attr-defined]
 
     def test_a_shard_without_leader_makes_it_unavailable(self, script: Script) -> None:
         script.kill(N2, N3)

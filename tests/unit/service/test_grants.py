@@ -123,7 +123,7 @@ async def subscribe(service: Service, context: Any) -> Any:
         return redis_error(error.reply.text) or error
 
 
-PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "Window", "WindowScans"}
+PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "QueueReads", "Window", "WindowScans"}
 """Classes that take a context, and that only operations call."""
 OF_EXTENSIONS = {"Documents", "Caches", "Experiments", "RateLimits"}
 """`tests/unit/extensions/test_grants.py` has a case for each of their operations."""
@@ -155,6 +155,7 @@ CASES: dict[str, Case] = {
     "locks.election": Case("lock app", lambda s, c: s.locks.election(c, b"app").holder()),
     "backups.begin": Case("admin", lambda s, c: s.backups.begin(c)),
     "backups.keep_alive": Case("admin", lambda s, c: s.backups.keep_alive(c, SHARD, 0)),
+    "backups.release": Case("admin", lambda s, c: s.backups.release(c, SHARD, b"backup")),
     "backups.keys": Case("admin", lambda s, c: s.backups.keys(c, SHARD, 0, None)),
     "backups.records": Case("admin", lambda s, c: s.backups.records(c, b"")),
     "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
@@ -173,6 +174,7 @@ CASES: dict[str, Case] = {
     "admin.cluster": Case("admin", lambda s, c: s.admin.cluster(c)),
     "admin.resize": Case("admin", lambda s, c: s.admin.resize(c, Resize(shards=8))),
     "admin.upgrade": Case("admin", lambda s, c: s.admin.upgrade(c)),
+    "admin.reclaim": Case("admin", lambda s, c: s.admin.reclaim(c, keeps_history=True)),
     "admin.recover": Case("admin", lambda s, c: s.admin.recover(c, Recover())),
     "admin.nodes": Case("admin", lambda s, c: s.admin.nodes(c)),
     "admin.add_node": Case("admin", lambda s, c: s.admin.add_node(c, NewNode("n9", "a" * 32, "h:1", "h:2"))),
