@@ -126,6 +126,7 @@ SAMPLES: list[peer.PeerMessage] = [
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}
+_COPY = _by_kind[peer.CopiesReply].copies[0]
 GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True, member_at=9),
     replace(
@@ -157,12 +158,13 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[SnapshotManifest], meta=GROWN_META),
     peer.CopiesReply(
         15,
-        (replace(_by_kind[peer.CopiesReply].copies[0], is_sealed=True, has_had_children=True),),
+        (replace(_COPY, is_sealed=True, has_had_children=True, stored_bytes=70, unflushed_bytes=7),),
         (N1,),
         (NodeId("n2"),),
         3,
         2,
         ((SHARD, A),),
+        1 << 20,
     ),
     replace(_by_kind[peer.TakeCopy], ancestor=ShardId(1)),
     replace(_by_kind[peer.DestroyReplica], is_superseded=True),

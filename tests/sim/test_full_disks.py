@@ -10,6 +10,7 @@ import pytest
 from kvstore.node.features import SUPPORTED
 from tests.sim.bad_day import full_disks
 from tests.sim.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
+from tests.sim.recovering import DEAD, ask, lose, recover
 from tests.sim.script import N1, N2, N3, Script
 
 
@@ -130,3 +131,30 @@ def test_nothing_is_applied_while_the_engine_would_block_the_loop() -> None:
         assert not put.is_done
     script.run(0.1)
     assert put.status == 201
+
+
+def test_a_nearly_full_survivor_is_recovered_unless_the_copy_does_not_fit() -> None:
+    script = _started()
+    written = script.fill(N1, 5, value=VALUE)
+    lose(script, N2, N3)
+    leave_free(script.cluster, N1, 50_000)
+    script.run(3.0)
+    before = dict(script.process(N1).node.host.replicas)
+    refusal = ask(script, "take", dead=DEAD)
+    assert (refusal.status, b"n1 has no room" in refusal.body) == (409, True)
+    assert script.process(N1).node.host.replicas == before
+    leave_free(script.cluster, N1, FREE_BYTES_MIN - 200_000)
+    script.run(1.5)
+    recover(script)
+    assert script.values(N1, written) == written
+    assert script.put(N1, "more", "v").status == 507
+    assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
+
+
+def test_a_node_is_removed_although_all_disks_are_nearly_full() -> None:
+    script = _started(nodes=4)
+    script.kill(N3)
+    for name in script.cluster.processes:
+        leave_free(script.cluster, name, FREE_BYTES_MIN - 1)
+    script.run(5.0)
+    assert script.ask(N1, "DELETE", "/v1/nodes/n3?dead=1").status == 202

@@ -57,6 +57,7 @@ class Copies:
         writer: TabletWriter,
         aside: Aside,
         lacks_child: Callable[[ShardId], bool],
+        free_bytes: Callable[[], int | None],
     ) -> None:
         self._host = host
         self._transport = transport
@@ -67,6 +68,7 @@ class Copies:
         self._writer = writer
         self._aside = aside
         self._lacks_child = lacks_child
+        self._free_bytes = free_bytes
         self._asked: dict[int, Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]] = {}
         self._next_id = 0
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
@@ -154,6 +156,7 @@ class Copies:
             self._router.shard_map.sealed,
             cluster_map.splits.retired_below,
             tuple(sorted(host.damaged_replicas.items())),
+            self._free_bytes(),
         )
         host.send_control(node, reply)
 
@@ -174,6 +177,8 @@ class Copies:
             machine.is_settling,
             machine.seal is not None,
             not self._lacks_child(replica.shard),
+            machine.byte_count(),
+            replica.unflushed_bytes + sum(len(entry.payload) for entry in tail_of(replica).entries),
         )
 
     def _on_take(self, node: NodeId, order: peer.TakeCopy) -> None:

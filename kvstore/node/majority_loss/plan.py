@@ -11,14 +11,17 @@ left continues from its part of its nearest ancestor.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.node.repair.lineage import UNKNOWN_MAX, supersedes, with_ancestors
 from kvstore.placement import ShardMap
 from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
 from kvstore.wire.peer import ReplicaCopy
+
+EMPTY_TABLET_BYTES: Final = 128 << 10
 
 
 class Loss(NamedTuple):
@@ -144,6 +147,17 @@ def _age(copy: ReplicaCopy) -> tuple[int, int, bool]:
 
 def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) -> bool:
     return not voters or sum(voter in living for voter in voters) >= majority(len(voters))
+
+
+def bytes_needed(losses: Iterable[Loss]) -> Counter[NodeId]:
+    """Estimates the disk space that recovering takes on each node. A new tablet shares the files of its copy,
+    and gets the rest of the log twice: as keys and as history. A part of an ancestor is written anew."""
+    needed = Counter[NodeId]()
+    for loss in losses:
+        for copy in filter(None, (loss.copy, *loss.others)):
+            written = 2 * copy.unflushed_bytes + (0 if copy.shard == loss.shard else copy.stored_bytes)
+            needed[node_of(copy.replica)] += EMPTY_TABLET_BYTES + written
+    return needed
 
 
 def desired_nodes_without(

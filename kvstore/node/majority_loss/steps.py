@@ -26,7 +26,7 @@ from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, 
 from kvstore.node.features import FINAL_REMOVALS_LEVEL, PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
-from kvstore.node.majority_loss.plan import Loss, Survey, desired_nodes_without
+from kvstore.node.majority_loss.plan import Loss, Survey, bytes_needed, desired_nodes_without
 from kvstore.node.meta.cluster_map import (
     REMOVED,
     ClusterMap,
@@ -99,8 +99,8 @@ class Recovery:
         """Finds the lost shards, and changes nothing.
 
         Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
-        not; NotReady while a lost shard still hears a leader, a survivor makes children, or this node has
-        just started; Unsupported below feature level 1."""
+        not, or if a disk lacks room; NotReady while a lost shard still hears a leader, a survivor makes
+        children, or this node has just started; Unsupported below feature level 1."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
         if not dead:
@@ -125,6 +125,7 @@ class Recovery:
                 await self._look_again("this node has just started: others may not have found it", deadline)
             else:
                 break
+        _require_room(found, canvass)
         copies = (copy for reply in canvass.replies.values() for copy in reply.copies)
         settling = {copy.shard for copy in copies if copy.is_settling}
         unsettled = settling.intersection(survey.shards).union(survey.childless) - {
@@ -301,6 +302,14 @@ class Recovery:
         if self._host.runtime.now() + LOOK_S > deadline:
             raise NotReady(reason, retry_after=1)
         await sleep(self._host.runtime, LOOK_S)
+
+
+def _require_room(losses: Sequence[Loss], canvass: Canvass) -> None:
+    for node, needed in sorted(bytes_needed(losses).items()):
+        free = canvass.replies[node].free_bytes
+        if free is not None and free < needed:
+            sizes = f"it has {free / 1e6:,.1f} MB free, expected {needed / 1e6:,.1f}"
+            raise NodeRefused(f"the disk of {node} has no room for the recovery: {sizes}")
 
 
 def _names(shards: Sequence[ShardId]) -> str:

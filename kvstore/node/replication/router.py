@@ -34,7 +34,7 @@ from kvstore.runtime.promises import Promise
 from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.ops import Packed
-from kvstore.types import NodeId, ShardId, Term, Token, node_of
+from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
 
 HELD_ANSWER_S = 0.5
 """A delete that waits for disk space is told so this long before its deadline."""
@@ -298,7 +298,10 @@ class Router:
     def refuses_growth(self, replica: Replica) -> bool:
         """Whether the shard takes no writes that add data, because no majority of its voters has room.
 
-        Were it to go on, a disk that every commit needs would run out, and not even a delete could commit."""
+        Were it to go on, a disk that every commit needs would run out, and not even a delete could commit.
+        The meta shard refuses nothing: its records are small, and every repair must write them."""
+        if replica.shard == META_SHARD:
+            return False
         full = self._host.full_nodes
         if not full:
             return self.is_read_only
