@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.meta.cluster_map import REMOVED
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.bank import JSON, OPENING, Bank, incr
@@ -261,7 +262,7 @@ def test_a_crash_at_any_step_leaves_a_recovery_that_goes_on(step: int) -> None:
         (["n3"], "n2 does not answer"),
         (["n1", "n2", "n3"], "it is not dead"),
         (["n2", "n3", "n9"], "there is no node n9"),
-        ([], "name the nodes that are dead"),
+        ([], "n2, n3 does not answer"),
     ],
 )
 def test_what_can_not_be_is_refused(dead: list[str], is_notified: str) -> None:
@@ -274,6 +275,28 @@ def test_what_can_not_be_is_refused(dead: list[str], is_notified: str) -> None:
         assert response is not None
         assert response.status in (400, 409)
         assert is_notified in response.body.decode()
+
+
+def test_a_majority_of_quarantined_replicas_is_recovered_with_no_node_dead() -> None:
+    script = Script()
+    script.cluster.maintenance = MaintenanceSettings(flush_after_s=0.5)
+    script.start()
+    written = script.fill(N1, 5)
+    script.run(2.0)
+    lose(script, N2, N3)
+    for name in (N2, N3):
+        script.cluster.machines[name].files.remove_tree("/data/wal")
+        script.cluster.declare_lost(name)
+    script.restart(N2, N3)
+    script.run(3.0)
+    recover(script, N2, dead=[])
+    assert script.values(N3, written) == written
+    nodes = [script.process(name).node for name in (N2, N3)]
+    script.run_until(
+        lambda: all(" 0-" in each.aside.describe() for each in nodes), 15.0, "both are put aside"
+    )
+    script.run_until(lambda: len(script.replica(N1).core.configuration.voters) == 3, 30.0, "three voters")
+    assert not script.exits
 
 
 def test_a_node_that_answers_is_not_dead() -> None:

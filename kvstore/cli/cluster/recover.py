@@ -27,7 +27,7 @@ _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 
 
 @click.command(cls=Command)
-@click.option("--dead", required=True, multiple=True, metavar="NODE,…",
+@click.option("--dead", multiple=True, metavar="NODE,…",
               help="Nodes that are lost for good; may be repeated.")  # fmt: skip
 @click.option("--yes", "is_sure", is_flag=True, help="Recover; without it, only show the plan.")
 @pass_settings
@@ -36,7 +36,8 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
     most complete copy on the remaining nodes. Data that only the dead nodes had is lost: any writes
     acknowledged after the time that the plan shows. The other copies are put aside: see `kvctl aside`.
 
-    Switch off the dead nodes' machines first. These nodes are removed permanently and cannot rejoin.
+    Switch off the dead nodes' machines first. These nodes are removed permanently and cannot rejoin. Leave
+    out --dead if all nodes are up, and the majority was lost to quarantines.
 
     The shards serve again only after cross-shard transactions are settled. Transactions that lost a part are
     listed: check their keys. If the command is interrupted, run it again to resume.
@@ -70,13 +71,15 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
             raise Failure(found, exit_codes.CHECK_FAILED, _RESTORE)
         output.say(f"{found}; {_RESTORE}")
     elif not is_needed:
-        output.say(f"nothing to recover: every shard has a majority without {names}")
+        output.say(f"nothing to recover: every shard has a majority{f' without {names}' if nodes else ''}")
     elif not is_sure:
-        output.say(f"nothing is changed yet: switch off {names} for good, then add --yes")
+        first = f"switch off {names} for good, then " if nodes else ""
+        output.say(f"nothing is changed yet: {first}add --yes")
     else:
         if torn:
             output.say(f"{len(torn)} transactions have lost a part: check their keys")
-        settings.hint("all shards are serving; add nodes to restore replication")
+        step = "add nodes to restore replication" if nodes else "see `kvctl doctor` for replicas to rebuild"
+        settings.hint(f"all shards are serving; {step}")
 
 
 def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:

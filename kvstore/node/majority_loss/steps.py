@@ -103,9 +103,6 @@ class Recovery:
         children, or this node has just started; Unsupported below feature level 1."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
-        if not dead:
-            known = ", ".join(self._map.running())
-            raise InvalidArgument(f"name the nodes that are dead: {known} are in the cluster")
         if self._host.me in dead:
             raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
         while True:
@@ -200,7 +197,7 @@ class Recovery:
         if is_meta:
             await self._take_one(plan.losses[0], revision, deadline)
         written = [await self._remove(node, deadline) for node in sorted({*dead, *plan.removed})]
-        while self._map.revision < max(written):
+        while self._map.revision < max(written, default=0):
             await self._look_again("this node has not read the meta shard yet", deadline)
         losses = plan.losses[:1] if is_meta else plan.losses
         by_shard, shards = {each.shard: each for each in losses}, (META_SHARD, *plan.shards)
@@ -247,7 +244,9 @@ class Recovery:
                 self._router.desired_nodes.get(shard, ()) if held is None else decode_placement(held).nodes
             )
             left = desired_nodes_without(homes, dead, loss)
-            return None if left == homes or not left else encode(DesiredPlacement(left))
+            # A lost shard needs a record in any case: without one, it gets no new replicas.
+            is_recorded = left == homes and (held is not None or loss is None)
+            return None if is_recorded or not left else encode(DesiredPlacement(left))
 
         await self._records.replace(placement_key(shard), wanted, deadline)
 

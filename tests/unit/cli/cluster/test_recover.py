@@ -74,7 +74,13 @@ def test_a_refusal_exits_7(run: Run, cluster: LiveCluster) -> None:
     refused = run("cluster", "recover", "--dead", "n2", "--yes")
     assert refused.exit_code == 7
     assert "n2 answers" in refused.stderr
-    assert run("cluster", "recover").exit_code == 2
+
+
+def test_no_node_need_be_dead(run: Run, cluster: LiveCluster) -> None:
+    steps = Steps(cluster)
+    shown = run("cluster", "recover")
+    assert (shown.exit_code, steps.seen[0]["dead"]) == (0, [])
+    assert "nothing is changed yet: add --yes" in shown.stderr
 
 
 def test_all_nodes_of_a_repeated_option_are_dead(run: Run, cluster: LiveCluster) -> None:
