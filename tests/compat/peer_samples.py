@@ -169,4 +169,5 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.TakeCopy], ancestor=ShardId(1)),
     replace(_by_kind[peer.DestroyReplica], is_superseded=True),
     replace(_by_kind[peer.NodeRemoved], revision=9),
+    peer.DiskNearlyFull(is_over=True),
 ]

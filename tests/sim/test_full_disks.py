@@ -158,3 +158,18 @@ def test_a_node_is_removed_although_all_disks_are_nearly_full() -> None:
         leave_free(script.cluster, name, FREE_BYTES_MIN - 1)
     script.run(5.0)
     assert script.ask(N1, "DELETE", "/v1/nodes/n3?dead=1").status == 202
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_write_straight_after_a_reclaim_is_accepted(nodes: int) -> None:
+    script = _started(nodes)
+    script.fill(N1, 20, value=VALUE)
+    script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*")
+    # A full node first frees what it can by itself.
+    for _ in range(3):
+        for name in script.cluster.processes:
+            leave_free(script.cluster, name, FREE_BYTES_MIN - 100_000)
+        script.run(4.0)
+    assert script.put(N1, "k", "v").status == 507
+    assert not any(each["full"] for each in _reclaim(script)["nodes"])
+    assert script.put(N1, "k", "v").status == 201

@@ -34,8 +34,8 @@ class FullNodes:
         host.register({DiskNearlyFull: self._on_notice})
 
     def on_measured(self, is_full: bool) -> None:
-        """Called about once a second with the state of this node's disk."""
-        host = self._host
+        """Called about once a second with the state of this node's disk, and whenever that changes."""
+        host, was_full = self._host, self._router.is_read_only
         self._router.set_read_only(is_full)
         if not host.features.may_reclaim:
             return
@@ -46,17 +46,20 @@ class FullNodes:
             )
             if replica.core.is_reluctant and replica.led_term is not None:
                 self._hand_over(replica)
-        if is_full:
+        if is_full or was_full:
             for node in host.peers:
-                host.post(node, Lane.CONTROL, DiskNearlyFull())
+                host.post(node, Lane.CONTROL, DiskNearlyFull(is_over=not is_full))
 
     def shuns(self, node: NodeId, voters: Iterable[NodeId]) -> bool:
         """Whether `node` would at once give up the leadership of a shard with voters on these nodes."""
         full = [each in self._host.full_nodes for each in voters]
         return node in self._host.full_nodes and 2 * sum(full) < len(full)
 
-    def _on_notice(self, node: NodeId, _notice: DiskNearlyFull) -> None:
-        self._heard_at[node] = self._host.runtime.now()
+    def _on_notice(self, node: NodeId, notice: DiskNearlyFull) -> None:
+        if notice.is_over:
+            self._heard_at.pop(node, None)
+        else:
+            self._heard_at[node] = self._host.runtime.now()
         self._update()
 
     def _update(self) -> None:
