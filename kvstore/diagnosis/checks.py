@@ -96,12 +96,10 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
     without = _leaderless(now)
     if without:
-        return Finding(
-            "leaders",
-            FAILED,
-            f"no leader: shard {_first_few(without)}",
-            "start the nodes that hold them: kvctl shard ls",
-        )
+        step = "all nodes are up; if this persists, check their network, then see: kvctl cluster recover"
+        if _down(now):
+            step = "start the nodes that hold them: kvctl shard ls; if lost for good: kvctl cluster recover"
+        return Finding("leaders", FAILED, f"no leader: shard {_first_few(without)}", step)
     cut_off = _troubles(now, "leaders_known")
     if cut_off:
         return Finding(
@@ -262,6 +260,8 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
         step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
         if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
             step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
+        if any("(0 MiB free" in each for each in full):
+            step = "enlarge the disk or remove other files; until then that node cannot delete or restart"
         is_refusing = any("only deletes" in each for each in full)
         outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
         return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)
@@ -277,6 +277,10 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 def _syncs(before: ClusterSample, now: ClusterSample) -> Finding:
     stalled = _troubles(now, "log_disk")
+    if stalled and all("the disk is full" in each for each in stalled):
+        return Finding(
+            "syncs", FAILED, f"log writes wait: {_first_few(stalled)}", "see the check `disk space`"
+        )
     if stalled:
         return Finding(
             "syncs", FAILED, f"log writes hang: {_first_few(stalled)}", "check the disk: SMART, kernel log"

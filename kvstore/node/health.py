@@ -174,6 +174,8 @@ class Health:
         detail = f"oldest unsynced write is {busy_s:.1f} s old" if busy_s else ""
         if busy_s < config.timeouts.disk_stall_ms / 1000:
             return Check("log_disk", True, detail)
+        if log.is_disk_full:
+            detail = f"the disk is full: {detail}"
         is_behind = any(each.core.commit > each.machine.applied for each in self._host.replicas.values())
         is_ok = log.is_disk_full and not is_behind
         return Check("log_disk", is_ok, detail, is_warning=is_ok)

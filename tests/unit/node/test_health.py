@@ -199,7 +199,7 @@ class TestLogDisk:
         script.run(1.5)
         assert node.host.log.is_disk_full
         assert failed(script) == {}
-        assert "log_disk" in warned(script)
+        assert "the disk is full" in warned(script)["log_disk"]
         replica = next(iter(node.host.replicas.values()))
         replica.core.commit += 1
         assert "log_disk" in failed(script)

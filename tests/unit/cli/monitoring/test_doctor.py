@@ -114,12 +114,25 @@ def test_a_split_that_cannot_go_on_is_a_warning(reason: str, detail: str, verdic
         (3, "nearly full: other nodes take the writes", "writes go on", "kvctl cluster reclaim"),
         (3, "nearly full: only deletes are accepted", "writes are refused", "kvctl cluster reclaim"),
         (2, "nearly full: only deletes are accepted", "writes are refused", "deleting keys frees little"),
+        (3, "nearly full: only deletes are accepted (0 MiB free)", "writes are refused", "cannot delete"),
     ],
 )
 def test_the_advice_on_a_full_disk_fits_the_cluster(level: int, detail: str, verdict: str, step: str) -> None:
     now = survey(feature_level=level, troubles=[{"node": "n2", "name": "disk_space", "detail": detail}])
     found = findings(now, now)["disk space"]
     assert (found.found.startswith(verdict), step in found.next) == (True, True)
+
+
+def test_a_log_that_waits_for_room_is_not_blamed_on_the_hardware() -> None:
+    now = survey(troubles=[{"node": "n2", "name": "log_disk", "detail": "the disk is full: 9 s old"}])
+    assert findings(now, now)["syncs"].next == "see the check `disk space`"
+
+
+@pytest.mark.parametrize("is_up", [True, False])
+def test_the_advice_on_a_shard_without_a_leader_names_the_recovery(is_up: bool) -> None:
+    now = survey(shards_without_leader=[0], nodes={"n2": {"up": is_up}})
+    step = findings(now, now)["leaders"].next
+    assert ("kvctl cluster recover" in step, "start the nodes" in step) == (True, not is_up)
 
 
 def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None:
