@@ -107,9 +107,9 @@ def drop(settings: Settings, directory: str, names: tuple[str, ...], is_sure: bo
 def _explaining_errors() -> Iterator[None]:
     try:
         yield
-    except BrokenPipeError:
-        raise
     except OSError as error:
+        if error.filename is None:
+            raise  # from stdout, as in every other command
         raise Failure(explained(error)) from error
     except (Fatal, DiskFull) as error:
         raise Failure(str(error)) from error

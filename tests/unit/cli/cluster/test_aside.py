@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -59,3 +62,12 @@ def test_only_what_is_named_and_confirmed_is_dropped(data: Path) -> None:
 
 def test_another_directory_is_refused(data: Path) -> None:
     aside("ls", data / "aside", exit_code=1)
+
+
+@pytest.mark.slow
+def test_an_export_to_a_full_disk_fails_in_one_line(data: Path) -> None:
+    command = [sys.executable, "-m", "kvstore.cli", "aside", "export", str(data), "0-1"]
+    buffered = os.environ | {"PYTHONUNBUFFERED": ""}
+    with Path("/dev/full").open("wb") as full:
+        done = subprocess.run(command, env=buffered, stdout=full, stderr=subprocess.PIPE, check=False)
+    assert (done.returncode, done.stderr) == (1, b"kvctl: stdout: No space left on device\n")
