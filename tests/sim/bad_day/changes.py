@@ -36,6 +36,9 @@ class Changes:
 
     def run(self) -> None:
         day, rng = self._day, self._rng
+        if day.has_unknown_removal:
+            self._replace_absent()
+            return
         joins = [day.join] * day.has("join", 0.75) * (2 if day.loses_all_replicas else rng.choice((1, 1, 2)))
         absence = [self._leave] * day.has("absence", 0.75)
         split = [self._split] * (day.has("split", 0.6) and day.level >= 2)
@@ -54,6 +57,19 @@ class Changes:
         name = self._cluster.config.node_ids()[-1]
         self._day.note("absence", name)
         self._day.stop(name)
+
+    def _replace_absent(self) -> None:
+        """The last founder is removed, and learns neither of that nor of the nodes that join."""
+        day, name = self._day, self._cluster.config.node_ids()[-1]
+        self._leave()
+        for _ in range(self._rng.choice((1, 1, 2))):
+            day.join()
+        day.sleep(2.0)
+        day.note("unknown removal", name)
+        day.ask(day.someone(), "DELETE", f"/v1/nodes/{name}?dead=1")
+        cluster_map = self._cluster.processes[day.someone()].node.cluster_map
+        day.wait(lambda: cluster_map.has_removed(name), 30.0)
+        day.sleep(self._rng.choice((0.0, 0.01, 1.5)))
 
     def _split(self) -> None:
         day = self._day

@@ -39,11 +39,12 @@ RESET_GAP_S = 3.0
 REST_S = 90.0
 LOOK_S = 0.25
 FULL_DISKS_SHARE = 0.25
+UNKNOWN_REMOVAL_SHARE = 0.15
 
 
 class BadDay(Scenario):
     """An aim's `faults` may name `old repair`, `join`, `split`, `missed seal`, `absence`, `long absence`,
-    `move`, `crash`, `all replicas`, `damage`, `late return` and `full disk`."""
+    `move`, `crash`, `all replicas`, `damage`, `late return`, `unknown removal` and `full disk`."""
 
     def __init__(self, seed: int, **how: Any) -> None:
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
@@ -63,6 +64,11 @@ class BadDay(Scenario):
         self._keys = (f"k{number}" for number in count())
         has_full_disks = self.aim.has("full disk", by_seed=Random(f"{seed}/full").random() < FULL_DISKS_SHARE)
         self._full_disks = FullDisks(self) if has_full_disks else None
+        by_seed = Random(f"{seed}/removal").random() < UNKNOWN_REMOVAL_SHARE
+        self.has_unknown_removal = (
+            self.aim.has("unknown removal", by_seed=by_seed) and self.level == SUPPORTED
+        )
+        """The recovery goes through a node that was removed while it was down."""
 
     def _make_cluster(self) -> SimCluster:
         cluster = SimCluster(self.world, self.rng.choice((3, 3, 3, 4)), self.rng.choice((1, 1, 2)))
@@ -118,7 +124,9 @@ class BadDay(Scenario):
         running = sorted(cluster.processes)
         shards = [META_SHARD, *cluster.shard_map.shards]
         holders = self._holders(rng.choice(shards))
-        if self.loses_all_replicas:
+        if self.has_unknown_removal:
+            victims = [name for name in running if name in cluster.config.node_ids()]
+        elif self.loses_all_replicas:
             # By preference those of a shard whose loss leaves a copy of the meta shard.
             apart = [each for each in map(self._holders, shards) if {*self._holders(META_SHARD)} - {*each}]
             victims = rng.choice(apart or [holders])
@@ -150,7 +158,7 @@ class BadDay(Scenario):
             name = max(survivors, key=self._key_count) if rng.random() < 0.8 else rng.choice(survivors)
             emergency.damage_and_repair(self, name, ("log", "log", "tablets", "mount"))
         late = []
-        if len(survivors) > 1 and self.has("late return", 0.3):
+        if self.has_unknown_removal or (len(survivors) > 1 and self.has("late return", 0.3)):
             late = [name for name in survivors[1:] if name not in cluster.config.node_ids()]
         for name in late:
             self.stop(name)
