@@ -34,7 +34,7 @@ class FullNodes:
         host.register({DiskNearlyFull: self._on_notice})
 
     def on_measured(self, is_full: bool) -> None:
-        """Called about once a second with the state of this node's disk, and whenever that changes."""
+        """Called after each measurement of this node's disk: at least about once a second."""
         host, was_full = self._host, self._router.is_read_only
         self._router.set_read_only(is_full)
         if not host.features.may_reclaim:
