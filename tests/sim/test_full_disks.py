@@ -173,3 +173,18 @@ def test_a_write_straight_after_a_reclaim_is_accepted(nodes: int) -> None:
     assert script.put(N1, "k", "v").status == 507
     assert not any(each["full"] for each in _reclaim(script)["nodes"])
     assert script.put(N1, "k", "v").status == 201
+
+
+def test_a_read_that_waits_at_a_follower_whose_disk_runs_out_goes_to_the_leader() -> None:
+    script = _started()
+    assert script.put(N1, "k", "old").status == 201
+    script.run(0.5)
+    script.cut(N1, N3)
+    assert script.put(N1, "k", "new").status == 200
+    script.mend()
+    script.sift(lambda _source, target, _message: target != N3)
+    read = script.send(N3, "GET", "/v1/kv/k")
+    script.run_until(lambda: bool(script.replica(N3).reads.indexed), 0.5, "the read waits for the write")
+    script.process(N3).node.host.log.is_disk_full = True
+    script.run_until(lambda: read.is_done, 0.5, "the read is answered")
+    assert read.response.body == b"new"

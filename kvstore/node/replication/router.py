@@ -332,14 +332,16 @@ class Router:
             and replica is not None
             and replica.core.is_voter
             and not self._leaders.has_stale_leader(replica)
-            # A replica whose disk has run out cannot catch up with the read index.
-            and not replica.is_out_of_space
-            and not self._host.log.is_disk_full
+            and not self._is_out_of_space(replica)
         ):
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
         else:
             self._forward(call)
+
+    def _is_out_of_space(self, replica: Replica) -> bool:
+        """A follower whose disk has run out cannot catch up with a read index."""
+        return replica.is_out_of_space or self._host.log.is_disk_full
 
     def _at_leader(self, replica: Replica, call: Call) -> None:
         if replica.rests_since is not None:
@@ -502,6 +504,9 @@ class Router:
         self._forwarder.sweep(now)
         self.read_indexes.sweep(now)
         for replica in list(self._host.resting.awake.values()):
+            if replica.led_term is None and replica.reads.indexed and self._is_out_of_space(replica):
+                for call in replica.reads.take_all():
+                    self._expire_or(call, now, self.dispatch)
             if not replica.reads.new or replica.led_term is not None:
                 continue
             if self._leaders.has_stale_leader(replica):
