@@ -37,6 +37,10 @@ class Confirmations:
         self._silent: set[NodeId] = set()
         self._awaited: tuple[Task, Promise[None]] | None = None
 
+    def close(self) -> None:
+        """Lets go of the leader, which is then freed without the garbage collector."""
+        self._ask = lambda task: None
+
     def begin_group(self) -> None:
         self._group_number += 1
         self._ahead_count = 0

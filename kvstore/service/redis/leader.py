@@ -361,6 +361,7 @@ class Leader:
     def _end(self) -> None:
         self._has_ended = True
         self._on_end()
+        self._confirmations.close()
         replica = self._replica
         replica.resume_writes()
         # A stopping node's replica still counts as the leader, so the router would bring the calls back here.

@@ -47,8 +47,9 @@ _LINK_TRIES: Final = 3
 _FEW: Final = 16
 """Up to this many records, a plain loop is faster than the bulk path of `write`."""
 _RECORDS_PER_STEP: Final = 16_384
-_UNPACKED_TIMES: Final = 8
-"""A generous estimate of how much larger a block is in the cache than compressed on disk."""
+_UNPACKED_TIMES: Final = 2
+"""An estimate of how much larger a block is in the cache than compressed on disk. Where it is too low, a
+trim evicts some live blocks, which are read again."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _FAILED_WRITE: Final = re.compile(
     r"while (f?datasync|fsync|sync|msync|append|p?write|writing|renam|mkdir|creat|link|unlink|lock|reopen"

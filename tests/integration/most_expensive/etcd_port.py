@@ -201,11 +201,10 @@ def queues_behind_a_lease_that_is_revoked(etcd):
     with etcd.stream("Observe", {"name": b"v"}) as responses:
         assert next(responses).kv.value == VALUE
     lease = etcd("LeaseGrant", TTL=86_400).ID
-    for name in ("Campaign", "Lock"):
-        etcd(name, name=b"v", lease=lease, refused=READ)
+    campaign = METHODS["Campaign"].request(name=b"v", lease=lease, value=LARGEST)
+    elected = etcd.stub("Campaign").future(campaign, timeout=WAIT_S)
     etcd("LeaseRevoke", ID=LEASE)
-    etcd.wait_until_gone()
-    leader = etcd("Campaign", name=b"v", lease=lease, value=LARGEST).leader
+    leader = elected.result().leader
     etcd("Proclaim", leader=leader, value=LARGEST)
     locked = etcd.stub("Lock").future(METHODS["Lock"].request(name=b"v"), timeout=WAIT_S)
     etcd("Resign", leader=leader)
