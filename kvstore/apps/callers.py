@@ -32,21 +32,20 @@ class Callers:
         caller, hops = peer.caller, [peer.caller]
         for hop in reversed(forwarded_for.split(",")):
             address = plain_address(hop)
-            if _parsed(address) is None:
+            if (parsed := _parsed(address)) is None:
                 break  # entries to the left of a malformed one cannot be trusted
             caller = address
             hops.append(address)
-            if not self._is_trusted(address):
+            if not self._is_trusted(parsed):
                 break
         return Hops(caller, ", ".join(reversed(hops)), True)
 
     def _peer(self, address: str) -> Hops:
         address = plain_address(address)
-        return Hops(address, address, self._is_trusted(address))
+        return Hops(address, address, self._is_trusted(_parsed(address)))
 
-    def _is_trusted(self, address: str) -> bool:
-        parsed = _parsed(address)
-        return parsed is not None and any(parsed in network for network in self._trusted)
+    def _is_trusted(self, address: IPv4Address | IPv6Address | None) -> bool:
+        return address is not None and any(address in network for network in self._trusted)
 
 
 def plain_address(text: str) -> str:

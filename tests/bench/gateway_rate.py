@@ -9,8 +9,8 @@ worker (`address_limit`), and `shared` in one in a store of one node, which is a
 has no sliding window, and counts by `limit_req`. Load, backend and store share the cores with the proxy.
 
 The second sends plain requests, without authentication and limits, to this tree's gateway and to that of the
-commit, in alternating turns. All write an access log. A run with an answer outside 2xx is void. Needs wrk and
-nginx.
+commit. Both run at the same time on one core, so that a change of the machine's speed hits both. All write an
+access log. A run with an answer outside 2xx is void. Needs wrk and nginx.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -124,12 +125,20 @@ def compare_revision(directory: Path, backend: int, options: argparse.Namespace)
     with ExitStack() as stack:
         trees = {"this tree": ROOT, options.revision: earlier}
         running = {name: stack.enter_context(gateway(directory, trees[name], backend)) for name in trees}
-        for each in running.values():
-            cost_us(*each, 1)
+        for _, pid in running.values():
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                os.sched_setaffinity(int(thread), {0})
+        pool = stack.enter_context(ThreadPoolExecutor(2))
+
+        def costs_us(seconds: int) -> dict[str, float]:
+            return dict(
+                zip(trees, pool.map(lambda each: cost_us(*each, seconds), running.values()), strict=True)
+            )
+
+        costs_us(1)
         ratios = []
-        for number in range(options.rounds):
-            order = list(trees)[:: -1 if number % 2 else 1]
-            costs = {name: cost_us(*running[name], options.seconds or 2) for name in order}
+        for _ in range(options.rounds):
+            costs = costs_us(options.seconds or 2)
             ratios.append(costs["this tree"] / costs[options.revision])
             print("  ".join(f"{name} {costs[name]:.1f} us" for name in trees), flush=True)
     spread = f"from {min(ratios):.3f} to {max(ratios):.3f}"
