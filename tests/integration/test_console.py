@@ -126,7 +126,7 @@ def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page,
     page.goto("#/overview")
     expect(page.locator(".map .leader")).to_have_count(5)
     doctor = {each["check"] for each in json.loads(kvctl(cluster, "doctor", "-o", "json").stdout)["checks"]}
-    assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - {"patterns"}
+    assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - {"patterns", "experiments"}
     expect(page.locator("main")).not_to_contain_text("not checked")
     rate = page.get_by_role("region", name="Operations").locator(".now b")
     cluster.wait_until(lambda: put(api, b"load", b"") and rate.inner_text() != "0", 60, "a rate above 0")
@@ -306,9 +306,9 @@ def test_behind_a_balancer_every_name_can_read_and_a_private_one_can_write(
 ):
     put(api, b"balanced", b"first")
     with balancer([cluster.url(name).partition("//")[2] for name in cluster.names], tmp_path) as port:
-        page.goto(f"http://kv.example.test:{port}/ui/#/tokens")
+        page.goto(f"http://kv.example:{port}/ui/#/tokens")
         shows(page, "billing")
-        page.goto(f"http://kv.example.test:{port}/ui/#/key?key=balanced")
+        page.goto(f"http://kv.example:{port}/ui/#/key?key=balanced")
         edit(page, "first")
         press(page, "Save")
         expect(page.get_by_role("dialog")).to_contain_text("or use TLS or authentication")
@@ -419,7 +419,7 @@ def test_checks_evaluations_and_entries_can_be_tried(page, cluster):
     page.goto("#/key?key=_limits/logins")
     shows(page, "Only kvctl limit apply")
     # These two only read, so they work under any name.
-    named = cluster.url("n1", "/ui/").replace("127.0.0.1", "kv.example.test")
+    named = cluster.url("n1", "/ui/").replace("127.0.0.1", "kv.example")
     page.goto(f"{named}#/caches")
     page.get_by_label("Cache", exact=True).fill("html")
     page.get_by_label("Key").fill("home")
@@ -494,7 +494,7 @@ def test_another_site_can_neither_write_nor_frame_the_console(page, cluster, api
         assert tab.frames[1].url.startswith("chrome-error:")
         assert tab.evaluate(script, cluster.url("n1")) == [0, "blocked"]
         # The other site has pointed its own name at the node.
-        rebound = cluster.url("n1").replace("127.0.0.1", "other.test")
+        rebound = cluster.url("n1").replace("127.0.0.1", "other.example")
         tab.goto(f"{rebound}/livez")
         assert tab.evaluate(script, rebound) == [403, 403]
     assert stored(api, b"forged") is None

@@ -34,7 +34,7 @@ def chromium() -> Iterator[Browser]:
     # The browser can reach nothing but the test's servers.
     arguments = [
         "--no-proxy-server",
-        "--host-resolver-rules=MAP *.test 127.0.0.1, MAP balancer 127.0.0.1, "
+        "--host-resolver-rules=MAP *.example 127.0.0.1, MAP balancer 127.0.0.1, "
         "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     ]
     with sync_playwright() as playwright:
