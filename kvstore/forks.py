@@ -6,17 +6,27 @@ uWSGI forks in C and runs none. So each object remembers its process and compare
 state.
 
 A server may also patch `threading` with gevent after these objects were created. An unpatched lock blocks all
-greenlets, so no lock may be held while waiting for a socket, an event or the start of a thread.
+greenlets, so no lock may be held while waiting for a socket, an event or the start of a thread. Tests patch
+`time` in the same way, so timeouts use the clock `now_s`.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import threading
+import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvstore.errors import OutcomeUnknown
+
+now_s: Callable[[], float] = (
+    partial(time.clock_gettime, time.CLOCK_MONOTONIC) if sys.platform == "linux" else partial(time.monotonic)
+)
+"""The clock for timeouts, with the time of `time.monotonic` and of event loops. It keeps running while a test
+freezes `time.monotonic`, as freezegun does, so that a timeout still ends."""
 
 _PIDS: Final = 1 << 32
 _generation = 0

@@ -22,13 +22,13 @@ from kvstore.apps.shared_limits import (
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.waiting import Queues
 from kvstore.client import Client, codec
-from kvstore.client.base.driver import now_s
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
+from kvstore.forks import now_s
 from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
 

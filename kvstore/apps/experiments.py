@@ -20,11 +20,11 @@ from kvstore.apps.exposures import OnExposure, Reporter
 from kvstore.apps.flag_overrides import overridden, overrides
 from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Resynced, arguments
-from kvstore.client.base.driver import now_s
 from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments import stored
 from kvstore.experiments.experiment import UNAVAILABLE, UNKNOWN, Experiment, Variant
+from kvstore.forks import now_s
 from kvstore.reserved import EXPERIMENTS
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from typing import Final
 
 from kvstore.cli.cluster.init import cluster_yaml
 from kvstore.client import Client
-from kvstore.client.base.driver import now_s
 from kvstore.config.addresses import split_address
 from kvstore.errors import KvError
+from kvstore.forks import now_s
 from kvstore.http.single_request import request_once
 from kvstore.node.features import SUPPORTED
 from kvstore.testing.fork_server import ForkServer

@@ -6,10 +6,7 @@ A plan is a generator that yields I/O requests, called effects; see `client/plan
 from __future__ import annotations
 
 import os
-import sys
-import time
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvstore import forks
@@ -26,12 +23,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 U = TypeVar("U")
-
-now_s: Callable[[], float] = (
-    partial(time.clock_gettime, time.CLOCK_MONOTONIC) if sys.platform == "linux" else partial(time.monotonic)
-)
-"""The clock for timeouts, with the time of `time.monotonic` and of event loops. It keeps running while a test
-freezes `time.monotonic`, as freezegun does, so that a timeout still ends."""
 
 
 class BaseDriver(forks.PerProcess):

@@ -13,12 +13,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore import forks
-from kvstore.client.base.driver import BaseDriver, now_s
+from kvstore.client.base.driver import BaseDriver
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import Plan
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
+from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.sharing import SharedPlan

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore import forks
-from kvstore.client.base.driver import now_s
 from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
+from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.resolver import Resolver
