@@ -132,7 +132,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         releases.take_back("n3")
         cluster.start("n3")
         assert await asyncio.to_thread(cluster.wait_for_exit, "n3") == 1
-        assert "has format 3" in cluster.log("n3")
+        assert "has format 4" in cluster.log("n3")
 
         # A new feature: the node list has information about a node that is down.
         (down,) = [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
@@ -148,7 +148,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         cluster.start()
         await asyncio.to_thread(cluster.wait_until_served, 60)
         await load.acknowledge(WRITES_BETWEEN)
-    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {2}
+    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {3}
     assert load.contradictions() == []
     assert waited_s < WAIT_S_MAX, "renewing nodes one by one held a write up"
     assert "malformed" not in "".join(map(cluster.log, cluster.names))
