@@ -36,7 +36,8 @@ def data(tmp_path: Path) -> Path:
 def aside(*arguments: object, exit_code: int = 0) -> list[dict]:
     result = CliRunner().invoke(cli, ["-o", "jsonl", "aside", *map(str, arguments)])
     assert result.exit_code == exit_code, result.output
-    return [json.loads(line) for line in result.stdout.splitlines()]
+    # Before click 8.2, the message of a failure is in stdout too.
+    return [] if exit_code else [json.loads(line) for line in result.stdout.splitlines()]
 
 
 def test_a_copy_that_cannot_be_read_is_listed_too(data: Path) -> None:
