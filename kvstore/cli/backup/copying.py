@@ -146,7 +146,7 @@ class Copier:
             after = None if file.last is None else file.last[0]
             while not file.is_finished:
                 asked_at = time.monotonic()
-                asked = page(part.shard, after, part.revision, backup_format)
+                asked = page(part.shard, after, part.revision, backup_format, has_cost=self._id is not None)
                 rows, after, cost = self._driver.call(asked, None)
                 took_s = time.monotonic() - asked_at
                 size = file.add(rows) if rows else 0

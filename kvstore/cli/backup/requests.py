@@ -60,9 +60,15 @@ def redis_records(driver: Driver) -> Iterator[list[Any]]:
 
 
 def page(
-    shard: int | str, after: bytes | None, revision: int | None = None, backup_format: int = 1
+    shard: int | str,
+    after: bytes | None,
+    revision: int | None = None,
+    backup_format: int = 1,
+    *,
+    has_cost: bool = False,
 ) -> ApiCall[tuple[list[Any], bytes | None, int]]:
-    """The call returns the items, the `after` of the next page, and the page's `cost`."""
+    """The call returns the items, the `after` of the next page, and the page's `cost`. Ask for the cost only
+    from `BACKUP_ID_LEVEL` on; it is 0 otherwise."""
 
     def decode(reply: Any) -> tuple[list[Any], bytes | None, int]:
         fields = codec.document(reply)
@@ -70,7 +76,10 @@ def page(
 
     # Older nodes do not know the parameter.
     named_format = None if backup_format == 1 else backup_format
-    target = codec.query(f"/v1/backup/{shard}", revision=revision, after=after, format=named_format)
+    cost = 1 if has_cost else None
+    target = codec.query(
+        f"/v1/backup/{shard}", revision=revision, after=after, format=named_format, cost=cost
+    )
     return ApiCall(Kind.READ, "GET", target, decode, headers=(api_calls.ACCEPT_MSGPACK,), is_anywhere=True)
 
 

@@ -51,7 +51,12 @@ async def backup(exchange: Exchange) -> None:
 @routes.add(
     "GET",
     "/v1/backup/{shard}",
-    parameters=(_REVISION, _FORMAT, Parameter("after", "bytes", "The `next` of the previous page.")),
+    parameters=(
+        _REVISION,
+        _FORMAT,
+        Parameter("after", "bytes", "The `next` of the previous page."),
+        Parameter("cost", "boolean", "Also return the extra work of reading old versions."),
+    ),
     answers={200: ("", BackupPage)},
     errors=(404, 410, 503, 504),
 )
@@ -62,9 +67,9 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     if shard == META_SHARD:
         exchange.reply(await backups.records(exchange, query.get("after", b"")))
     else:
-        exchange.reply(
-            await backups.keys(exchange, shard, _revision(query), query.get("after"), _format(query))
-        )
+        has_cost = api.flag_of(query, "cost")
+        page = await backups.keys(exchange, shard, _revision(query), query.get("after"), _format(query))
+        exchange.reply(page if has_cost else BackupPage(page.items, page.next))
 
 
 @routes.add(

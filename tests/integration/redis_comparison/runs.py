@@ -73,6 +73,8 @@ class Run:
             time.sleep(0.02)
         between = [] if is_before else [[b"SET", key, b"1"], [b"DEL", key]]
         self._exchange([Sent(words) for words in ([b"WATCH", key], *between, [b"MULTI"], [b"EXEC"])])
+        # Redis' DBSIZE counts an overdue key until a command reads it, or its own timer finds it.
+        self._exchange([Sent([b"EXISTS", key])])
 
     def _step(self):
         if not self._draw.chance(0.1):
