@@ -5,6 +5,7 @@ manifest.
     manifest.py     the list of files; written last, so that only a complete backup has one
     stream.py       the same files one after another, for a pipe
     pace.py         how long to pause between two reads
+    changes.py      the items of the change stream, which continues a backup
 
 The package is pure: files and times are arguments.
 """
