@@ -41,6 +41,10 @@ class Failure(NamedTuple):
     detail: str
 
 
+CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
+"""The answer to every request of a closed client. It ends the call that made the request."""
+
+
 class Send(NamedTuple):
     """Effect: send `request` to the node at `address` ("host:port") and wait at most `timeout_s`."""
 

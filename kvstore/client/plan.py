@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeV
 
 from kvstore.client import arguments, codec
 from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Event, Failure, Fault, Reply, Request, Send, Sleep
+from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions, Ticket
 from kvstore.errors import (
@@ -379,6 +379,9 @@ class _Execution(Generic[T]):
         reply = event.reply
         if reply is None:
             assert event.failure is not None
+            if event.failure is CLOSED:
+                self.tried[address], self.deadline = CLOSED.detail, self.now
+                raise _Again(0.0)
             self.note_failure(address, event.failure)
             raise _Again(None)
         self.routes.note_answer(address)
@@ -560,6 +563,10 @@ class _Execution(Generic[T]):
     def give_up_if_over(self) -> None:
         if not self.is_over():
             return
+        if CLOSED.detail in self.tried.values():
+            if self.is_maybe_applied:
+                raise self.final(OutcomeUnknown(f"the write may have happened: {CLOSED.detail}"))
+            raise self.final(Unavailable(CLOSED.detail))
         tried = "; ".join(f"{address}: {what}" for address, what in self.tried.items())
         # The message leaves out a long poll's wait, which does not start until a node answers.
         silent_s = self.timeout_s - self.call.wait_s

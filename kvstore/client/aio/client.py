@@ -85,7 +85,8 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Calls that are still waiting fail."""
+        """Release what the client holds, and close all connections. Calls that still wait raise Unavailable,
+        or OutcomeUnknown if a write may have happened."""
         await self._driver.close()
 
     @property

@@ -112,12 +112,9 @@ class Held(BaseHeld[asyncio.Event]):
 
 async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
     acquisition = Acquisition(driver.core, queue, options, claim_s)
-    try:
-        claimed, claim = await driver.drive(acquisition.acquire(event()))
-    except BaseException:
-        if acquisition.is_open:
-            driver.in_background(acquisition.give_up(event()))
-        raise
+    claimed, claim = await driver.claim(
+        acquisition.acquire(event()), lambda: acquisition.give_up(event()) if acquisition.is_open else None
+    )
     acquisition.hand_over()
     return Held(driver, queue, claimed, claim, name)
 

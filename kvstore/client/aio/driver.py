@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakSet
 
 from kvstore import forks
 from kvstore.client.aio.http import Connections, Stream
-from kvstore.client.base.driver import BaseDriver
-from kvstore.client.exchange import Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.base.driver import BaseDriver, check_pause
+from kvstore.client.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import ApiCall, Plan, execute
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.client.sharing import SharedPlan
@@ -52,6 +52,9 @@ class Driver(BaseDriver):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
+        self._claimants: dict[asyncio.Future[None], asyncio.Timeout] = {}
+        """For each running `claim`: a future that is done at its end, and the scope that interrupts it."""
+        self._has_begun_closing, self._has_closed = asyncio.Event(), asyncio.Event()
 
     def _on_fork(self) -> None:
         parents = self.connections
@@ -59,7 +62,7 @@ class Driver(BaseDriver):
         # child shares with its parent.
         self._inherited += (parents, self._loop, self._background)
         self._reset()
-        self.connections.is_closed = parents.is_closed
+        self.connections.is_closed = self.is_closing = parents.is_closed
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -86,20 +89,49 @@ class Driver(BaseDriver):
             return
         self.check_loop()
         if self._closing is None:
+            self.is_closing = True
+            self._has_begun_closing.set()
             self._closing = asyncio.get_running_loop().create_task(self._close(), name="kvstore-close")
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        """Release open claims, wait briefly for background work, end the session and close all
+        """End and release claims, wait briefly for background work, end the session and close all
         connections."""
         for each in list(self.open_claims):
             each.client_closes()
+        for scope in self._claimants.values():
+            scope.reschedule(0)
         try:
+            if self._claimants:
+                await asyncio.wait(list(self._claimants), timeout=BACKGROUND_S_MAX)
             if self._background:
                 await asyncio.wait(self._background, timeout=BACKGROUND_S_MAX)
             await self.drive(end_session(self.core))
         finally:
+            self._has_closed.set()
             await self.connections.close()
+
+    async def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+        ended = self.check_loop().create_future()
+        try:
+            if not self.is_closing:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None) as self._claimants[ended]:
+                        result = await self.drive(plan)
+                    if not self.is_closing:
+                        return result
+            raise Unavailable(CLOSED.detail)
+        except BaseException:
+            if (undoing := give_up()) is not None:
+                self.in_background(undoing)
+            raise
+        finally:
+            self._claimants.pop(ended, None)
+            ended.set_result(None)
+
+    async def pause(self, seconds: float) -> None:
+        self.check_loop()
+        await _wait(self._has_begun_closing, seconds)
 
     async def call(self, call: ApiCall[T], within: Duration | None) -> T:
         return await self.call_within(call, self.limit(within))
@@ -127,9 +159,6 @@ class Driver(BaseDriver):
     async def share(self, plan: SharedPlan) -> list[asyncio.Task[None]]:
         """Run a plan that sends several calls in one request. Returns the tasks of the plans that it spawned,
         for example to retry one of the calls."""
-        if self.connections.is_closed:
-            plan.close()
-            raise Unavailable("the client is closed")
         self.check_loop()
         began_in = self._process
         begun: list[asyncio.Task[None]] = []
@@ -161,15 +190,17 @@ class Driver(BaseDriver):
     async def drive(self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
         """Run a plan and return its result. `effect` is the pending effect of a plan that has already
         started."""
-        if self.connections.is_closed:
+        if self.connections.is_closed and effect is None:  # a plan that has started must tell its callers
             plan.close()
-            raise Unavailable("the client is closed")
+            raise Unavailable(CLOSED.detail)
         self.check_loop()
-        began_in = self._process
+        began_in, has_paused = self._process, False
         try:
             if effect is None:
                 effect = next(plan)
             while True:
+                if self.connections.is_closed:
+                    has_paused = check_pause(effect, has_paused)
                 happened = await self.perform(effect)
                 forks.check_call(began_in)
                 effect = plan.send(happened)
@@ -181,6 +212,12 @@ class Driver(BaseDriver):
 
     async def perform(self, effect: Send | Sleep) -> Event:
         if isinstance(effect, Sleep):
-            await asyncio.sleep(effect.seconds)
+            await (_wait(self._has_closed, effect.seconds) if effect.seconds else asyncio.sleep(0))
             return event()
         return event(await self.connections.exchange(effect))
+
+
+async def _wait(flag: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await flag.wait()

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore import forks
-from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
+from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
 from kvstore.client.resolver import Resolver
 
@@ -24,7 +24,6 @@ IDLE_S_MAX = 60.0
 """A connection that was idle for longer is not reused, because the server closes it after 75 s."""
 UNREAD_BYTES_MAX = 1 << 20
 """Reading from a stream pauses while more than this is buffered."""
-_CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
 
 
 class Connections:
@@ -71,13 +70,16 @@ class Connections:
         """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
         if self.is_closed:
-            return _CLOSED
+            return CLOSED
         connection = self._take(effect.address)
         if connection is None:
             try:
                 connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE)
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
+            if self.is_closed:
+                connection.close()
+                return CLOSED
         connection.ask(encoded)
         return await connection.wait(what, until) or connection
 

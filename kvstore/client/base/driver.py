@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvstore import forks
 from kvstore.client import arguments
-from kvstore.client.exchange import Event
+from kvstore.client.exchange import CLOSED, Event, Send, Sleep
 from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions
+from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -28,7 +29,14 @@ U = TypeVar("U")
 class BaseDriver(forks.PerProcess):
     """Runs plans for a client and for its watches, leases, locks and transactions.
 
-    The return types here are those of the blocking driver. The asyncio driver returns awaitables of them."""
+    The return types here are those of the blocking driver. The asyncio driver returns awaitables of them.
+
+    Closing has three steps. It ends the waits of `claim`. It lets background work hand back what the client
+    holds. Then it cuts all connections and pauses, and answers every request with `CLOSED`, so that each
+    remaining call ends and says whether it may have been applied."""
+
+    is_closing = False
+    """True from the moment at which `close` is called."""
 
     def __init__(
         self,
@@ -98,7 +106,27 @@ class BaseDriver(forks.PerProcess):
     def drive(self, plan: Plan[T]) -> T:
         raise NotImplementedError
 
+    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+        """Run a plan that waits to win something, like a lock. A client that is closing wins nothing: the
+        call raises Unavailable. Unless the call returns, the plan that `give_up` returns runs in the
+        background, and `close` waits for it."""
+        raise NotImplementedError
+
+    def pause(self, seconds: float) -> None:
+        """Sleep, but no longer than until `is_closing`."""
+        raise NotImplementedError
+
     @staticmethod
     def event() -> Event:
         """Return an event with the current time and a new random number, to start a plan with."""
         raise NotImplementedError
+
+
+def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:
+    """End a plan that outlasts its closed client by retrying after every error. A single call pauses at most
+    once more before it meets `CLOSED`, so the second pause raises. Returns the new `has_paused`."""
+    if not isinstance(effect, Sleep) or not effect.seconds:
+        return has_paused
+    if has_paused:
+        raise Unavailable(CLOSED.detail)
+    return True

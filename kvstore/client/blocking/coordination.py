@@ -121,8 +121,10 @@ class Held(BaseHeld[threading.Event]):
 
 def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
     acquisition = Acquisition(driver.core, queue, options, claim_s)
+    claimed, claim = driver.claim(
+        acquisition.acquire(event()), lambda: acquisition.give_up(event()) if acquisition.is_open else None
+    )
     try:
-        claimed, claim = driver.drive(acquisition.acquire(event()))
         held = Held(driver, queue, claimed, claim, name)
         held._renewer.start()
         acquisition.hand_over()

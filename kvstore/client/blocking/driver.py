@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import random
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore import forks
-from kvstore.client.base.driver import BaseDriver
+from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import Plan
 from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
@@ -64,14 +63,20 @@ class Driver(BaseDriver):
     def _reset(self) -> None:
         super()._reset()
         self._pool = Pool(self._tls, self._token)
+        self._claims_pool = Pool(self._tls, self._token)
+        """The connections of `claim`, which are closed before the others."""
+        self._claimants: dict[Latch, int] = {}
+        """For each running `claim`: a latch that is released at its end, and the id of its thread."""
+        self._closing, self._closed = Latch(), Latch()
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
 
     def _on_fork(self) -> None:
         parents = self._pool
         parents.abandon()
+        self._claims_pool.abandon()
         self._reset()
-        self._pool.is_closed = parents.is_closed
+        self._pool.is_closed = self._claims_pool.is_closed = self.is_closing = parents.is_closed
 
     @property
     def pool(self) -> Pool:
@@ -86,18 +91,54 @@ class Driver(BaseDriver):
         return self._lock
 
     def close(self) -> None:
-        """Wait briefly for background threads, end the session and close all connections."""
+        """End the claims, wait briefly for background threads, end the session and close all connections."""
         self._notice_fork()
         until = now_s() + BACKGROUND_S_MAX
+        with self._lock:
+            self.is_closing = True
+            claimants = list(self._claimants.items())
         try:
+            self._claims_pool.close()
+            self._closing.release()
             for _, bell in self._threads:
                 bell.release()
+            for ended, thread_id in claimants:
+                if thread_id != threading.get_ident():  # a signal handler cannot wait for its own thread
+                    ended.wait(max(0.0, until - now_s()))
             for thread, _ in self._threads:
-                thread.join(max(0.0, until - now_s()))
+                if thread is not threading.current_thread():
+                    thread.join(max(0.0, until - now_s()))
             if not self.pool.is_closed:
                 self.drive(end_session(self.core))
         finally:
             self.pool.close()
+            self._closed.release()
+
+    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+        ended = Latch()
+        try:
+            with self.lock:
+                self._claimants[ended] = threading.get_ident()
+            try:
+                result = self.drive(plan, is_claim=True)
+            except KvError:
+                if not self.is_closing:
+                    raise
+            if self.is_closing:
+                raise Unavailable(CLOSED.detail)
+            return result
+        except BaseException:
+            if (undoing := give_up()) is not None:
+                self.in_background(undoing)
+            raise
+        finally:
+            with self._lock:
+                self._claimants.pop(ended, None)
+            ended.release()
+
+    def pause(self, seconds: float) -> None:
+        self._notice_fork()
+        self._closing.wait(seconds)
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Run `work` in a background thread. Closing the client releases `bell` and waits briefly for the
@@ -107,6 +148,8 @@ class Driver(BaseDriver):
         with self.lock:
             self._threads = [each for each in self._threads if each[0].is_alive()]
             self._threads.append((thread, bell))
+        if self.is_closing:
+            bell.release()
         return thread
 
     def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread:
@@ -121,9 +164,7 @@ class Driver(BaseDriver):
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
         """Run a plan that sends several calls in one request. The plan moves to a background thread once this
         thread has its own result (`is_served()`) or is interrupted. Returns all threads that were started."""
-        if self.pool.is_closed:
-            plan.close()
-            raise Unavailable("the client is closed")
+        self._notice_fork()
         return self._share(plan, is_served, None, None)
 
     def _share(
@@ -176,7 +217,12 @@ class Driver(BaseDriver):
             return begun
 
     def drive(
-        self, plan: Plan[T], interrupt: Latch | None = None, *, effect: Send | Sleep | None = None
+        self,
+        plan: Plan[T],
+        interrupt: Latch | None = None,
+        *,
+        effect: Send | Sleep | None = None,
+        is_claim: bool = False,
     ) -> T:
         """Run a plan and return its result.
 
@@ -184,10 +230,12 @@ class Driver(BaseDriver):
             interrupt: once this latch is released, the plan ends with Unavailable at its next effect.
             effect: the pending effect of a plan that has already started.
         """
-        if self.pool.is_closed:
+        self._notice_fork()
+        pool = self._claims_pool if is_claim else self._pool
+        if pool.is_closed and effect is None:  # a plan that has started must tell its callers the outcome
             plan.close()
-            raise Unavailable("the client is closed")
-        began_in, happened = self._process, None
+            raise Unavailable(CLOSED.detail)
+        began_in, happened, has_paused = self._process, None, False
         try:
             while True:
                 try:
@@ -197,17 +245,22 @@ class Driver(BaseDriver):
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                happened, effect = self.perform(effect, interrupt), None
+                if pool.is_closed:
+                    has_paused = check_pause(effect, has_paused)
+                happened, effect = self.perform(effect, interrupt, pool), None
                 forks.check_call(began_in)
         finally:
             with self._lock:
                 plan.close()
 
-    def perform(self, effect: Send | Sleep, interrupt: Latch | None = None) -> Event:
+    def perform(
+        self, effect: Send | Sleep, interrupt: Latch | None = None, pool: Pool | None = None
+    ) -> Event:
+        pool = pool or self.pool
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0
         if interrupt is not None:
             if interrupt.wait(pause_s):
                 raise Unavailable("interrupted")
         elif pause_s:
-            time.sleep(pause_s)
-        return event() if isinstance(effect, Sleep) else event(self.pool.exchange(effect))
+            (self._closed if pool is self._pool else self._closing).wait(pause_s)
+        return event() if isinstance(effect, Sleep) else event(pool.exchange(effect))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore import forks
-from kvstore.client.exchange import Failure, Fault, Open, Reply, Send
+from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
 from kvstore.forks import now_s
 
@@ -48,10 +48,17 @@ class Pool:
         _pools.add(self)
 
     def close(self) -> None:
+        """Close the idle connections and the streams, and wake the threads that wait for a response."""
         with self._lock:
             self.is_closed = True
+            sockets = list(self._sockets)
             idle, self._idle = self._idle, {}
             streams = list(self._streams)
+        for each in sockets:
+            with suppress(OSError):
+                # An SSLSocket's own `shutdown` first drops its encryption, while a thread may be sending.
+                plain: Any = each if self._tls is None else super(type(each), each)
+                plain.shutdown(socket.SHUT_RDWR)
         for stream in streams:
             stream.close()
         for connections in idle.values():
@@ -93,13 +100,16 @@ class Pool:
         """Send a request, and wait for the head of its response."""
         encoded = encode(effect.request, effect.address, self._token)
         if self.is_closed:
-            return Failure(Fault.NOT_SENT, "the client is closed")
+            return CLOSED
         connection = self._take(effect.address)
         if connection is None:
             try:
                 connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s))
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
+            if self.is_closed:
+                connection.close()
+                return CLOSED
         try:
             connection.ask(encoded, deadline)
             while not connection.answer.status:
@@ -144,7 +154,8 @@ class Pool:
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
                     made = self._tls.wrap(made, host.strip("[]"))
-                self._sockets[made] = made.getsockname()
+                with self._lock:
+                    self._sockets[made] = made.getsockname()
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)
                 made.close()
