@@ -154,7 +154,13 @@ LEVELS: Final = (
     ),
     Level(
         release="0.4.0",
-        messages=(peer.DiskNearlyFull, peer.ReclaimRequest, peer.ReclaimReply),
+        messages=(
+            peer.DiskNearlyFull,
+            peer.ReclaimRequest,
+            peer.ReclaimReply,
+            peer.ActivityRequest,
+            peer.ActivityReply,
+        ),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
         settings=("browser_hosts",),

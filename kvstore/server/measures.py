@@ -11,7 +11,9 @@ from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.wire.peer import Measures
 
 _NAMES: Final = frozenset((*checks.METRICS, *load.METRICS))
-_OBSERVING: Final = frozenset(("overview", "console", "console_file", "info", "livez", "readyz", "metrics"))
+_OBSERVING: Final = frozenset(
+    ("overview", "activity", "quotas", "console", "console_file", "info", "livez", "readyz", "metrics")
+)
 """Routes that only observe the node. They would be all that an idle cluster shows."""
 _WAITING: Final = frozenset(("lock", "campaign"))
 """Routes whose duration is the time in a queue, and says nothing about the node."""

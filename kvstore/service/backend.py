@@ -57,6 +57,7 @@ class Backend:
         self.runtime = runtime
         self.router = router
         self.view = view
+        self.activity = view.activity
         self.access = access
         self.watches = watches
         self.metrics = NodeMetrics(__version__, view.me)

@@ -25,7 +25,16 @@ from kvstore.service.backend import Backend
 from kvstore.service.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE
-from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
+from kvstore.service.key_ops import (
+    Get,
+    Operation,
+    Outcome,
+    check_get,
+    checked_write,
+    outcome_of,
+    uses_of,
+    value_bytes,
+)
 from kvstore.service.lease_grants import Attachment, attachments_of
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
@@ -73,6 +82,8 @@ class Batches:
             context.shard = None
         else:
             backend.check_routes(context, shards)
+        outcomes = run.result.outcomes
+        backend.activity.note_all(range(len(ops)), lambda at: () if outcomes[at] else uses_of(ops[at]))
         run.start()
 
     def try_puts_then(

@@ -82,6 +82,7 @@ class BulkPuts:
             backend.route(context, *by_shard)
         else:
             backend.check_routes(context, by_shard)
+        backend.activity.note_all(ops, lambda op: ((op[1], True),))
         self.outcomes: list[Outcome] = [None] * len(ops)
         self._answered: list[ShardId] = []
         self.replayed, self.clock_ms, self._waiting = True, 0, len(by_shard)

@@ -83,6 +83,11 @@ def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
     return named
 
 
+def uses_of(op: Operation) -> tuple[tuple[bytes, bool]]:
+    """For `Activity.note_all`."""
+    return ((op.key, type(op) is not Get),)
+
+
 def value_bytes(outcome: Outcome) -> int:
     """Return the size of the value in an outcome: the one that a get found, or the `prev` of a write."""
     if type(outcome) is Item:

@@ -51,6 +51,7 @@ class Keys:
         self._backend = backend
         self._guard = backend.guard
         self._router = backend.router
+        self._note = backend.activity.note
         self._key_bytes_max = backend.limits.key_bytes_max
         self._value_bytes_max = backend.limits.value_bytes_max
 
@@ -71,6 +72,7 @@ class Keys:
         if revision is not None:
             check_revision(revision, "the revision")
         self._backend.route(context, shard)
+        self._note(key, False)
         query = ("get", key, revision)
         self._router.read_then(
             shard, query, consistency, context.deadline, partial(_on_read, done), max_staleness_s, key
@@ -125,6 +127,7 @@ class Keys:
         checked = plain or checked_write(self._guard, context.caller, op, "the ")
         identity = context.identity
         self._backend.route(context, shard)
+        self._note(key, True)
         on_written = partial(_on_written, type(op), done)
         if plain:
             command = commands.encode(identity, (plain,))

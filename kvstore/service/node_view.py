@@ -51,6 +51,8 @@ class Survey(NamedTuple):
 class NodeView:
     def __init__(self, node: Node, transport: Transport) -> None:
         self.me = node.me
+        self.activity = node.activity.own
+        self.activity_of_all = node.activity.ask_all
         self._node = node
         self._host = node.host
         self._transport = transport

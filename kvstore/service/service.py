@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from kvstore.service.activity import Activities
 from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
 from kvstore.service.backup import Backups
@@ -44,6 +45,7 @@ class Service:
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)
         self.overviews = Overviews(backend)
+        self.activities = Activities(backend)
         self.monitoring = Monitoring(backend)
         self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}

@@ -17,7 +17,16 @@ from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
-from kvstore.service.key_ops import Get, Operation, Outcome, check_get, checked_write, outcome_of, value_bytes
+from kvstore.service.key_ops import (
+    Get,
+    Operation,
+    Outcome,
+    check_get,
+    checked_write,
+    outcome_of,
+    uses_of,
+    value_bytes,
+)
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store.kv.ops import Item
 from kvstore.store.results import Result
@@ -64,6 +73,8 @@ class Txns:
             except ShardSealed as sealed:
                 plan, is_doubtful = self._plan(context.caller, compares, then, otherwise), sealed.is_doubtful
         ops = then if done.succeeded else otherwise
+        self._backend.activity.note_all(compares, lambda compare: ((compare.key, False),))
+        self._backend.activity.note_all(ops, uses_of)
         outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
         held, byte_count = AnswerBytes(self._backend.answers), sum(map(value_bytes, outcomes))
         refusal = held.refusal(byte_count)

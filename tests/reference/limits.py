@@ -175,6 +175,20 @@ GROUPS = {
             "the others are counted together",
         ),
     ),
+    "Quotas, hot keys and slow requests": (
+        (
+            "hot keys, and slow requests, in `/v1/activity`",
+            "service.activity:ROWS_MAX",
+            "the rest is left out",
+        ),
+        ("a key in these lists", "node.telemetry.activity:KEY_BYTES_MAX", "it is cut"),
+        ("the age of a slow request", "node.telemetry.activity:SLOW_AGE_S_MAX", "it is forgotten"),
+        (
+            "commands of a MULTI, and keys of a Redis command, that count as hot keys",
+            "ports.redis.pipeline:SAMPLED_MAX",
+            "the rest is not counted",
+        ),
+    ),
     "Rate limits": (
         ("policies", "limits.policies_max", TOO_LARGE),
         ("a rate", "limiter.limit:RATE_MAX", INVALID),

@@ -26,6 +26,7 @@ from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
+from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
 from kvstore.placement import ShardMap
 from kvstore.raft.messages import NORMAL, Configuration, Entry
@@ -385,6 +386,12 @@ class StubCluster:
         self.measures: dict[NodeId, Measures] = {}
         self.recoveries: list[Recover] = []
         self.records: dict[NodeId, NodeRecord] = {}
+        self.activity = Activity(lambda: 0.0)
+
+    def activity_of_all(self) -> Promise[Any]:
+        replies: Promise[Any] = Promise()
+        replies.resolve({self.me: self.activity.report()})
+        return replies
 
     def on_split(self, shard_map: ShardMap) -> None:
         self.shard_map = shard_map

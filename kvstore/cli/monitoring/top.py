@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 import time
+from base64 import b64decode
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import click
 
@@ -15,13 +16,19 @@ from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.diagnosis.load import node_load
 from kvstore.diagnosis.samples import ClusterSample
-from kvstore.errors import KvError
+from kvstore.errors import KvError, NotFound
+
+if TYPE_CHECKING:
+    from kvstore.client.blocking.client import Client
 
 Row: TypeAlias = dict[str, Any]
 
 _HOME, _REST_CLEARED = "\x1b[H", "\x1b[J"
 _LINES_AROUND = 5
 """Screen lines needed besides the rows of nodes and shards."""
+_ACTIVITY_ROWS = 5
+"""Of each list, beside the nodes and shards."""
+_KEY_WIDTH = 60
 
 
 @click.command(cls=Command)
@@ -29,8 +36,11 @@ _LINES_AROUND = 5
     "--every", "every_s", type=DURATION, default="2s", show_default=True, help="Time between updates."
 )
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Stop after N updates.")
+@click.option(
+    "--keys", "only_keys", is_flag=True, help="Show only hot keys and slow requests. Needs no admin."
+)
 @pass_settings
-def top(settings: Settings, every_s: float, count: int | None) -> None:
+def top(settings: Settings, every_s: float, count: int | None, only_keys: bool) -> None:
     """Show all nodes and shards until interrupted. Shards without a leader come first, then the busiest.
     Rates cover the time since the previous update. On a terminal, only the shards that fit are shown.
 
@@ -38,25 +48,41 @@ def top(settings: Settings, every_s: float, count: int | None) -> None:
     Nodes: shards led, operations per second, p99 of requests and of log syncs,
     processor (100% is one core), memory, free disk.
     Shards: leader, term, log entries per second, keys, size, lag of the slowest replica in entries.
+    Hot keys: sampled reads and writes per second, over the last 10 to 20 seconds.
+    Slow requests: the newest that took 100 ms or more.
 
     \b
     Examples:
       kvctl top
+      kvctl top --keys
       kvctl top -n 1 -o json"""
     with settings.client() as client:
-        before = samples.take(client, settings)
+        before = None if only_keys else samples.take(client, settings)
         while count is None or count > 0:
             time.sleep(every_s)
             try:
-                now = samples.take(client, settings)
+                now = None if only_keys else samples.take(client, settings)
+                activity = client.fetch("GET", "/v1/activity") if only_keys else _activity(client)
             except KvError as error:
                 if count is not None:
                     raise
                 output.say(f"kvctl: {error.detail}")
                 continue
-            _show(settings, now, node_rows(before, now), shard_rows(before, now))
+            if before is None or now is None:
+                _show_keys(settings, activity)
+            else:
+                _show(settings, now, node_rows(before, now), shard_rows(before, now), activity)
             before = now
             count = None if count is None else count - 1
+
+
+def _activity(client: Client) -> Row:
+    """Empty for a node of a release before 0.4."""
+    try:
+        found: Row = client.fetch("GET", "/v1/activity")
+    except NotFound:
+        return {}
+    return found
 
 
 def node_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
@@ -103,19 +129,65 @@ def _by_shard(now: ClusterSample, name: str) -> dict[str, int]:
     return found
 
 
-def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list[Row]) -> None:
+def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list[Row], activity: Row) -> None:
     if settings.form() != "table":
-        settings.show({"health": now.cluster.get("health"), "nodes": nodes, "shards": shards})
+        settings.show({"health": now.cluster.get("health"), "nodes": nodes, "shards": shards, **activity})
         return
     is_screen = output.is_terminal()
+    lists = [rows[:_ACTIVITY_ROWS] for rows in activity_rows(activity) if rows]
     if is_screen:
         room = shutil.get_terminal_size().lines - len(nodes) - _LINES_AROUND
+        room -= sum(len(rows) + 2 for rows in lists)
         shards = shards[: max(1, room)]
         click.echo(_HOME + _REST_CLEARED, nl=False)
     click.echo(output.cell(f"{now.cluster.get('name')}: {now.cluster.get('health')}"))
     _table(nodes)
-    click.echo()
-    _table(shards)
+    for rows in (shards, *lists):
+        click.echo()
+        _table(rows)
+
+
+def _show_keys(settings: Settings, activity: Row) -> None:
+    if settings.form() != "table":
+        settings.show(activity)
+        return
+    hot, slow = activity_rows(activity)
+    if output.is_terminal():
+        room = max(2, shutil.get_terminal_size().lines - _LINES_AROUND)
+        slow = slow[: max(room // 2, room - len(hot))]
+        hot = hot[: room - len(slow)]
+        click.echo(_HOME + _REST_CLEARED, nl=False)
+    for rows, nothing in ((hot, "no hot keys\n"), (slow, "no slow requests\n")):
+        if rows:
+            _table(rows)
+        click.echo("" if rows else nothing)
+    if activity["missing"]:
+        output.warn(f"not reported by {output.cell(activity['missing'])}")
+
+
+def activity_rows(activity: Row) -> tuple[list[Row], list[Row]]:
+    """Returns the rows of the hot keys and of the slow requests."""
+    hot = [
+        {"hot_key": _key(each), "in": _space(each)}
+        | {name: each[name] for name in ("shard", "reads_per_s", "writes_per_s")}
+        for each in activity.get("hot_keys", ())
+    ]
+    slow = [
+        {"slow_request": f"{each['port']} {each['operation']}", "key": _key(each), "in": _space(each)}
+        | {name: each.get(name) for name in ("duration_ms", "status", "user", "node")}
+        | {"ago": f"{each['age_s']:.0f}s"}
+        for each in activity.get("slow_requests", ())
+    ]
+    return hot, slow
+
+
+def _key(row: Row) -> str | None:
+    key = b64decode(row["key_b64"]) if "key_b64" in row else row.get("key", "").encode()
+    return output.printable(key, _KEY_WIDTH) or None
+
+
+def _space(row: Row) -> str | None:
+    return f"redis {row['database']}" if "database" in row else row.get("space")
 
 
 def _table(rows: list[Row]) -> None:

@@ -78,6 +78,7 @@ class Call:
         "credentials",
         "is_open",
         "is_waiting_for_node",
+        "key",
         "method",
         "port",
         "request_bytes",
@@ -115,6 +116,8 @@ class Call:
         self.request_bytes = 0
         """Of a request that is not built yet. The channel sets it."""
         self.shard: ShardId | None = None
+        self.key = b""
+        """The key that the call is about, if it has only one. The handler sets it."""
         self.is_open = True
         self.is_waiting_for_node = False
         """The stream has paused because of other streams, so its channel may never wake it."""

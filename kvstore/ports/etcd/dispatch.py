@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.access.caller import UNRESTRICTED
+from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.header import Headers
@@ -20,6 +21,7 @@ from kvstore.ports.etcd.status import (
     UNIMPLEMENTED,
     Status,
 )
+from kvstore.reserved import ETCD_KEYS
 from kvstore.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.runtime.promises import then
 from kvstore.service.service import Service
@@ -88,7 +90,13 @@ class EtcdPort:
 
     def on_ended(self, call: Call, code: int) -> None:
         self._open_ended.pop(call, None)
-        self._durations.of(call.method.name, str(code)).observe(self.now() - call.started_s)
+        seconds = self.now() - call.started_s
+        self._durations.of(call.method.name, str(code)).observe(seconds)
+        if seconds >= SLOW_S and not call.method.is_open_ended and hasattr(call, "caller"):
+            key = ETCD_KEYS + call.key if call.key else None
+            self._backend.activity.note_slow(
+                "etcd", call.method.name, str(code), seconds, call.caller.name, key
+            )
 
     def sweep(self) -> None:
         """Enforce the timeouts of streams and waits, and resume the streams that have paused for the node's

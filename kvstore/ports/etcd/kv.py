@@ -41,7 +41,9 @@ async def range_(call: Call, request: Message) -> Message:
 
 @handlers.add("Put")
 async def put(call: Call, request: Message) -> Message:
-    ran = await call.service.etcd.keys.run(call, _put(request))
+    root = _put(request)
+    call.key = root.key
+    ran = await call.service.etcd.keys.run(call, root)
     return _fill_put(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
 
 
@@ -76,6 +78,7 @@ def _reading(call: Call) -> Reading:
 
 
 async def _run(call: Call, root: tree.Tree, reading: Reading, *, is_serializable: bool = False) -> Message:
+    call.key = b"" if isinstance(root, tree.Txn) else root.key
     ran = await call.service.etcd.keys.run(call, root, is_serializable=is_serializable, reading=reading)
     answer = await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:

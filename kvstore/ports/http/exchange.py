@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Coroutine, Iterator
+from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -14,6 +15,7 @@ from kvstore.access.tokens import claimed_user
 from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, drop_frames
 from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.node.meta.access import Credentials
+from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.runtime.promises import then
 from kvstore.service.answer_budget import SMALL_BYTES
@@ -34,6 +36,12 @@ REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
 _BEARER: Final = b'WWW-Authenticate: Bearer realm="kvstore"\r\n'
 _BASIC: Final = b'WWW-Authenticate: Basic realm="kvstore"\r\n'
 _NO_QUERY: Final = api.Query({})
+_PROMPT_ROUTES: Final = frozenset((
+    "get", "put", "delete", "incr", "scan", "range_delete", "batch", "txn", "lease_grant", "lease_keepalive",
+    "lease_revoke", "unlock", "lock_keepalive", "limit_check", "cached_get", "cached_put", "cached_delete",
+    "cached_batch", "evaluate", "evaluate_all",
+))  # fmt: skip
+"""The routes whose slow requests are listed. Others wait on purpose, or do an operator's long work."""
 
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
@@ -168,7 +176,21 @@ class Exchange:
         """Send a complete response, whose header lines must include `head()`."""
         request, port = self.request, self.port
         request.respond(response)
-        port.metrics.observe_request(self.route, request.method, response.status, port.now() - self.started_s)
+        seconds = port.now() - self.started_s
+        port.metrics.observe_request(self.route, request.method, response.status, seconds)
+        if seconds >= SLOW_S and self.route in _PROMPT_ROUTES and "wait" not in self.query:
+            self._note_slow(response.status, seconds)
+
+    def _note_slow(self, status: int, seconds: float) -> None:
+        """Keeps nothing of the target but a key, because other paths may hold tokens."""
+        key = None
+        with suppress(KvError):
+            path = api.split_target(self.request.target)[0]
+            if path.startswith("/v1/kv/"):
+                key = api.percent_decoded(path.removeprefix("/v1/kv/"), "the key")
+        self.service.backend.activity.note_slow(
+            "http", self.route, str(status), seconds, self.caller.name, key
+        )
 
     def respond_stream(self, head: bytes, first: bytes = b"") -> BodyStream:
         """Start an answer with status 200 and a streamed body. Call `count_stream` to put it in the

@@ -10,6 +10,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
 from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.service import cluster_state
+from kvstore.service.activity import ClusterActivity
 from kvstore.service.monitoring import Diagnostics, Health, Info
 from kvstore.wire import api
 from kvstore.wire.bodies import named_bytes
@@ -98,6 +99,12 @@ def explain(exchange: Exchange, encoded_key: str) -> None:
 def info(exchange: Exchange) -> None:
     """Show the version and the size limits."""
     exchange.reply(exchange.service.monitoring.info(exchange))
+
+
+@routes.add("GET", "/v1/activity", grant=ANY_USER, answers={200: ("", ClusterActivity)}, errors=())
+async def activity(exchange: Exchange) -> None:
+    """Show the cluster's hot keys and slow requests, of the keys that the caller may read."""
+    exchange.reply(await exchange.service.activities.current(exchange))
 
 
 @routes.add("GET", "/v1/debug", answers={200: ("", Diagnostics)}, errors=())

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.redis.replies import CommandError, encode
+from kvstore.redis.table import lookup
 from kvstore.runtime.promises import Promise
-from kvstore.service.redis.batch import STEPS_MAX, Batch, Multi, Step, distinct_commands
+from kvstore.service.redis.batch import STEPS_MAX, WINDOW, Batch, Multi, Step, distinct_commands
+from kvstore.store.redis.space import prefix_of
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.connection import Connection
 
 FULL_BYTES: Final = 1 << 20
 """A batch takes no further command once it has this size."""
+SAMPLED_MAX: Final = 8
+"""The commands of a MULTI, and the keys of a command, that count as hot keys."""
 SCRIPT_WORDS_MAX: Final = 32
 """A script's channels are unknown until it runs. So receivers are counted for this many of its arguments."""
 
@@ -92,8 +99,16 @@ class Pipeline:
         self._cancel = self._answer = None
         if receivers:
             port.subscriptions.on_counted(database)
+        activity, seconds = port.backend.activity, port.now() - context.started_s
+        activity.note_all(
+            range(len(replies)), lambda at: () if replies[at][:1] == b"-" else _uses_of(database, steps[at])
+        )
         if not self.is_blocked:
-            port.durations.observe(port.now() - context.started_s)
+            port.durations.observe(seconds)
+            if seconds >= SLOW_S and replies:
+                status = "ERR" if any(reply[:1] == b"-" for reply in replies) else "OK"
+                name, key = _summary_of(database, steps[: len(replies)])
+                activity.note_slow("redis", name, status, seconds, context.caller.name, key)
         return replies
 
     def end_wait(self) -> None:
@@ -143,6 +158,24 @@ class Pipeline:
                 guesses = [word for word in words[3 : 3 + SCRIPT_WORDS_MAX] if len(word) <= bytes_max]
                 yield from guesses
                 byte_count += sum(map(len, guesses))
+
+
+def _uses_of(database: int, step: Step) -> Iterator[tuple[bytes, bool]]:
+    """The first keys of a step in the form of `Activity`, and whether each is written."""
+    prefix = b"" if database == WINDOW else prefix_of(database)
+    for words in islice(_commands_of(step), SAMPLED_MAX):
+        with suppress(CommandError):
+            command = lookup(words)
+            yield from ((prefix + key, "write" in command.flags) for key in command.keys(words)[:SAMPLED_MAX])
+
+
+def _summary_of(database: int, steps: list[Step]) -> tuple[str, bytes | None]:
+    """The name of a batch, and its key if it is a single command with one key."""
+    first = steps[0]
+    if len(steps) > 1 or isinstance(first, Multi):
+        return "pipeline" if len(steps) > 1 else "exec", None
+    uses = list(_uses_of(database, first))
+    return lookup(first).name, uses[0][0] if len(uses) == 1 else None
 
 
 def _may_publish(step: Step) -> bool:

@@ -101,6 +101,8 @@ class Keys:
                 self._guard.check_key(request.key)
             if context.caller is not UNRESTRICTED:
                 self._authorize(context.caller, request)
+            if not isinstance(request, Txn):
+                self._backend.activity.note(PREFIX + request.key, not isinstance(request, Range))
         return kinds
 
     def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:

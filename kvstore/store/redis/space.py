@@ -22,6 +22,7 @@ DROPPED: Final = b"g"
 FLUSHING: Final = b"f"
 """While this record exists, the database's keys are being deleted and its commands wait."""
 
+_DATABASES: Final = {prefix: database for database, prefix in enumerate(PREFIXES)}
 _STRING: Final = 0
 _ID: Final = slice(1, 9)
 _KEY: Final = re.compile(b"(%b)%b" % (b"|".join(map(re.escape, PREFIXES)), KEYS))
@@ -30,6 +31,11 @@ _KEY: Final = re.compile(b"(%b)%b" % (b"|".join(map(re.escape, PREFIXES)), KEYS)
 def prefix_of(database: int) -> bytes:
     """Precedes each record of the database in the store. Pass it to the router as the key of a call."""
     return PREFIXES[database]
+
+
+def database_of(key: bytes) -> int | None:
+    """The database that a stored key belongs to, if any."""
+    return _DATABASES.get(key[: key.find(b"/", len(REDIS)) + 1])
 
 
 def is_named_key(key: bytes) -> bool:

@@ -232,7 +232,9 @@ def leases_with_large_keys(http):
     http("lease_keepalive_many", body={"leases": ["large"] * LIMITS.batch_ops_max})
 
 
-REPORTS = "cluster nodes shards routes overview info debug livez readyz metrics index console openapi"
+REPORTS = (
+    "cluster nodes shards routes overview activity info debug livez readyz metrics index console openapi"
+)
 
 
 @CASES.add(*REPORTS.split(), "shard", "console_file", "upgrade", "transfer")

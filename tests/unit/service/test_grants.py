@@ -185,6 +185,7 @@ CASES: dict[str, Case] = {
     "admin.transfer": Case("admin", lambda s, c: s.admin.transfer(c, SHARD, N2)),
     "admin.move": Case("admin", lambda s, c: s.admin.move(c, SHARD, N2, NodeId("n4"))),
     "admin.rebuild": Case("admin", lambda s, c: s.admin.rebuild(c, SHARD, N2)),
+    "activities.current": Case(ANY_USER, lambda s, c: s.activities.current(c)),
     "overviews.current": Case("admin", lambda s, c: s.overviews.current(c)),
     "monitoring.liveness": Case("admin", lambda s, c: s.monitoring.liveness(c, is_verbose=True)),
     "monitoring.readiness": Case("admin", lambda s, c: s.monitoring.readiness(c, is_verbose=True)),

@@ -55,3 +55,11 @@ def test_top_prints_as_often_as_requested(run: Run, cluster: LiveCluster) -> Non
     table = run("top", "-n", "1", "--every", "1ms").stdout
     assert "\x1b" not in table
     assert table.splitlines()[1].split()[:3] == ["NODE", "UP", "LEADS"]
+
+
+def test_hot_keys_are_shown_as_text(run: Run, cluster: LiveCluster) -> None:
+    cluster.exchange("n1", "PUT", "/v1/kv/a%1B%5B2J%0A%FF", {}, b"v")
+    for more in ((), ("--keys",)):
+        table = run("top", "-n", "1", "--every", "1ms", *more).stdout
+        assert r"a\x1b[2J\n\xff" in table
+        assert "\x1b" not in table

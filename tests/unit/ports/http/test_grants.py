@@ -129,6 +129,7 @@ ROWS: dict[str, Row] = {
     "lease_revoke": plain("/v1/leases/x", ANY_USER),
     "lease_keepalive": plain("/v1/leases/x/keepalive", ANY_USER),
     "routes": plain("/v1/routes", ANY_USER),
+    "activity": plain("/v1/activity", ANY_USER),
     "info": plain("/v1/info", ANY_USER),
     "index": plain("/", ANY_USER),
     "openapi": plain("/v1/openapi.json", ANY_USER),

@@ -1,0 +1,165 @@
+"""Samples the keys that this node's clients use, keeps their slow requests, and asks the peers for theirs.
+
+Keys are in their stored form. A Redis key is its name behind the prefix of its database. No value is kept.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from heapq import nlargest
+from typing import Final, TypeVar
+
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.status import ASK_S
+from kvstore.reserved import GATEWAY
+from kvstore.runtime.promises import Promise
+from kvstore.runtime.protocols import Lane
+from kvstore.types import NodeId
+from kvstore.wire.peer import ActivityReply, ActivityRequest, HotKey, SlowRequest
+
+WINDOW_S: Final = 10.0
+"""Rates cover the current window and the one before it."""
+THINNING: Final = 64
+"""After each so many samples of a window, the mean gap between samples grows by one. So a quiet node counts
+every use, and the work of a busy one grows only with the square root of its load."""
+KEYS_MAX: Final = 512
+"""Of one window. Beyond it, the colder half is forgotten."""
+KEY_BYTES_MAX: Final = 256
+SLOW_S: Final = 0.1
+SLOW_REQUESTS_MAX: Final = 128
+SLOW_AGE_S_MAX: Final = 900.0
+
+T = TypeVar("T")
+Counts = dict[bytes, list[int]]
+"""The estimated reads and writes of each key."""
+
+
+class Activity:
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._dice = 0
+        self._left = 1
+        """The uses until the next sample."""
+        self._weight = 1
+        """The uses for which the next sample stands."""
+        self._sample_count = 0
+        self._counts: Counts = {}
+        self._earlier: Counts = {}
+        self._began_s = self._earlier_began_s = now()
+        self._slow: deque[tuple[float, SlowRequest]] = deque(maxlen=SLOW_REQUESTS_MAX)
+
+    def note(self, key: bytes, is_write: bool) -> None:
+        self._left -= 1
+        if not self._left:
+            self._sample(((key, is_write),))
+
+    def note_all(self, items: Sequence[T], uses_of: Callable[[T], Iterable[tuple[bytes, bool]]]) -> None:
+        """Looks only at the sampled items. `uses_of` gives an item's keys, and whether each is written."""
+        passed = 0
+        while passed + self._left <= len(items):
+            passed += self._left
+            self._sample(uses_of(items[passed - 1]))
+        self._left -= len(items) - passed
+
+    def note_slow(
+        self, port: str, operation: str, status: str, seconds: float, user: str, key: bytes | None
+    ) -> None:
+        """Call this for a request that has taken at least `SLOW_S`, and was not meant to wait."""
+        request = SlowRequest(port, operation, status, round(seconds * 1000), user, key and _shown(key))
+        self._slow.append((self._now(), request))
+
+    def report(self, number: int = 0) -> ActivityReply:
+        now = self._turn()
+        sums = {key: list(counts) for key, counts in self._earlier.items()}
+        for key, (reads, writes) in self._counts.items():
+            counts = sums.setdefault(key, [0, 0])
+            counts[0] += reads
+            counts[1] += writes
+        covered_s = max(1.0, now - self._earlier_began_s)
+        hot = tuple(
+            HotKey(key, reads / covered_s, writes / covered_s) for key, (reads, writes) in _hottest(sums)
+        )
+        slow = tuple((now - at_s, each) for at_s, each in self._slow if now - at_s < SLOW_AGE_S_MAX)
+        return ActivityReply(number, hot, slow)
+
+    def _sample(self, uses: Iterable[tuple[bytes, bool]]) -> None:
+        weight = self._weight
+        self._turn()
+        for key, is_write in uses:
+            if len(self._counts) >= KEYS_MAX:
+                self._counts = dict(_hottest(self._counts))
+            self._counts.setdefault(_shown(key), [0, 0])[is_write] += weight
+        self._sample_count += 1
+        self._weight = 1 + self._sample_count // THINNING
+        # A fixed gap could always hit the same key of a repeating pattern. Hence a congruential generator.
+        self._dice = (self._dice * 1664525 + 1013904223) % (1 << 32)
+        self._left = 1 + (self._dice * (2 * self._weight - 1) >> 32)
+
+    def _turn(self) -> float:
+        """Begins a new window if it is time, and returns the time."""
+        now = self._now()
+        passed_count = int((now - self._began_s) / WINDOW_S)
+        if passed_count > 0:
+            self._earlier = self._counts if passed_count == 1 else {}
+            self._began_s += passed_count * WINDOW_S
+            self._earlier_began_s = self._began_s - WINDOW_S
+            self._counts, self._sample_count = {}, 0
+        return now
+
+
+def _hottest(counts: Counts) -> list[tuple[bytes, list[int]]]:
+    return nlargest(KEYS_MAX // 2, counts.items(), key=lambda item: sum(item[1]))
+
+
+def _shown(key: bytes) -> bytes:
+    """The names of the gateway's keys are derived from its clients' tokens, so only their folder is kept."""
+    if key.startswith(GATEWAY):
+        return key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY), KEY_BYTES_MAX) + 1)]
+    return key[:KEY_BYTES_MAX]
+
+
+class ActivityExchange:
+    def __init__(self, host: Host, is_connected: Callable[[NodeId], bool]) -> None:
+        self.own = Activity(host.runtime.now)
+        self._host = host
+        self._is_connected = is_connected
+        self._asked: dict[int, Callable[[NodeId, ActivityReply], None]] = {}
+        self._next_id = 0
+        host.register({ActivityRequest: self._on_request, ActivityReply: self._on_reply})
+
+    def ask_all(self) -> Promise[dict[NodeId, ActivityReply | None]]:
+        """A node that does not answer in time has None. So have all peers below feature level 3."""
+        host = self._host
+        number = self._next_id = self._next_id + 1
+        replies: dict[NodeId, ActivityReply | None] = {
+            **dict.fromkeys(host.peers),
+            host.me: self.own.report(),
+        }
+        wanted = (
+            set() if ActivityRequest in host.features.messages else {*filter(self._is_connected, host.peers)}
+        )
+        promise: Promise[dict[NodeId, ActivityReply | None]] = Promise()
+
+        def finish() -> None:
+            if self._asked.pop(number, None) is not None:
+                promise.resolve(replies)
+
+        def arrived(node: NodeId, reply: ActivityReply) -> None:
+            replies[node] = reply
+            wanted.discard(node)
+            if not wanted:
+                finish()
+
+        self._asked[number] = arrived
+        host.runtime.call_later(ASK_S if wanted else 0, finish)
+        for node in sorted(wanted):
+            host.post(node, Lane.CONTROL, ActivityRequest(number))
+        return promise
+
+    def _on_request(self, node: NodeId, request: ActivityRequest) -> None:
+        self._host.post(node, Lane.APPEND, self.own.report(request.id))
+
+    def _on_reply(self, node: NodeId, reply: ActivityReply) -> None:
+        if reply.id in self._asked:
+            self._asked[reply.id](node, reply)
