@@ -6,6 +6,7 @@ lease once a request about it gets no answer.
 | kind | of | argument | result |
 |---|---|---|---|
 | keep | key | `{"ttl_s"}` or `{"lease"}` | `{}`; None: there is no such lease |
+| touch | key | `{"ttl_s"}` | `{}`; None: no such key |
 | look | key | `{"is_final"?}` | `{"is_there"}` |
 | grant | lease | `{"ttl_s"}` | `{}`; None: a lease with this id exists |
 | renew | lease | | `{"left_s"}`; None: there is no such lease |
@@ -24,7 +25,7 @@ from dataclasses import dataclass, field
 
 from chaos.history import Operation
 
-KINDS = frozenset({"keep", "look", "grant", "renew", "revoke"})
+KINDS = frozenset({"keep", "touch", "look", "grant", "renew", "revoke"})
 DRIFT = 0.05
 """Fraction by which the store's clocks may run faster than the clients'."""
 
@@ -84,7 +85,7 @@ class _ClientChecker:
             life = self._leases.pop(operation.key, None)
             for key in life.keys if life is not None and operation.kind == "revoke" else ():
                 self._keys.pop(key, None)
-        elif operation.kind == "keep":
+        elif operation.kind in ("keep", "touch"):
             self._keys.pop(operation.key, None)
 
     def _say(self, operation: Operation, what: str) -> None:
@@ -149,9 +150,19 @@ class _ClientChecker:
             life.keys.add(operation.key)
             self._keys[operation.key] = TrackedKey(life)
 
+    def _touch(self, operation: Operation) -> None:
+        self._found(operation, is_there=operation.result is not None)
+        kept = self._keys.pop(operation.key, None) if operation.result is not None else None
+        # A key that has both a lease and a TTL is not tracked.
+        if kept is not None and operation.key not in kept.life.keys:
+            self._keep(operation)
+
     def _look(self, operation: Operation) -> None:
+        self._found(operation, is_there=operation.result["is_there"])
+
+    def _found(self, operation: Operation, *, is_there: bool) -> None:
         kept = self._keys.get(operation.key)
-        if operation.result["is_there"]:
+        if is_there:
             if operation.argument and operation.argument.get("is_final"):
                 self._say(operation, "still there long after its time")
             if kept is not None and kept.is_gone:

@@ -1,11 +1,13 @@
 """Checks locks: fences grow, holders never overlap, no lock is lost early, and a lost lock is reported.
 
+A semaphore is a lock whose acquires have the argument `permits`. At most that many holders may overlap.
+
 | kind | argument | result |
 |---|---|---|
 | acquire | `{"ttl_s"}`, `"is_final"`: no other client competes | `{"token", "fence"}`; None: lost again |
 | keepalive | `{"token"}` | `{"is_held"}` |
 | release | `{"token"}` | `{"is_released"}` |
-| holder | | `{"fence"}`, None: the lock is free |
+| holder | | `{"fence"}`, of a semaphore also all `"fences"`; None: the lock is free |
 
 The holder is known only part of the time. A client certainly holds the lock from the return of its acquire
 until it sends a release, or until the TTL has passed since it *sent* its last successful request. The store
@@ -17,6 +19,7 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from chaos.history import Operation
 
@@ -66,10 +69,21 @@ def _faults(operations: Sequence[Operation]) -> list[str]:
     for operation in sorted(operations, key=lambda each: each.invoked):
         if operation.kind in ("keepalive", "release"):
             faults += _follow(operation, holds, ttl_of)
-    faults += _order(list(holds.values()))
-    faults += _renewals(operations, holds)
+    permits = max(
+        (each.argument.get("permits", 1) for each in operations if each.kind == "acquire"), default=1
+    )
+    faults += _order(list(holds.values()), permits)
+    faults += _renewals(operations, holds) if permits == 1 else []
     faults += _looks(operations, list(holds.values()))
     return faults
+
+
+def holders_seen(answer: dict[str, Any]) -> dict[str, Any]:
+    """The result of a `holder` operation, from the body of the answer."""
+    seen = {"fence": answer["fence"]}
+    if "holders" in answer:
+        seen["fences"] = [each["fence"] for each in answer["holders"]]
+    return seen
 
 
 def _end(operation: Operation) -> float:
@@ -96,20 +110,19 @@ def _follow(operation: Operation, holds: dict[str, Hold], ttl_of: dict[str, floa
     return []
 
 
-def _order(holds: list[Hold]) -> list[str]:
+def _order(holds: list[Hold], permits: int) -> list[str]:
     faults = []
     holds.sort(key=lambda hold: hold.fence)
-    last: Hold | None = None
-    for hold in holds:
-        if last is not None and hold.fence == last.fence:
+    longest: list[Hold] = []  # Of the earlier holds, those that end last. The first of them ends first.
+    for number, hold in enumerate(holds):
+        if number and hold.fence == holds[number - 1].fence:
             faults.append(f"two holders with fence {hold.fence}")
-        elif last is not None and hold.acquired < last.until:
+        elif len(longest) == permits and hold.acquired < longest[0].until:
             faults.append(
-                f"fence {hold.fence} was granted by {hold.acquired:.3f}, fence {last.fence} lasts until "
-                f"{last.until:.3f}"
+                f"fence {hold.fence} was granted by {hold.acquired:.3f}, fence {longest[0].fence} lasts "
+                f"until {longest[0].until:.3f}" + (f" and {permits - 1} more hold" if permits > 1 else "")
             )
-        if last is None or hold.until > last.until:
-            last = hold
+        longest = sorted([*longest, hold], key=lambda each: each.until)[-permits:]
     highest = 0
     in_order = sorted(holds, key=lambda hold: hold.acquired)
     place = 0
@@ -141,7 +154,7 @@ def _renewals(operations: Sequence[Operation], holds: dict[str, Hold]) -> list[s
 
 
 def _looks(operations: Sequence[Operation], holds: list[Hold]) -> list[str]:
-    """Check that each `holder` operation returns the fence of the certain holder, if there is one."""
+    """Check that each `holder` operation returns the fences of the certain holders."""
     in_order = sorted(holds, key=lambda hold: hold.acquired)
     times = [hold.acquired for hold in in_order]
     faults = []
@@ -149,8 +162,9 @@ def _looks(operations: Sequence[Operation], holds: list[Hold]) -> list[str]:
         if operation.kind != "holder" or operation.outcome != "ok":
             continue
         seen = 0 if operation.result is None else operation.result["fence"]
+        all_seen = (operation.result or {}).get("fences", [seen])
         before = bisect.bisect_left(times, operation.invoked)
         for hold in in_order[max(0, before - 8) : before]:
-            if _end(operation) < hold.until and seen != hold.fence:
+            if _end(operation) < hold.until and hold.fence not in all_seen:
                 faults.append(f"at {_end(operation):.3f} fence {seen} was seen, {hold.fence} holds")
     return faults

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from chaos.callers import Caller
-from chaos.checkers.locks import check_locks
+from chaos.checkers.locks import check_locks, holders_seen
 from chaos.exchange import Reply
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, Workload
@@ -22,15 +22,16 @@ class Lock(Workload):
     """A few contended locks. Fences grow, holders never overlap, and no lock is lost early."""
 
     name = "lock"
+    permits = 1
 
     def __init__(self) -> None:
         super().__init__()
-        self._names = [f"lock-{number}" for number in range(NAMES)]
+        self._names = [f"{self.name}-{number}" for number in range(NAMES // self.permits)]
 
     async def step(self, caller: Caller) -> None:
         name, draw = caller.rng.choice(self._names), caller.rng.random()
         wait_s = caller.rng.choice((0.0, 0.0, 0.3, 1.5))
-        taken = await acquire(caller, name, wait_s)
+        taken = await acquire(caller, name, wait_s, self.permits)
         if taken.outcome != "ok" or taken.result is None:
             return
         token = taken.result["token"]
@@ -46,17 +47,20 @@ class Lock(Workload):
         await look(caller, caller.rng.choice(self._names))
 
     def final_reads(self) -> list[FinalRead]:
-        return [_taker(name) for name in self._names]
+        return [_taker(name, self.permits) for name in self._names]
 
     def check(self, history: Sequence[Operation]) -> list[str]:
         return check_locks(history)
 
 
-async def acquire(caller: Caller, name: str, wait_s: float, *, is_final: bool = False) -> Operation:
-    argument: dict[str, Any] = {"ttl_s": TTL_S, "wait_s": wait_s}
+async def acquire(
+    caller: Caller, name: str, wait_s: float, permits: int = 1, *, is_final: bool = False
+) -> Operation:
+    shared = {"permits": permits} if permits > 1 else {}
+    argument: dict[str, Any] = {"ttl_s": TTL_S, "wait_s": wait_s, **shared}
     if is_final:
         argument["is_final"] = True
-    body = json.dumps({"ttl": TTL_S, "wait": wait_s}).encode()
+    body = json.dumps({"ttl": TTL_S, "wait": wait_s, **shared}).encode()
     return await caller.call(
         "acquire",
         name,
@@ -104,19 +108,19 @@ def _grant(reply: Reply) -> dict[str, Any] | None:
 
 
 def _seen(reply: Reply) -> dict[str, Any] | None:
-    return {"fence": json.loads(reply.body)["fence"]} if reply.status == 200 else None
+    return holders_seen(json.loads(reply.body)) if reply.status == 200 else None
 
 
 def _path(name: str) -> str:
     return f"/v1/locks/{quote(name, safe='')}"
 
 
-def _taker(name: str) -> FinalRead:
+def _taker(name: str, permits: int) -> FinalRead:
     """A final read that acquires the lock, to show that an abandoned lock expires."""
 
     async def take(caller: Caller) -> None:
         for turn in range(FINAL_TRIES):
-            taken = await acquire(caller, name, 1.5, is_final=turn == FINAL_TRIES - 1)
+            taken = await acquire(caller, name, 1.5, permits, is_final=turn == FINAL_TRIES - 1)
             if taken.outcome == "ok":
                 return
 

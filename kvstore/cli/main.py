@@ -14,6 +14,7 @@ _COMMANDS = {
     "del": ("kvstore.cli.keys.kv:delete", "Delete a key, or all keys with a prefix."),
     "ls": ("kvstore.cli.keys.kv:ls", "List keys in order."),
     "incr": ("kvstore.cli.keys.kv:incr", "Add to a counter and print it."),
+    "touch": ("kvstore.cli.keys.kv:touch", "Change or remove a key's time to live."),
     "txn": ("kvstore.cli.keys.txn:txn", "Run a transaction."),
     "watch": ("kvstore.cli.keys.watch:watch", "Follow changes to keys."),
     "lease": ("kvstore.cli.keys.lease:lease", "Grant, renew, revoke and list leases."),

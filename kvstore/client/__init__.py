@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.txn import Transaction
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
-    from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult
+    from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
 
 __all__ = [
@@ -113,6 +113,7 @@ __all__ = [
     "ReadTimeout",
     "Resynced",
     "TooLarge",
+    "TouchResult",
     "Transaction",
     "TxnConflict",
     "Unavailable",
@@ -133,7 +134,7 @@ _LAZY = {
     "blocking.txn": ("Transaction",),
     "blocking.watch": ("Watch",),
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
-    "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult"),
+    "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "when"),
 }
 """The names that are imported on first use, by module. Inside the `aio` modules the classes have no `Async`

@@ -19,6 +19,7 @@ from kvstore.errors import InvalidArgument, ReadTimeout
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.results import TouchResult
 
 T = TypeVar("T")
 
@@ -155,6 +156,29 @@ def wait_for(key: str | bytes, revision: int, wait_s: float) -> ApiCall[Item | N
         absent=codec.KEY_ABSENT,
         wait_s=wait_s,
         waiting=waiting,
+    )
+
+
+def touch(key: str | bytes, ttl: Duration | None) -> ApiCall[TouchResult]:
+    from kvstore.client.results import TouchResult
+
+    def decode(reply: Reply) -> TouchResult:
+        revision = None if reply.status == 404 else codec.integer(codec.document(reply), "revision")
+        return TouchResult(
+            revision is not None, revision, reply.headers.get("idempotency-replayed") == "true"
+        )
+
+    encoded = codec.key_bytes(key)
+    body = {"ttl": None if ttl is None else codec.milliseconds(arguments.seconds(ttl, "ttl"))}
+    return ApiCall(
+        Kind.WRITE,
+        "POST",
+        f"/v1/keys/{codec.path_segment(encoded)}/touch",
+        decode,
+        json.dumps(body).encode(),
+        (JSON_BODY,),
+        key=encoded,
+        absent=codec.KEY_ABSENT,
     )
 
 

@@ -93,7 +93,8 @@ class Operation(Generic[T]):
             return ApiCall(Kind.READ, "GET", target, self.decode, key=self.key, absent=codec.KEY_ABSENT)
         if self.name == "incr":
             method, target = "POST", codec.query(path, op="incr")
-            body = json.dumps({name: fields.get(name) for name in ("by", "min", "max")}).encode()
+            names = ("by", "min", "max", "ttl")
+            body = json.dumps({name: fields[name] for name in names if name in fields}).encode()
         else:
             method, body, prev = self.name.upper(), fields.get("value", b""), 1 if "prev" in fields else None
             target = codec.query(path, ttl=fields.get("ttl"), lease=fields.get("lease"), prev=prev)
@@ -200,16 +201,23 @@ def delete(
 
 
 def incr(
-    key: str | bytes, by: int = 1, *, min: int | None = None, max: int | None = None
+    key: str | bytes,
+    by: int = 1,
+    *,
+    min: int | None = None,
+    max: int | None = None,
+    ttl: Duration | None = None,
 ) -> Operation[IncrResult]:
     """Return an operation like `Client.incr`, which is not sent yet."""
-    fields = {
+    fields: dict[str, Any] = {
         name: arguments.integer(number, name, INT64_MIN, INT64_MAX)
         for name, number in (("by", by), ("min", min), ("max", max))
         if number is not None or name == "by"
     }
     if min is not None and max is not None and min > max:
         raise InvalidArgument("min is above max")
+    if ttl is not None:
+        fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     return Operation("incr", key, fields)
 
 

@@ -76,3 +76,18 @@ class IncrResult:
     """The shard revision of this write."""
     replayed: bool = False
     """True if an earlier attempt of this call had already been applied."""
+
+
+@dataclass(frozen=True, slots=True)
+class TouchResult:
+    """The result of `touch`. It is true in an `if` when the key existed."""
+
+    touched: bool
+    """False if the key does not exist."""
+    revision: int | None
+    """The key's new revision; None if it does not exist."""
+    replayed: bool = False
+    """True if an earlier attempt of this call had already been applied."""
+
+    def __bool__(self) -> bool:
+        return self.touched

@@ -209,10 +209,12 @@ class OptimisticTxn:
         value: str | bytes,
         *,
         ttl: Duration | None = None,
+        lease: str | None = None,
         content_type: str | None = None,
     ) -> None:
-        """Write the key when the transaction commits."""
-        self._write(op.put(key, value, ttl=ttl, content_type=content_type))
+        """Write the key when the transaction commits. If `lease` has ended by then, the commit raises
+        LeaseNotFound and writes nothing."""
+        self._write(op.put(key, value, ttl=ttl, lease=lease, content_type=content_type))
 
     def delete(self, key: str | bytes) -> None:
         """Delete the key when the transaction commits."""

@@ -10,7 +10,7 @@ from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
-from kvstore.store.kv.ops import Delete, Incr, Item, Put
+from kvstore.store.kv.ops import Delete, ExpiringIncr, Incr, Item, Put, Touch
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp
 from kvstore.store.results import Result, RevisionResult, error_of, foreign_result
 
@@ -47,10 +47,14 @@ def checked_write(guard: Guard, caller: Caller, op: KeyOp, where: str) -> comman
         guard.check_writable(key, f"{where}key")
     if caller is not UNRESTRICTED:
         reveals = options and ("if_revision" in options or any(map(options.get, _REVEALING)))
-        caller.write(key, reads=bool(reveals) or not isinstance(op, Put | Delete))
+        caller.write(key, reads=bool(reveals) or not isinstance(op, Put | Delete | Touch))
     guard.check_bytes(f"{where}value", "value_bytes_max", len(getattr(op, "value", b"")))
     if isinstance(op, Incr):
-        _check_incr(op, where)
+        _check_incr(guard, op, where)
+    elif isinstance(op, Touch):
+        guard.check_level(Touch.SPEC.level, "touch")
+        if op.ttl_ms is not None:
+            guard.check_ttl(op.ttl_ms, f"{where}ttl")
     elif options:
         guard.check_options(options, where)
     elif isinstance(op, Put | Delete):
@@ -59,7 +63,10 @@ def checked_write(guard: Guard, caller: Caller, op: KeyOp, where: str) -> comman
     return op
 
 
-def _check_incr(op: Incr, where: str) -> None:
+def _check_incr(guard: Guard, op: Incr, where: str) -> None:
+    if isinstance(op, ExpiringIncr):
+        guard.check_level(ExpiringIncr.SPEC.level, "an incr with a ttl")
+        guard.check_ttl(op.ttl_ms, f"{where}ttl")
     for name, number in (("by", op.by), ("min", op.low), ("max", op.high)):
         if number is not None and not INT64_MIN <= number <= INT64_MAX:
             raise InvalidArgument(f"{where}{name} must be a 64-bit integer")

@@ -1,4 +1,5 @@
-"""Locks and elections. A request enters a queue (`store/locks/queue.py`) and waits here for its turn.
+"""Locks and elections. A request enters a queue (`store/locks/queue.py`) and waits here for its turn. A
+semaphore is a lock with several permits.
 
 A queue entry is identified by its *claim*, an unguessable token. The *fence* is a fencing token: a number
 that grows with each holder.
@@ -13,7 +14,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvstore.errors import KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
+from msgspec.structs import asdict
+
+from kvstore.errors import InvalidArgument, KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ELECTIONS, LOCKS
 from kvstore.runtime.promises import Promise
@@ -44,6 +47,8 @@ class Terms(NamedTuple):
     wait_ms: int | None
     """The longest wait for the lock. None waits as long as the request's timeout allows."""
     value: bytes
+    permits: int = 1
+    """How many claims may hold the lock at once."""
 
 
 class Holding(NamedTuple):
@@ -56,6 +61,12 @@ class CurrentHolder(NamedTuple):
     value: bytes
     fence: int
     left_ms: int
+
+
+class QueueState(NamedTuple):
+    holders: list[CurrentHolder]
+    """The oldest first."""
+    permits: int
     waiting_count: int
     clock_ms: int
     staleness_s: float | None
@@ -98,6 +109,10 @@ class Queue:
         check_duration(terms.ttl_ms, "$.ttl", ops.TTL_MS_MIN, ops.TTL_MS_MAX)
         if len(terms.value) > ops.VALUE_BYTES_MAX:
             raise api.too_large("$.value", "lock_value_bytes_max", ops.VALUE_BYTES_MAX, len(terms.value))
+        if not 1 <= terms.permits <= ops.PERMITS_MAX:
+            raise InvalidArgument(f"$.permits must be from 1 to {ops.PERMITS_MAX}, got {terms.permits}")
+        if terms.permits > 1:
+            self.backend.guard.check_level(ops.EnterSemaphore.SPEC.level, "a semaphore")
         if (identity := self.context.identity) is None:
             claim = self.backend.fresh_bytes(ops.CLAIM_BYTES_MIN)
         else:
@@ -122,19 +137,20 @@ class Queue:
 
     async def holder(
         self, consistency: str = "linearizable", max_staleness_s: float | None = None
-    ) -> CurrentHolder:
-        """Return the current holder. Raises: KeyNotFound, if the lock is free."""
+    ) -> QueueState:
+        """Return the current holders. Raises: KeyNotFound, if the lock is free."""
         self.backend.route(self.context, self.shard)
         answer = await self.backend.router.read(
             self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s, self.key
         )
         if answer.value is None:
             raise KeyNotFound("there is no holder")
-        holder = HolderAnswer(*answer.value)
-        left_ms = max(0, holder.due_ms - answer.clock_ms)
-        return CurrentHolder(
-            holder.value, holder.fence, left_ms, holder.waiting_count, answer.clock_ms, answer.staleness_s
-        )
+        found = HolderAnswer(*answer.value)
+        holders = [
+            CurrentHolder(value, fence, max(0, due_ms - answer.clock_ms))
+            for value, fence, due_ms in ((found.value, found.fence, found.due_ms), *(found.others or ()))
+        ]
+        return QueueState(holders, found.permits, found.waiting_count, answer.clock_ms, answer.staleness_s)
 
     def _write_as_holder(self, op: ops.Renew | ops.Leave) -> Promise[Answer]:
         if len(op.claim) != ops.CLAIM_BYTES_MIN:
@@ -183,6 +199,8 @@ class Taking:
                 self._withdraw()
             raise
         if not result.holds:
+            if (permits := self._terms.permits) > 1:
+                raise Locked(f"all {permits} permits are taken", permits=permits)
             raise Locked(f"held with fence {result.fence}", fence=result.fence)
         if self._is_abandoned:
             self._withdraw()
@@ -272,6 +290,8 @@ class Taking:
             not_after_ms=self._not_after_ms,
             value=self._terms.value,
         )
+        if self._terms.permits > 1:
+            op = ops.EnterSemaphore(**asdict(op), permits=self._terms.permits)
         return self._queue.write(op, self._deadline)
 
     def _send_leave(self, deadline: float, *, keeps_lock: bool) -> Promise[Answer]:

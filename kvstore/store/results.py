@@ -69,6 +69,8 @@ WRITTEN_TWICE: Final = 24
 """A request would change one key twice at one revision."""
 TOO_MUCH: Final = 25
 """Followed by the things of which a request has too many, and their limit."""
+OTHER_PERMITS: Final = 62
+"""Followed by the number of permits that the lock's queue has, and the number that the op names."""
 
 Result = list[Any]
 
@@ -152,6 +154,11 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
     SEALED: lambda: ShardSealed("the shard has split"),
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
+    OTHER_PERMITS: lambda permits, asked: InvalidArgument(
+        f"this name is in use with permits={permits}, and the request has permits={asked}: all callers must "
+        "give the same number, which is 1 for a lock",
+        permits=permits,
+    ),
     KEY_NOT_FOUND: lambda: KeyNotFound("key not found"),
     COMPACTED: lambda floor: Compacted(f"the history below revision {floor} is compacted", compacted=floor),
     IN_FUTURE: lambda newest: RevisionInFuture(f"the newest revision is {newest}", revision=newest),

@@ -67,6 +67,7 @@ class BatchIncr(_KeyOp, tag="incr"):
     by: int = 1
     min: int | None = None
     max: int | None = None
+    ttl: Duration = None
 
 
 BatchOp = BatchPut | BatchGet | BatchDelete | BatchIncr
@@ -101,11 +102,19 @@ class Requests(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Increment(msgspec.Struct, forbid_unknown_fields=True):
-    """`by` is added; the result must stay within [`min`, `max`] where those are given."""
+    """`by` is added; the result must stay within [`min`, `max`] where those are given. `ttl` is the time to
+    live of a key that the request creates."""
 
     by: int = 1
     min: int | None = None
     max: int | None = None
+    ttl: Duration = None
+
+
+class NewTtl(msgspec.Struct, forbid_unknown_fields=True):
+    """The key expires `ttl` from now. With null it no longer expires."""
+
+    ttl: Duration
 
 
 def is_msgpack(headers: HeaderLookup) -> bool:

@@ -26,7 +26,7 @@ from kvstore.store.etcd.ops import (
     EtcdTxn,
 )
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
-from kvstore.store.kv.ops import CompactHistory, DeleteRange, PutOptions, RangeOptions
+from kvstore.store.kv.ops import CompactHistory, DeleteRange, ExpiringIncr, PutOptions, RangeOptions, Touch
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
@@ -198,6 +198,15 @@ OPS = {
     "compact-pinned": CompactHistory(9_000),
     "pin-released": backup_commands.PinNamed(b"backup", None, 0),
     "compact-ended": CompactHistory(0),
+    "incr-ttl": ExpiringIncr(b"hits", 2, None, 9, 60_000),
+    "txn-incr-ttl": txn_commands.Txn([], [ExpiringIncr(b"hits", 2, None, None, 1_000)], []),
+    "touch": Touch(b"hits", 90_000),
+    "touch-no-ttl": Touch(b"hits", None),
+    "touch-absent": Touch(b"absent", 1_000),
+    "semaphore": lock_commands.EnterSemaphore(b"_locks/s", CLAIM, 1, 1_000, 0, 20_000, b"x", 2),
+    "semaphore-other-permits": lock_commands.Enter(b"_locks/s", OTHER, 2, 1_000, 0, 20_000, b""),
+    "semaphore-second": lock_commands.EnterSemaphore(b"_locks/s", OTHER, 3, 1_000, 0, 20_001, b"y", 2),
+    "semaphore-release": lock_commands.release(b"_locks/s", CLAIM),
 }
 
 

@@ -13,7 +13,7 @@ INTRODUCTION = """Every command of `kvctl`, with its options. `kvctl COMMAND --h
 [kvctl](kvctl.md) describes what all commands share: output, contexts and exit codes. A DURATION is seconds,
 or text like `750ms` or `5m`."""
 GROUPS = {
-    "Keys": "put get del ls incr txn watch export import",
+    "Keys": "put get del ls incr touch txn watch export import",
     "Leases, locks and elections": "lease lock elect",
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",

@@ -109,8 +109,9 @@ GROUPS = {
         ("leases in a page of their list", "service.leases:PAGE_ITEMS_MAX", INVALID),
         ("the time to live of a lock", "store.locks.ops:TTL_MS_MIN store.locks.ops:TTL_MS_MAX", INVALID),
         ("one request's wait for a lock", "store.locks.ops:WAIT_MS_MAX", INVALID),
-        ("the holder and the waiters of a lock or election", "store.locks.queue:ENTRIES_MAX", OVERLOADED),
-        ("the value of an election", "store.locks.ops:VALUE_BYTES_MAX", TOO_LARGE),
+        ("the holders and the waiters of a lock or election", "store.locks.queue:ENTRIES_MAX", OVERLOADED),
+        ("the permits of a semaphore", "store.locks.ops:PERMITS_MAX", INVALID),
+        ("the value of a lock or election", "store.locks.ops:VALUE_BYTES_MAX", TOO_LARGE),
         ("characters of a lease's id", "service.guard:LEASE_ID_CHARS_MAX", INVALID),
     ),
     "Nodes and clusters": (

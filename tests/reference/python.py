@@ -25,7 +25,7 @@ INTRODUCTION = """The signatures and docstrings of all that `kvstore.client`, `k
 seconds, text like `"30s"`, or a `timedelta`."""
 GROUPS = {
     "Clients": (client, "Client AsyncClient"),
-    "Results": (client, "Item Scan PutResult DeleteResult IncrResult"),
+    "Results": (client, "Item Scan PutResult DeleteResult IncrResult TouchResult"),
     "Batches and transactions": (
         client,
         "Batch Pending op when When Compare Committed Transaction AsyncTransaction",

@@ -101,7 +101,7 @@ def tallies(stage: Stage) -> Sequence[Caller]:
 
 
 def locks(stage: Stage) -> Sequence[Caller]:
-    """Clients that compete for the same few locks."""
+    """Clients that compete for the same few locks, or in some runs for a semaphore."""
     rng = stage.rng_of("locks")
     if stage.omits(rng, 0.5):
         return ()
@@ -110,6 +110,9 @@ def locks(stage: Stage) -> Sequence[Caller]:
         LockClient(stage.cluster, number, Random(f"{stage.cluster.world.seed}/lock/{number}"), names)
         for number in (30, 31, 32, 33)
     ]
+    if stage.rng_of("semaphore").random() < 0.35:
+        for client in clients:
+            client.names, client.permits = ["pool"], 2
     clients[0].crowd = clients
     for client in clients:
         client.late_share = 0.1

@@ -37,8 +37,12 @@ class LeaseClient(Caller):
 
     def ask_next(self) -> None:
         draw = self.rng.random()
-        if self._keys and draw < 0.35:
+        if self._keys and draw < 0.08:
+            self._touch(self.rng.choice(self._keys), self.rng.choice((0.5, 5.0)))
+        elif self._keys and draw < 0.35:
             self._look(self.rng.choice(self._keys))
+        elif 0.47 < draw < 0.5:
+            self._count_once(self._fresh("t"), self.rng.choice((0.5, 2.0)))
         elif draw < 0.5:
             self._keep({"ttl_s": self.rng.choice((0.5, 2.0, 5.0))})
         elif self._lease is None:
@@ -69,8 +73,9 @@ class LeaseClient(Caller):
         def done(outcome: Outcome, response: Response | None) -> None:
             if response is not None and response.status in (404, 412) and kind != "look":
                 outcome = "conflict"
-            elif response is not None and response.status == 409:
-                # Another transaction held the keys. An earlier attempt may still have been applied.
+            elif response is not None and response.status in (409, 501):
+                # Another transaction held the keys, or the feature level is too low. An earlier attempt may
+                # still have been applied.
                 outcome = "unknown" if attempt.was_unknown else "refused"
             result = answered(response) if outcome == "ok" and response is not None else None
             for operation in operations:
@@ -88,7 +93,7 @@ class LeaseClient(Caller):
         if kind == "keep" and outcome == "ok" and operation.key not in self._keys:
             self._keys.append(operation.key)
             del self._keys[:-12]
-        elif kind == "keep" and outcome != "ok" and operation.key in self._keys:
+        elif kind in ("keep", "touch") and outcome != "ok" and operation.key in self._keys:
             self._keys.remove(operation.key)
         if kind == "grant":
             self._lease = operation.key if outcome == "ok" else None
@@ -122,6 +127,14 @@ class LeaseClient(Caller):
         key = self.rng.choice(self._keys) if self._keys and self.rng.random() < 0.3 else self._fresh("t")
         how = f"lease={argument['lease']}" if "lease" in argument else f"ttl={argument['ttl_s']}s"
         self._ask("keep", key, argument, Ask("PUT", f"/v1/kv/{key}?{how}", {}, b"v"), lambda _: {})
+
+    def _count_once(self, key: str, ttl_s: float) -> None:
+        ask = Ask("POST", f"/v1/kv/{key}?op=incr", _JSON, json.dumps({"ttl": ttl_s}).encode())
+        self._ask("keep", key, {"ttl_s": ttl_s}, ask, lambda _: {})
+
+    def _touch(self, key: str, ttl_s: float) -> None:
+        ask = Ask("POST", f"/v1/keys/{key}/touch", _JSON, json.dumps({"ttl": ttl_s}).encode())
+        self._ask("touch", key, {"ttl_s": ttl_s}, ask, lambda _: {})
 
     def _keep_two(self, argument: dict[str, Any]) -> None:
         """Put two keys in one transaction, which usually spans two shards."""

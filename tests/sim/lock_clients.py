@@ -1,4 +1,4 @@
-"""Clients that compete for a few locks: they acquire, wait, keep alive and release.
+"""Clients that compete for a few locks or semaphores: they acquire, wait, keep alive and release.
 
 Sometimes they hang up while waiting, or abandon a lock without releasing it.
 """
@@ -9,7 +9,7 @@ import json
 from random import Random
 from typing import Any
 
-from chaos.checkers.locks import check_locks
+from chaos.checkers.locks import check_locks, holders_seen
 from chaos.history import History, Operation, Outcome
 from kvstore.http.messages import Response
 from tests.sim.caller import Ask, Attempt, Caller, parse
@@ -23,6 +23,7 @@ class LockClient(Caller):
     def __init__(self, cluster: SimCluster, number: int, rng: Random, names: list[str]) -> None:
         super().__init__(cluster, number, rng)
         self.names = names
+        self.permits = 1
         self.loyalty = 0.5
         self.own = History()
         self.crowd: list[LockClient] = []
@@ -34,9 +35,10 @@ class LockClient(Caller):
             self._ask("holder", name, None, Ask("GET", f"/v1/locks/{name}", {}), self._seen)
             return
         wait_s = self.rng.choice((0.0, 0.3, 1.0))
-        body = json.dumps({"ttl": TTL_S, "wait": wait_s}).encode()
+        shared = {"permits": self.permits} if self.permits > 1 else {}
+        body = json.dumps({"ttl": TTL_S, "wait": wait_s, **shared}).encode()
         ask = Ask("POST", f"/v1/locks/{name}", _JSON, body)
-        self._ask("acquire", name, {"ttl_s": TTL_S}, ask, self._acquired)
+        self._ask("acquire", name, {"ttl_s": TTL_S, **shared}, ask, self._acquired)
 
     def _ask(self, kind: str, name: str, argument: Any, ask: Ask, answered: Any) -> None:
         operation = self.own.invoke(self.number, kind, name, argument, self.world.now)
@@ -56,13 +58,15 @@ class LockClient(Caller):
     def _seen(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         found = None
         if response is not None and response.status == 200:
-            found = {"fence": parse(response.body)["fence"]}
+            found = holders_seen(parse(response.body))
         self._complete(operation, outcome, found)
         self.finished()
 
     def _acquired(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         if response is None or response.status != 200:
-            assert response is None or response.status in (404, 409), response
+            # Below feature level 3 a semaphore gets 501.
+            refusals = (404, 409, 501) if self.permits > 1 else (404, 409)
+            assert response is None or response.status in refusals, response
             self._complete(operation, outcome if response is None else "conflict")
             self.finished()
             return

@@ -13,8 +13,9 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.store import commands, expiry
-from kvstore.store.kv import attachments
-from kvstore.store.kv.ops import Expire
+from kvstore.store.format import records
+from kvstore.store.kv import attachments, mvcc
+from kvstore.store.kv.ops import EXPIRING_INCR, TOUCH, Expire, Touch
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.results import Result
@@ -23,6 +24,7 @@ from tests.sim.plant import planted
 
 AHEAD_MS = 600
 FOLLOWING = "tests/sim/test_following.py"
+TOUCHES = "tests/sim/test_touch.py::"
 TIME = "tests/sim/test_pitfalls_time.py::"
 
 
@@ -123,4 +125,54 @@ def skips_the_wanted_change() -> Iterator[None]:
 )
 def skipper_falls_behind() -> Iterator[None]:
     with patch.object(ReadWaiters, "far_behind", lambda *arguments: []):
+        yield
+
+
+@planted(
+    4,
+    "the deadline that a touch replaces stays in force",
+    shown_by=TOUCHES + "test_a_touched_key_lives_for_its_new_time_through_a_failover",
+    sign="expired early",
+)
+def touch_leaves_the_old_deadline() -> Iterator[None]:
+    touch = OPS[TOUCH]
+
+    def undetached(batch: Any, op: Touch) -> Any:
+        with patch.object(mvcc, "detach"):
+            return touch.apply(batch, op)
+
+    with patch.dict(OPS, {TOUCH: touch._replace(apply=undetached)}):
+        yield
+
+
+@planted(
+    43,
+    "a touch takes its key off the lease",
+    shown_by=TOUCHES + "test_a_touched_key_ends_with_its_lease",
+    sign="outlived its lease",
+)
+def touch_drops_the_lease() -> Iterator[None]:
+    def as_put(batch: Any, op: Touch) -> Any:
+        old = batch.head(b"h" + op.key)
+        attributes = records.Attributes(deadline_ms=batch.clock_ms + op.ttl_ms)
+        return [0, mvcc.write_head(batch, op.key, old, records.item(old)[0], attributes)[0]]
+
+    with patch.dict(OPS, {TOUCH: OPS[TOUCH]._replace(apply=as_put)}):
+        yield
+
+
+@planted(
+    4,
+    "every incr with a ttl restarts the time of its key",
+    shown_by=TOUCHES + "test_later_increments_do_not_extend_the_time_of_a_counter",
+    sign="never ends",
+)
+def incr_restarts_its_ttl() -> Iterator[None]:
+    incr = OPS[EXPIRING_INCR]
+
+    def touching(batch: Any, op: Any) -> Any:
+        OPS[TOUCH].apply(batch, Touch(op.key, op.ttl_ms))
+        return incr.apply(batch, op)
+
+    with patch.dict(OPS, {EXPIRING_INCR: incr._replace(apply=touching)}):
         yield

@@ -1,4 +1,4 @@
-"""`kvctl put`, `get`, `del`, `ls` and `incr`."""
+"""`kvctl put`, `get`, `del`, `ls`, `incr` and `touch`."""
 
 from __future__ import annotations
 
@@ -302,9 +302,16 @@ def item_fields(item: Item, keys_only: bool = False) -> dict[str, Any]:
 @click.option("--by", type=int, metavar="N", help="What to add; may be negative.  [default: 1]")
 @click.option("--min", "low", type=int, metavar="N", help="Refuse to go below N.")
 @click.option("--max", "high", type=int, metavar="N", help="Refuse to go above N.")
+@click.option("--ttl", type=DURATION, help="If this creates the key, delete it after this time.")
 @pass_settings
 def incr(
-    settings: Settings, key: str, amount: int | None, by: int | None, low: int | None, high: int | None
+    settings: Settings,
+    key: str,
+    amount: int | None,
+    by: int | None,
+    low: int | None,
+    high: int | None,
+    ttl: float | None,
 ) -> None:
     """Add BY (default 1) to the decimal number under KEY and print the sum. An absent key counts as 0. The
     increment is applied exactly once, even if the request has to be retried.
@@ -313,13 +320,38 @@ def incr(
     Examples:
       kvctl incr visits
       kvctl incr stock/42 -1 --min 0
+      kvctl incr logins/ann --ttl 15m
     """
     if amount is not None and by is not None:
         raise click.UsageError("give either BY or --by")
     added = next((each for each in (amount, by) if each is not None), 1)
     with settings.client() as client:
-        result = client.incr(key_of(key), added, min=low, max=high)
+        result = client.incr(key_of(key), added, min=low, max=high, ttl=ttl)
     if settings.form("raw") == "raw":
         click.echo(result.value)
     else:
         settings.show({"value": result.value, "revision": result.revision})
+
+
+@click.command(cls=Command, is_write=True)
+@click.argument("key")
+@click.option("--ttl", type=DURATION, help="Delete the key after this time, counted from now.")
+@click.option("--no-ttl", is_flag=True, help="Remove the time to live.")
+@pass_settings
+def touch(settings: Settings, key: str, ttl: float | None, no_ttl: bool) -> None:
+    """Change or remove the time to live of KEY. Its value and lease stay, and it gets a new revision. Exits 3
+    if the key does not exist.
+
+    \b
+    Examples:
+      kvctl put session/42 ann --ttl 5m && kvctl touch session/42 --ttl 30m
+      kvctl touch session/42 --no-ttl || echo "it has expired"
+    """
+    if (ttl is not None) == no_ttl:
+        raise click.UsageError("give either --ttl or --no-ttl")
+    with settings.client() as client:
+        result = client.touch(key_of(key), ttl)
+    if not result:
+        raise Failure(f"key not found: {key}", exit_codes.NOT_FOUND)
+    _report(settings, {"revision": result.revision}, None, has_prev=False)
+    settings.hint(f"touched, revision {result.revision}")

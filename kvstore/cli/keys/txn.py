@@ -67,7 +67,7 @@ def txn(
     \b
     OP is one of
       put KEY VALUE [--ttl 30s] [--lease ID]      del KEY
-      get KEY                                     incr KEY [BY]
+      get KEY                                     incr KEY [BY] [--ttl 30s]
     with quotes as in a shell. VALUE may be - or @FILE, as in `kvctl put`.
 
     \b
@@ -131,8 +131,8 @@ def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
         return _op_of_words(shlex.split(text), value)
     except (ValueError, IndexError):
         raise click.UsageError(
-            f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY], "
-            "with quotes around words that contain spaces"
+            f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY] "
+            "[--ttl D], with quotes around words that contain spaces"
         ) from None
 
 
@@ -152,6 +152,8 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
             return op.get(key_of(key))
         case ["del" | "delete", key]:
             return op.delete(key_of(key))
+        case ["incr", key, *by, "--ttl", duration] if len(by) <= 1:
+            return op.incr(key_of(key), int(by[0]) if by else 1, ttl=DURATION.convert(duration, None, None))
         case ["incr", key]:
             return op.incr(key_of(key))
         case ["incr", key, by]:

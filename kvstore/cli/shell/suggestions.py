@@ -13,7 +13,7 @@ from kvstore.cli.shell.words import split
 from kvstore.errors import KvError
 from kvstore.reserved import prefix_end
 
-_TAKE_KEYS = ("put", "get", "del", "ls", "incr", "watch", "export", "explain")
+_TAKE_KEYS = ("put", "get", "del", "ls", "incr", "touch", "watch", "export", "explain")
 """The commands whose first argument, and whose --prefix, is a key or its beginning."""
 _CURSOR = "\0"
 PAGE_ITEMS = 100

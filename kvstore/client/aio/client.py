@@ -62,6 +62,7 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     get = awaited(Commands.get)
     delete = awaited(Commands.delete)
     incr = awaited(Commands.incr)
+    touch = awaited(Commands.touch)
     count = awaited(Commands.count)
     delete_range = awaited(Commands.delete_range)
     fetch = awaited(Commands.fetch)

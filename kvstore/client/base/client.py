@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvstore.client.coordination import ClaimOptions, ClaimQueue
     from kvstore.client.op import Operation
     from kvstore.client.plan import ApiCall
-    from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult
+    from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare
     from kvstore.client.trust import Trust
 
@@ -295,15 +295,29 @@ class Commands(BaseClient[Scan, Watch, HoldingBlock]):
         *,
         min: int | None = None,
         max: int | None = None,
+        ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> IncrResult:
         """Add `by` to the decimal integer that a key holds. A missing key counts as 0.
+
+        Args:
+            ttl: the time to live of the key, if this call creates it. An existing key keeps its own.
 
         Raises:
             NotANumber: the value is not an integer.
             OutOfRange: the sum would be outside of [min, max] or of 64 bits. The key is unchanged.
         """
-        return self._call(op.incr(key, by, min=min, max=max), timeout)
+        return self._call(op.incr(key, by, min=min, max=max, ttl=ttl), timeout)
+
+    def touch(
+        self, key: str | bytes, ttl: Duration | None, *, timeout: Duration | None = None
+    ) -> TouchResult:
+        """Make a key expire `ttl` from now, or never if that is None, without sending its value. The result
+        is false if the key does not exist.
+
+        A touch is a write: the key gets a new revision and version, and watches see a put. The value, the
+        content type and the lease stay, so the key still ends with its lease."""
+        return self._driver.call(api_calls.touch(key, ttl), timeout)
 
     def count(
         self,

@@ -12,7 +12,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
-from kvstore.ports.http.kv import ttl_ms_of
+from kvstore.ports.http.kv import incr_of, ttl_ms_of
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
 from kvstore.service.batch import BatchResult
 from kvstore.service.bulk_puts import BulkPuts
@@ -82,7 +82,7 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
     if isinstance(op, BatchGet):
         return Get(key, op.revision)
     if isinstance(op, BatchIncr):
-        return Incr(key, op.by, op.min, op.max)
+        return incr_of(exchange, key, op, where)
     options: PutOptions = {}
     if isinstance(op, BatchPut):
         if op.content_type is not None:
@@ -149,7 +149,7 @@ def _counted(exchange: Exchange, ops: list[Operation], results: Iterator[Any]) -
         counts[counted] = counts.get(counted, 0) + 1
         yield fields
     for (kind, status), count in counts.items():
-        _count(exchange, kind.__name__.lower(), status, count)
+        _count(exchange, "incr" if issubclass(kind, Incr) else kind.__name__.lower(), status, count)
 
 
 def _count(exchange: Exchange, name: str, status: int, count: int) -> None:

@@ -55,6 +55,10 @@ class Incremented(TypedDict):
     revision: int
 
 
+class Touched(TypedDict):
+    revision: int
+
+
 class OpResult(ItemFields, total=False):
     """The result of one operation: `status`, and the fields that the single request would have returned."""
 

@@ -1,5 +1,5 @@
-"""The routes of one key: get, put, delete and incr. This is the hot path, so response headers are formatted
-directly as bytes."""
+"""The routes of one key: get, put, delete, incr and touch. This is the hot path, so response headers are
+formatted directly as bytes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,23 @@ from kvstore import units
 from kvstore.errors import Conflict, InvalidArgument, KeyNotFound, KvError
 from kvstore.http.messages import JSON, Headers, Response
 from kvstore.ports.http.exchange import REPLAYED, Exchange
-from kvstore.ports.http.items import Deleted, Incremented, Written, write_fields
+from kvstore.ports.http.items import Deleted, Incremented, Touched, Written, write_fields
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
 from kvstore.service import kv
 from kvstore.service.kv import CONSISTENCIES, WAIT_MS_MAX, Read
-from kvstore.store.kv.ops import Delete, DeleteResult, Incr, Item, Put, PutOptions, PutResult
+from kvstore.store.kv.ops import (
+    Delete,
+    DeleteResult,
+    ExpiringIncr,
+    Incr,
+    Item,
+    Put,
+    PutOptions,
+    PutResult,
+    Touch,
+)
 from kvstore.wire import api
-from kvstore.wire.bodies import Increment
+from kvstore.wire.bodies import BatchIncr, Increment, NewTtl
 
 VALUE_HEADERS: Final = b"Content-Security-Policy: sandbox\r\n"
 """Keeps a browser from running a stored value as a page of this origin, whatever its content type."""
@@ -146,12 +156,36 @@ def incr(exchange: Exchange, encoded_key: str) -> None:
     api.choice_of(exchange.query, "op", ("incr",), "incr")
     key = api.percent_decoded(encoded_key, "the key")
     body = (
-        exchange.body(Increment, 'an object with "by", "min", "max"')
+        exchange.body(Increment, 'an object with "by", "min", "max", "ttl"')
         if exchange.request.body
         else Increment()
     )
-    op = Incr(key, body.by, body.min, body.max)
+    op = incr_of(exchange, key, body, "$")
     exchange.service.keys.write_then(exchange, op, partial(_on_written, exchange))
+
+
+@routes.add(
+    "POST",
+    "/v1/keys/{key}/touch",
+    grant="write",
+    parameters=(_REDIRECT,),
+    headers=IDENTITY,
+    body=NewTtl,
+    answers={200: ("The key has its new time to live.", Touched)},
+    errors=(404, *_WRITE_ERRORS),
+)
+def touch(exchange: Exchange, encoded_key: str) -> None:
+    """Change or remove the time to live of a key. Its value, content type and lease stay."""
+    key = api.percent_decoded(encoded_key, "the key")
+    ttl = exchange.body(NewTtl, 'an object with "ttl", like "30s", or null for none').ttl
+    op = Touch(key, None if ttl is None else ttl_ms_of(exchange, str(ttl), "$.ttl"))
+    exchange.service.keys.write_then(exchange, op, partial(_on_written, exchange))
+
+
+def incr_of(exchange: Exchange, key: bytes, body: Increment | BatchIncr, where: str) -> Incr:
+    if body.ttl is None:
+        return Incr(key, body.by, body.min, body.max)
+    return ExpiringIncr(key, body.by, body.min, body.max, ttl_ms_of(exchange, str(body.ttl), f"{where}.ttl"))
 
 
 def content_type_of(headers: Headers) -> str | None:

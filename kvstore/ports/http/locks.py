@@ -11,22 +11,27 @@ from kvstore import units
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.kv import FRESHNESS, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Routes
-from kvstore.service.locks import Queue, Terms
+from kvstore.service.locks import CurrentHolder, Queue, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
 from kvstore.wire import api
 from kvstore.wire.bodies import Duration, Text, bytes_of, named_bytes
 
 
-class Claim(msgspec.Struct, forbid_unknown_fields=True):
-    """A request for a lock. By default it does not wait, and its value is empty."""
-
+class _Request(msgspec.Struct, forbid_unknown_fields=True):
     ttl: Duration
     wait: Duration = None
     value: Text = None
     value_b64: Text = None
 
 
-class Candidacy(Claim):
+class Claim(_Request):
+    """A request for a lock. By default it does not wait, and its value is empty. With more than one of
+    `permits` the lock is a semaphore, which that many callers may hold at once."""
+
+    permits: int = 1
+
+
+class Candidacy(_Request):
     """A request to become the leader. It needs a value, and by default waits as long as its timeout
     allows."""
 
@@ -37,12 +42,19 @@ class Claimed(TypedDict):
     ttl_ms: int
 
 
-class Holder(TypedDict):
+class OneHolder(TypedDict):
     fence: int
     ttl_ms: int
-    waiting: int
     value: NotRequired[str]
     value_b64: NotRequired[str]
+
+
+class Holder(OneHolder):
+    """The holder. A semaphore shows its oldest one here, and also has `permits` and all `holders`."""
+
+    waiting: int
+    permits: NotRequired[int]
+    holders: NotRequired[list[OneHolder]]
 
 
 class Kept(TypedDict):
@@ -55,7 +67,11 @@ class Released(TypedDict):
 
 
 _EXPECTED: Final = 'an object with "ttl", like "10s", and possibly "wait" and "value"'
-_TAKE: Final = {"grant": "lock", "headers": IDENTITY, "errors": (404, 409, 413, 421, 422, 429, 503, 504, 507)}
+_TAKE: Final = {
+    "grant": "lock",
+    "headers": IDENTITY,
+    "errors": (404, 409, 413, 421, 422, 429, 501, 503, 504, 507),
+}
 _SHOW: Final = {"grant": "lock", "parameters": FRESHNESS, "errors": (404, 421, 501, 503, 504)}
 _HOLD: Final = {"grant": "lock", "errors": (404, 421, 429, 503, 504)}
 
@@ -64,18 +80,18 @@ routes = Routes()
 
 @routes.add("POST", "/v1/locks/{name}", body=Claim, answers={200: ("Acquired.", Claimed)}, **_TAKE)
 async def lock(exchange: Exchange, name: str) -> None:
-    """Acquire a fair lock, or wait for it. Each holder gets a higher fencing token (`fence`) than the
-    last."""
+    """Acquire a fair lock or a permit of a semaphore, or wait for it. Each holder gets a higher fencing token
+    (`fence`) than the last."""
     queue, body = _lock(exchange, name), exchange.body(Claim, _EXPECTED)
     body.wait = 0 if body.wait is None else body.wait
     if body.value is None and body.value_b64 is None:
         body.value = b""
-    await _take(exchange, queue, body)
+    await _take(exchange, queue, body, body.permits)
 
 
 @routes.add("GET", "/v1/locks/{name}", answers={200: ("The lock is held.", Holder)}, **_SHOW)
 async def lock_holder(exchange: Exchange, name: str) -> None:
-    """Show the holder of a lock."""
+    """Show the holder of a lock, or the holders of a semaphore."""
     await _show_holder(exchange, _lock(exchange, name))
 
 
@@ -123,10 +139,10 @@ def _election(exchange: Exchange, name: str) -> Queue:
     return exchange.service.locks.election(exchange, api.percent_decoded(name, "the key"))
 
 
-async def _take(exchange: Exchange, queue: Queue, body: Claim) -> None:
+async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int = 1) -> None:
     wait_ms = None if body.wait is None else units.duration_ms(str(body.wait), "$.wait", 0, WAIT_MS_MAX)
     ttl_ms = units.duration_ms(str(body.ttl), "$.ttl", TTL_MS_MIN, TTL_MS_MAX)
-    taking = queue.take(Terms(ttl_ms, wait_ms, bytes_of(body.value, body.value_b64, "value", "$")))
+    taking = queue.take(Terms(ttl_ms, wait_ms, bytes_of(body.value, body.value_b64, "value", "$"), permits))
     request = exchange.request
     request.on_gone = request.on_end_of_input = taking.abandon
     try:
@@ -138,20 +154,24 @@ async def _take(exchange: Exchange, queue: Queue, body: Claim) -> None:
 
 
 async def _show_holder(exchange: Exchange, queue: Queue) -> None:
-    holder = await queue.holder(*consistency_of(exchange.query))
-    head = b"KV-Revision: %d\r\n" % holder.fence
-    if holder.staleness_s is not None:
-        head += b"KV-Staleness: %.3f\r\n" % holder.staleness_s
-    fields: dict[str, Any] = {
-        "fence": holder.fence,
-        "ttl_ms": holder.left_ms,
-        "waiting": holder.waiting_count,
-    }
+    state = await queue.holder(*consistency_of(exchange.query))
+    head = b"KV-Revision: %d\r\n" % state.holders[0].fence
+    if state.staleness_s is not None:
+        head += b"KV-Staleness: %.3f\r\n" % state.staleness_s
+    fields = _holder_fields(exchange, state.holders[0], waiting=state.waiting_count)
+    if state.permits > 1:
+        fields["permits"] = state.permits
+        fields["holders"] = [_holder_fields(exchange, holder) for holder in state.holders]
+    exchange.reply(fields, head=head, clock_ms=state.clock_ms)
+
+
+def _holder_fields(exchange: Exchange, holder: CurrentHolder, **more: int) -> dict[str, Any]:
+    fields: dict[str, Any] = {"fence": holder.fence, "ttl_ms": holder.left_ms, **more}
     if exchange.wants_msgpack:
         fields["value"] = holder.value
     else:
         named_bytes("value", holder.value, fields)
-    exchange.reply(fields, head=head, clock_ms=holder.clock_ms)
+    return fields
 
 
 async def _renew(exchange: Exchange, queue: Queue, token: str) -> None:

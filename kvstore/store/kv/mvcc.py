@@ -30,9 +30,18 @@ from kvstore.store.format.records import (
     unpack_head,
 )
 from kvstore.store.kv import attachments
-from kvstore.store.kv.ops import Delete, DeleteRange, DeleteRangeResult, Incr, Put, SetLimits
+from kvstore.store.kv.ops import (
+    Delete,
+    DeleteRange,
+    DeleteRangeResult,
+    ExpiringIncr,
+    Incr,
+    Put,
+    SetLimits,
+    Touch,
+)
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KEY_CODES, Packed, applies
-from kvstore.store.results import NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
+from kvstore.store.results import KEY_NOT_FOUND, NOT_A_NUMBER, OK, OUT_OF_RANGE, PRECONDITION_FAILED, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -222,6 +231,18 @@ def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
     batch.changes.extend((key, replaced, kind, kept))
 
 
+@applies(Touch)
+def _apply_touch(batch: WriteBatch, op: Touch) -> Result:
+    old = batch.head(b"h" + op.key)
+    if old is None:
+        return [KEY_NOT_FOUND]
+    value, attributes = records.value_and_attributes(old)
+    deadline_ms = None if op.ttl_ms is None else batch.clock_ms + op.ttl_ms
+    revision, _ = write_head(batch, op.key, old, value, attributes._replace(deadline_ms=deadline_ms))
+    return [OK, revision]
+
+
+@applies(ExpiringIncr)
 @applies(Incr)
 def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
     refusal = incr_refusal(batch, op)
@@ -229,6 +250,8 @@ def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
         return refusal
     old = batch.head(b"h" + op.key)
     value, attributes = records.value_and_attributes(old) if old is not None else (b"0", NO_ATTRIBUTES)
+    if old is None and isinstance(op, ExpiringIncr):
+        attributes = Attributes(deadline_ms=batch.clock_ms + op.ttl_ms)
     total = int(value) + op.by
     revision, _ = write_head(batch, op.key, old, b"%d" % total, attributes)
     return [OK, revision, total]

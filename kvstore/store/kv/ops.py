@@ -25,6 +25,8 @@ DELETE_RANGE: Final = 4
 LIMITS: Final = 5
 COMPACT_HISTORY: Final = 60
 EXPIRE: Final = 6
+TOUCH: Final = 62
+EXPIRING_INCR: Final = 63
 
 LEASE_ID_BYTES_MAX: Final = 128
 
@@ -132,6 +134,22 @@ class Incr(KeyOp, frozen=True, tag=INCR):
     by: Int64
     low: Int64 | None
     high: Int64 | None
+
+
+class ExpiringIncr(Incr, frozen=True, tag=EXPIRING_INCR):
+    """An incr that gives the key a time to live if it creates the key."""
+
+    SPEC = Spec(level=3, result=IncrResult)
+    ttl_ms: Count
+
+
+class Touch(KeyOp, frozen=True, tag=TOUCH):
+    """Writes the key again with another deadline, or fails with KEY_NOT_FOUND. A command has at most one such
+    op, because the copy of the value stays in memory until its entry is applied."""
+
+    SPEC = Spec(level=3, result=RevisionResult, copies=True)
+    ttl_ms: Count | None
+    """None removes the deadline."""
 
 
 class DeleteRangeResult(RevisionResult):

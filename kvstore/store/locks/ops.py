@@ -1,4 +1,4 @@
-"""Ops of locks and elections. All three may be applied repeatedly, late or out of order.
+"""Ops of locks, semaphores and elections. All may be applied repeatedly, late or out of order.
 
 `name` is the key that shows the holder: `_locks/NAME` or `_elections/NAME`. `claim` identifies a request
 across its retries, and is also the token with which the holder renews and releases the lock. `attempt` is a
@@ -20,10 +20,13 @@ if TYPE_CHECKING:
 ENTER: Final = 24
 LEAVE: Final = 25
 RENEW: Final = 26
+ENTER_SEMAPHORE: Final = 64
 
 CLAIM_BYTES_MIN: Final = 16
 CLAIM_BYTES_MAX: Final = 64
 VALUE_BYTES_MAX: Final = 4096
+PERMITS_MAX: Final = 500
+"""Half of a queue's entries, so that as many can wait as hold."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 86_400_000
 WAIT_MS_MAX: Final = 590_000
@@ -38,7 +41,8 @@ class LockResult(Ok):
     holds: bool
     """The op's claim holds the lock."""
     fence: int
-    """The current holder's fencing token, which increases with each new holder; 0 if the lock is free."""
+    """The current holder's fencing token, which increases with each new holder; 0 if the lock is free. Of a
+    semaphore: the claim's own if it holds, else that of the newest holder, or 0 if that one has left."""
     left_ms: int
     """Time until the claim's queue entry expires; 0 if the claim is not in the queue."""
 
@@ -66,6 +70,13 @@ class Enter(BaseOp, frozen=True, tag=ENTER):
 
     def is_blocked(self, intents: Intents) -> bool:
         return self.name in intents.locks
+
+
+class EnterSemaphore(Enter, frozen=True, tag=ENTER_SEMAPHORE):
+    """Like `Enter`, for a lock that `permits` claims may hold at once."""
+
+    SPEC = Spec(level=3, result=LockResult)
+    permits: Annotated[int, Meta(ge=2, le=PERMITS_MAX)]
 
 
 class LeaveResult(LockResult):

@@ -41,6 +41,9 @@ class HolderAnswer(Fields):
     fence: int
     due_ms: int
     waiting_count: int
+    permits: int = 1
+    others: list[tuple[bytes, int, int]] | None = None
+    """Value, fence and deadline of each holder after the oldest. A lock lacks the last two fields."""
 
 
 @since_level(0)
@@ -51,12 +54,14 @@ class FindHolder(Query, frozen=True, tag="holder"):
     name: bytes
 
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
-        head = engine.get(keys.queue(self.name))
-        if head is None:
-            return None
-        holder, _, count = decode_head(head)
-        record = engine.get(keys.queue(self.name) + keys.number(holder))
+        prefix = keys.queue(self.name)
+        record = engine.get(prefix)
         if record is None:
             return None
-        entry = decode_entry(record)
-        return HolderAnswer(entry.value, entry.fence, entry.due_ms, count - 1).as_list()
+        head = decode_head(record)
+        first = head.holder if head.permits == 1 else 1
+        found = engine.scan(prefix + keys.number(first), prefix + keys.number(head.holder + 1))
+        entries = (decode_entry(record) for _, record in found)
+        oldest, *others = [(entry.value, entry.fence, entry.due_ms) for entry in entries]
+        answer = HolderAnswer(*oldest, head.count - 1 - len(others), head.permits, others).as_list()
+        return answer[:-2] if head.permits == 1 else answer

@@ -1,4 +1,4 @@
-"""Applies the ops of locks and elections, which are first-come, first-served queues.
+"""Applies the ops of locks, semaphores and elections, which are first-come, first-served queues.
 
 A *claim* is the id of one caller's request for a lock, and an *attempt* is one try of that request. An
 entry's *order* is its serial number in the queue. The shard clock is the replicated time that log entries
@@ -8,9 +8,12 @@ A queue is stored in the shard of the key `name`, and its first entry is the hol
 that key has the holder's value. The revision of that write is the holder's *fence*, so fences only increase.
 The op that removes a holder also writes the key for the next one, or deletes it.
 
+A semaphore is a queue whose first `permits` entries are holders; a lock has one permit. The first entry of an
+empty queue sets that number. The key is written for each new holder, and deleted when the last one has left.
+
 | record | content |
 |---|---|
-| `q` length of name, name | the holder's order, the last order issued, and the number of entries |
+| `q` length of name, name | a `QueueHead` |
 | `q` length of name, name, order | a `QueueEntry` |
 | `u` length of name, name, claim | a `ClaimRecord` |
 
@@ -36,13 +39,13 @@ from kvstore.store import deadlines
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.locks.ops import Enter, EnterRefused, Leave, LeaveResult, LockResult, Renew
+from kvstore.store.locks.ops import Enter, EnterRefused, EnterSemaphore, Leave, LeaveResult, LockResult, Renew
 from kvstore.store.ops import applies
-from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, QUEUE_FULL, REFUSED, Result
+from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, OTHER_PERMITS, QUEUE_FULL, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
 
 ENTRIES_MAX: Final = 1000
-"""The maximum length of a queue, including the holder."""
+"""The maximum length of a queue, including the holders."""
 AHEAD_MS_MAX: Final = 60_000
 """How far an `Enter`'s `not_after_ms` may exceed the shard clock plus its `wait_ms`. This also bounds how
 long a withdrawn claim is remembered."""
@@ -57,6 +60,16 @@ OVER_MS: Final = 60_000
 """How long a claim is remembered after it has released or lost the lock."""
 
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class QueueHead(msgspec.Struct, array_like=True):
+    holder: int = 0
+    """The order of the newest holder. All entries up to it hold, and all later ones wait."""
+    last: int = 0
+    """The last order that was issued."""
+    count: int = 0
+    permits: int = 1
+    """Not stored for a lock."""
 
 
 class QueueEntry(msgspec.Struct, array_like=True):
@@ -95,7 +108,7 @@ class ClaimRecord(msgspec.Struct, array_like=True):
     lock."""
 
 
-decode_head = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
+decode_head = msgspec.msgpack.Decoder(QueueHead).decode
 decode_entry = msgspec.msgpack.Decoder(QueueEntry).decode
 decode_claim = msgspec.msgpack.Decoder(ClaimRecord).decode
 
@@ -108,7 +121,12 @@ class Queue:
         self.name = name
         self._prefix = keys.queue(name)
         record = batch.get(self._prefix)
-        self.holder, self._last, self.count = (0, 0, 0) if record is None else decode_head(record)
+        head = QueueHead() if record is None else decode_head(record)
+        self.holder, self._last, self.count, self.permits = head.holder, head.last, head.count, head.permits
+
+    @property
+    def has_free_permit(self) -> bool:
+        return self.count < self.permits
 
     def entry(self, order: int) -> QueueEntry | None:
         record = self.batch.get(self._prefix + keys.number(order))
@@ -123,8 +141,9 @@ class Queue:
         return known, self.entry(known.order) if known is not None and known.order else None
 
     def _write_head(self) -> None:
-        head = (self.holder, self._last, self.count)
-        self.batch.writes[self._prefix] = _encode(head) if self.count else None
+        head = (self.holder, self._last, self.count, self.permits)
+        packed = _encode(head[:-1] if self.permits == 1 else head)
+        self.batch.writes[self._prefix] = packed if self.count else None
 
     def write(self, order: int, entry: QueueEntry) -> None:
         self.batch.writes[self._prefix + keys.number(order)] = _encode(entry)
@@ -147,11 +166,12 @@ class Queue:
         batch.writes[keys.claim_record(self.name, claim)] = None if new is None else _encode(new)
 
     def add(self, entry: QueueEntry, wait_ms: int) -> int:
-        """Appends an entry and returns its order. In an empty queue it is the confirmed holder at once."""
+        """Appends an entry and returns its order. If a permit is free, it is a confirmed holder at once."""
+        holds = self.has_free_permit
         self._last = order = self._last + 1
         self.count += 1
         left_ms = wait_ms + LATE_MS
-        if self.count == 1:
+        if holds:
             self._make_holder(order, entry)
             entry.is_taken, left_ms = True, entry.ttl_ms
         else:
@@ -167,10 +187,10 @@ class Queue:
         self.write_claim(entry.claim, None, ClaimRecord(order, fence=entry.fence))
 
     def end(self, order: int, entry: QueueEntry, kind: int) -> None:
-        """Removes an entry. If it was the holder, the next waiting entry gets the lock. If none waits, the
-        lock's key is deleted, and watches see a change of `kind` (CHANGE_DELETE or CHANGE_EXPIRE)."""
+        """Removes an entry. If it was a holder, the next waiting entry gets the lock. If no entry is left,
+        the lock's key is deleted, and watches see a change of `kind` (CHANGE_DELETE or CHANGE_EXPIRE)."""
         self._remove(order, entry, EXPIRED if kind == CHANGE_EXPIRE else RELEASED)
-        if order == self.holder:
+        if entry.fence:
             self._hand_over(kind)
         self._write_head()
 
@@ -191,15 +211,17 @@ class Queue:
 
     def _hand_over(self, kind: int) -> None:
         """Gives the lock to the first waiting entry, dropping entries whose deadline has passed."""
-        order, self.holder = self.holder, 0
-        while self.count:
+        order = self.holder
+        while not self.has_free_permit:
             order, entry = self._next(order)
             if entry.due_ms > self.batch.clock_ms:
                 self._make_holder(order, entry)
                 self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, PICKUP_MS))
                 return
             self._remove(order, entry, EXPIRED)
-        mvcc.remove(self.batch, self.name, kind)
+        if not self.count:
+            self.holder = 0
+            mvcc.remove(self.batch, self.name, kind)
 
     def _next(self, after: int) -> tuple[int, QueueEntry]:
         # Start after the last holder: the engine would have to step over every deleted entry before it.
@@ -211,7 +233,7 @@ class Queue:
     def result_of(self, order: int, entry: QueueEntry) -> Result:
         """Returns the op result that reports whether `entry` holds the lock. The first such report to a new
         holder also marks the entry as confirmed (`is_taken`) and starts its TTL."""
-        if order != self.holder:
+        if not entry.fence:
             return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
         if not entry.is_taken:
             entry.is_taken = True
@@ -222,19 +244,23 @@ class Queue:
         return LeaveResult(OK, False, self.fence(), 0, ended).as_list()
 
     def fence(self) -> int:
-        """The fence of the current holder; 0 if the lock is free."""
+        """The fence of the newest holder; 0 if it has left."""
         holder = self.entry(self.holder) if self.holder else None
         return 0 if holder is None else holder.fence
 
 
+@applies(EnterSemaphore)
 @applies(Enter)
 def _enter(batch: WriteBatch, op: Enter) -> Result:
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
+    permits = op.permits if isinstance(op, EnterSemaphore) else 1
+    if not queue.count:
+        queue.permits = permits
     known, entry = queue.claimed(claim)
     is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + wait_ms + AHEAD_MS_MAX
     if known is not None and entry is not None:
-        if (op.ttl_ms, op.value) != (entry.ttl_ms, entry.value):
+        if (op.ttl_ms, op.value, permits) != (entry.ttl_ms, entry.value, queue.permits):
             return [IDENTITY_MISMATCH]
         if attempt not in entry.attempts:
             if not is_in_time or not_after_ms <= entry.not_after_ms:
@@ -248,9 +274,11 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
         return [LOCK_LOST]
     if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
         return EnterRefused(REFUSED, 0 if known is None else known.void_ms).as_list()
-    if queue.count and not wait_ms:
+    if permits != queue.permits or not (queue.has_free_permit or wait_ms):
         # Mark this attempt as withdrawn, so that a duplicate of the op cannot acquire the lock later.
         queue.write_claim(claim, known, ClaimRecord(0, not_after_ms, 0, not_after_ms + 1))
+        if permits != queue.permits:
+            return [OTHER_PERMITS, queue.permits, permits]
         return LockResult(OK, False, queue.fence(), 0).as_list()
     if queue.count >= ENTRIES_MAX:
         return [QUEUE_FULL, queue.count]
@@ -268,7 +296,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
     if known is not None and entry is not None:
         if not_after_ms is not None:
             entry.not_after_ms = max(entry.not_after_ms, not_after_ms)
-            if op.keeps_lock and known.order == queue.holder:
+            if op.keeps_lock and entry.fence:
                 entry.join(op.attempt)
                 queue.write(known.order, entry)
                 return [*queue.result_of(known.order, entry), False]
@@ -291,7 +319,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
 def _renew(batch: WriteBatch, op: Renew) -> Result:
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
-    if known is None or entry is None or known.order != queue.holder:
+    if known is None or entry is None or not entry.fence:
         return [LOCK_LOST]
     entry.is_taken = True
     queue.set_due(known.order, entry, batch.clock_ms + entry.ttl_ms)

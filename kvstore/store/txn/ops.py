@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 from msgspec import Meta
 from msgspec.structs import astuple
 
-from kvstore.store.kv.ops import DELETE, INCR, PUT, Delete, Incr, Put
+from kvstore.store.kv.ops import DELETE, EXPIRING_INCR, INCR, PUT, Delete, ExpiringIncr, Incr, Put
 from kvstore.store.ops import INT64_MAX, BaseOp, Count, Key, Op, Packed, Runs, Spec, checked_among
 from kvstore.store.request_identity import TxnIdentity, check_identity
 from kvstore.store.results import Fields, Ok, Result, RevisionResult
@@ -201,7 +201,13 @@ class Pause(BaseOp, frozen=True, tag=PAUSE):
 
 
 BranchOp = Get | Put | Delete | Incr
-_BRANCH: Final[dict[int, type[BranchOp]]] = {GET: Get, PUT: Put, DELETE: Delete, INCR: Incr}
+_BRANCH: Final[dict[int, type[BranchOp]]] = {
+    GET: Get,
+    PUT: Put,
+    DELETE: Delete,
+    INCR: Incr,
+    EXPIRING_INCR: ExpiringIncr,
+}
 
 
 def branch_op(op: Packed) -> BranchOp:

@@ -137,13 +137,14 @@ def repeated(items, count):
 # ---- requests that leave the large values as they are
 
 
-@CASES.add("get", "put", "delete", "incr", "explain")
+@CASES.add("get", "put", "delete", "incr", "touch", "explain")
 def one_key(http):
     key = "k" * LIMITS.key_bytes_max
     for _ in range(2):
         revision = http("put", key, body=ESCAPED, prev=1)["revision"]
     assert http("get", key, revision=revision - 1) == ESCAPED
     http("explain", key)
+    http("touch", key, body={"ttl": "1h"})
     with http.open("incr", key, op="incr") as response:
         assert json.load(response)["code"] == "not-a-number"
     assert http("delete", key, prev=1)["deleted"] == 1
@@ -376,6 +377,11 @@ def locks_and_elections(http):
         http(show, name)
         http(keep, name, token)
         http(leave, name, token)
+    permit = {"ttl": "1h", "permits": locks.PERMITS_MAX, "value": "\0" * locks.VALUE_BYTES_MAX}
+    tokens = [http("lock", name, body=permit)["token"] for _ in range(locks.PERMITS_MAX)]
+    assert len(http("lock_holder", name)["holders"]) == len(tokens)
+    for token in tokens:
+        http("unlock", name, token)
 
 
 @contextmanager

@@ -85,6 +85,17 @@ def test_what_is_wrong_is_found(name: str) -> None:
     assert words in " ".join(faults)
 
 
+def test_a_semaphore_may_have_as_many_holders_as_permits_and_shows_them_all() -> None:
+    first, second, third = permits = [acquire(0, 1, 5), acquire(0, 1, 6), acquire(2, 3, 7)]
+    for each in permits:
+        each.argument["permits"] = 2
+    assert check_locks([first, second, keep(2, 3, 5)]) == []
+    assert check_locks([first, second, release(1, 2, 6), third]) == []
+    assert "1 more hold" in check_locks([first, second, third])[0]
+    assert check_locks([first, second, op("holder", 2, 3, None, {"fence": 5, "fences": [5, 6]})]) == []
+    assert "6 holds" in check_locks([first, second, op("holder", 2, 3, None, {"fence": 5, "fences": [5]})])[0]
+
+
 def test_each_lock_is_checked_separately() -> None:
     other = acquire(2, 3, 4)
     other.key = "b"

@@ -49,9 +49,15 @@ async function rowOf(kind, item, signal) {
     if (error.status === 404) return null;
     throw error;
   }
+  const shown = holder.holders
+    ? [muted(`${holder.holders.length} of ${holder.permits} permits`), holder.holders.map((each) => h("div", valueOf(each)))]
+    : valueOf(holder);
+  return [name(lock), shown, holder.fence, duration(holder.ttl_ms), count(holder.waiting)];
+}
+
+function valueOf(holder) {
   const value = field(holder, "value");
-  const shown = value
+  return value
     ? [name(value.slice(0, VALUE_BYTES_MAX)), value.length > VALUE_BYTES_MAX && "…"]
     : muted("gave no value");
-  return [name(lock), shown, holder.fence, duration(holder.ttl_ms), count(holder.waiting)];
 }

@@ -1,11 +1,13 @@
 """etcd's Lock and Election services. `tests/integration/test_etcd_queues.py` compares them with etcd's."""
 
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvstore.ports.etcd.messages import pb
 from kvstore.ports.etcd.status import Status
+from kvstore.runtime.promises import Promise
+from kvstore.service.etcd.queue_reads import QueueReads
 from kvstore.store.etcd import evaluation, pages
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, token_of
@@ -13,6 +15,10 @@ from tests.support.users import add_user, token_of
 
 @pytest.fixture
 def node():
+    return with_leases()
+
+
+def with_leases():
     node = EtcdNode(shard_count=1)
     for number in (1, 2, 3, 26):
         node.call("LeaseGrant", ID=number, TTL=60)
@@ -142,3 +148,22 @@ def test_a_crowd_that_comes_and_leaves_at_once_reads_each_key_a_few_times(node, 
     assert queue_of(node) == [calls[-1].result().key]
     assert row_of.call_count < 10 * len(leases)
     assert not node.watches.open_count
+
+
+def test_a_waiter_does_not_share_a_read_that_began_before_it_came():
+    node, read, answers = with_leases(), QueueReads._read, Promise()
+
+    async def slow(*arguments):
+        found = await read(*arguments)
+        await answers
+        return found
+
+    node.call("Lock", name=b"l", lease=1)
+    with patch.object(QueueReads, "_read", slow):
+        second, third = (node.open("Lock", name=b"l", lease=lease) for lease in (2, 3))
+        answers.resolve(None)
+        node.runtime.run(1)
+    assert not third.is_ended, "the waiter did not find itself in the queue"
+    node.call("Unlock", key=b"l/1")
+    node.call("Unlock", key=second.result().key)
+    assert third.result().key == b"l/3"

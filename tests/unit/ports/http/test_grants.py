@@ -79,6 +79,7 @@ ROWS: dict[str, Row] = {
     "get": Row("/v1/kv/app/1", "read app/", "read apq/"),
     "put": Row("/v1/kv/app/1", "write app/", "write apq/"),
     "delete": Row("/v1/kv/app/1", "write app/", "read app/"),
+    "touch": Row("/v1/keys/app/1/touch", "write app/", "read app/", {"ttl": "5s"}),
     "scan": Row("/v1/kv?prefix=app/", "read app/", "read app/1"),
     "range_delete": Row("/v1/kv?prefix=app/&confirm=*", "write app/", "write app/1"),
     "watch": Row("/v1/watch?prefix=app/", "read app/", "read app/1"),

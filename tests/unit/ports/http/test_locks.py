@@ -438,3 +438,44 @@ def test_a_range_delete_passes_them_over(node: ApiNode) -> None:
 
 def test_limits_are_reported(node: ApiNode) -> None:
     assert node.ask("GET", "/v1/info").content["locks"]["entries_max"] == lock_queue.ENTRIES_MAX
+
+
+# --- semaphores
+
+
+def test_a_semaphore_shows_its_holders_and_refuses_one_more(node: ApiNode) -> None:
+    asked = [node.ask_json("POST", JOBS, {"ttl": "9s", "permits": 2, "value": value}) for value in "abc"]
+    assert node.problem(asked[2], 409, "locked")["permits"] == 2
+    shown = node.ask("GET", JOBS).content
+    assert (shown["permits"], shown["waiting"], shown["value"]) == (2, 0, "a")
+    assert [(each["value"], each["fence"]) for each in shown["holders"]] == [
+        ("a", taken(asked[0])["fence"]),
+        ("b", taken(asked[1])["fence"]),
+    ]
+
+
+@pytest.mark.parametrize(("first", "second"), [(2, 3), (2, 1), (1, 2)])
+def test_callers_must_agree_on_the_permits_while_the_name_is_in_use(
+    node: ApiNode, first: int, second: int
+) -> None:
+    token = taken(node.ask_json("POST", JOBS, {"ttl": "9s", "permits": first}))["token"]
+    other = {"ttl": "9s", "wait": "5s", "permits": second}
+    refusal = node.problem(node.ask_json("POST", JOBS, other), 400, "invalid-argument")
+    assert f"in use with permits={first}, and the request has permits={second}" in refusal["detail"]
+    node.ask("DELETE", f"{JOBS}/{token}")
+    taken(node.ask_json("POST", JOBS, other))
+
+
+@pytest.mark.parametrize(
+    ("path", "permits"), [(JOBS, 0), (JOBS, 501), (JOBS, 1 << 70), (JOBS, "2"), ("/v1/elections/boss", 2)]
+)
+def test_impossible_permits_are_refused(node: ApiNode, path: str, permits: object) -> None:
+    reply = node.ask_json("POST", path, {"ttl": "9s", "value": "", "permits": permits})
+    assert "permits" in node.problem(reply, 400, "invalid-argument")["detail"]
+
+
+def test_a_semaphore_needs_feature_level_3(node: ApiNode) -> None:
+    node.view.level = 2
+    reply = node.ask_json("POST", JOBS, {"ttl": "9s", "permits": 2})
+    assert "a semaphore needs feature level 3" in node.problem(reply, 501, "unsupported")["detail"]
+    taken(node.ask_json("POST", JOBS, {"ttl": "9s", "permits": 1}))

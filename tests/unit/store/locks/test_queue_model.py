@@ -1,4 +1,5 @@
-"""The lock queue against a model of plain lists: the same answers, also to ops that come late or twice."""
+"""The queue of locks and semaphores against a model of plain lists: the same answers, also to ops that come
+late or twice."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from msgspec.structs import astuple
 from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
-from kvstore.store.locks.ops import Enter, Leave, Renew
+from kvstore.store.locks.ops import Enter, EnterSemaphore, Leave, Renew
 from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
 
@@ -48,6 +49,7 @@ class Model:
         self.clock = clock
         self.queue: list[Waiter] = []
         self.past: dict[bytes, Past] = {}
+        self.permits = 1
         self.revision = 0
         self.fences: list[int] = []
 
@@ -55,16 +57,18 @@ class Model:
         return next((waiter for waiter in self.queue if waiter.claim == claim), None)
 
     def fence(self) -> int:
-        return self.queue[0].fence if self.queue else 0
+        return next((waiter.fence for waiter in self.queue if waiter.fence == self.fences[-1]), 0)
 
-    def grant(self) -> None:
-        """Grant the lock to the first waiter."""
+    def holds(self, waiter: Waiter) -> bool:
+        return waiter in self.queue[: self.permits]
+
+    def grant(self, waiter: Waiter) -> None:
         self.revision += 1
-        self.queue[0].fence = self.revision
+        waiter.fence = self.revision
         self.fences.append(self.revision)
 
     def state_of(self, waiter: Waiter) -> list[Any]:
-        if waiter is not self.queue[0]:
+        if not self.holds(waiter):
             return [0, False, self.fence(), waiter.due - self.clock]
         if not waiter.is_taken:
             waiter.is_taken, waiter.due = True, self.clock + waiter.ttl
@@ -79,24 +83,25 @@ class Model:
             self.past[waiter.claim] = Past(waiter.not_after, 0, waiter.not_after + 1)
 
     def end(self, waiter: Waiter, over: int) -> None:
-        was_holder = waiter is self.queue[0]
+        was_holder, place = self.holds(waiter), self.permits - 1
         self.forget(waiter, over)
         if not was_holder:
             return
-        while self.queue and self.queue[0].due <= self.clock:
-            self.forget(self.queue[0], lock_queue.EXPIRED)
-        if self.queue:
-            self.grant()
-            self.queue[0].due = self.clock + min(self.queue[0].ttl, lock_queue.PICKUP_MS)
-        else:
+        while self.queue[place:] and self.queue[place].due <= self.clock:
+            self.forget(self.queue[place], lock_queue.EXPIRED)
+        if self.queue[place:]:
+            self.grant(self.queue[place])
+            self.queue[place].due = self.clock + min(self.queue[place].ttl, lock_queue.PICKUP_MS)
+        elif not self.queue:
             self.revision += 1
 
     def enter(self, op: Enter) -> list[Any]:
-        _, claim, attempt, ttl, wait, not_after, _ = astuple(op)
+        _, claim, attempt, ttl, wait, not_after, *_ = astuple(op)
+        permits = getattr(op, "permits", 1)
         in_time = self.clock <= not_after <= self.clock + wait + lock_queue.AHEAD_MS_MAX
         waiter, past = self.of(claim), self.past.get(claim)
         if waiter is not None:
-            if ttl != waiter.ttl:
+            if (ttl, permits) != (waiter.ttl, self.permits):
                 return [5]
             if attempt not in waiter.attempts:
                 if not in_time or not_after <= waiter.not_after:
@@ -111,7 +116,11 @@ class Model:
         void = past.void if past is not None else 0
         if not in_time or (past is not None and not_after <= void):
             return [10, void]
-        if self.queue and not wait:
+        if self.queue and permits != self.permits:
+            self.past[claim] = Past(not_after, 0, not_after + 1)
+            return [62, self.permits, permits]
+        self.permits = permits
+        if len(self.queue) >= permits and not wait:
             self.past[claim] = Past(not_after, 0, not_after + 1)
             return [0, False, self.fence(), 0]
         self.past.pop(claim, None)
@@ -119,8 +128,8 @@ class Model:
         order = self.queue[-1].order + 1 if self.queue else 1
         waiter = Waiter(claim, not_after, {attempt}, ttl, due, order)
         self.queue.append(waiter)
-        if len(self.queue) == 1:
-            self.grant()
+        if self.holds(waiter):
+            self.grant(waiter)
         return self.state_of(waiter)
 
     def leave(self, op: Leave) -> list[Any]:
@@ -129,7 +138,7 @@ class Model:
         if waiter is not None:
             if not_after is not None:
                 waiter.not_after = max(waiter.not_after, not_after)
-                if keeps_lock and waiter is self.queue[0]:
+                if keeps_lock and self.holds(waiter):
                     waiter.attempts.add(attempt)
                     return [*self.state_of(waiter), False]
                 waiter.attempts.discard(attempt)
@@ -144,13 +153,13 @@ class Model:
 
     def renew(self, op: Renew) -> list[Any]:
         waiter = self.of(op.claim)
-        if waiter is None or waiter is not self.queue[0]:
+        if waiter is None or not self.holds(waiter):
             return [9]
         waiter.is_taken, waiter.due = True, self.clock + waiter.ttl
         return self.state_of(waiter)
 
     def run(self, op: Enter | Leave | Renew) -> list[Any]:
-        return {Enter: self.enter, Leave: self.leave, Renew: self.renew}[type(op)](op)
+        return {Leave: self.leave, Renew: self.renew}.get(type(op), self.enter)(op)
 
     def expire(self) -> None:
         due = sorted((waiter.due, waiter.order) for waiter in self.queue if waiter.due <= self.clock)
@@ -163,7 +172,12 @@ class Model:
             del self.past[claim]
 
 
-def _ops(clock: int) -> st.SearchStrategy[Any]:
+def _enter(claim: bytes, attempt: int, ttl: int, wait: int, until: int, permits: int) -> Enter:
+    fields = (NAME, claim, attempt, ttl, wait, until, b"")
+    return Enter(*fields) if permits == 1 else EnterSemaphore(*fields, permits)
+
+
+def _ops(clock: int, permits: int) -> st.SearchStrategy[Any]:
     claims = st.sampled_from(CLAIMS)
     attempts = st.integers(1, 2)
     ahead = st.sampled_from((-1, 0, 1, 4_000, 9_000, 15_000, 66_000, 90_000))
@@ -171,16 +185,7 @@ def _ops(clock: int) -> st.SearchStrategy[Any]:
     ttl = st.sampled_from((2_000, 30_000))
     wait = st.sampled_from((0, 0, 1_000, 5_000, 30_000))
     return st.one_of(
-        st.builds(
-            lambda claim, attempt, ttl, wait, until: lock_commands.Enter(
-                NAME, claim, attempt, ttl_ms=ttl, wait_ms=wait, not_after_ms=until, value=b""
-            ),
-            claims,
-            attempts,
-            ttl,
-            wait,
-            not_after,
-        ),
+        st.builds(_enter, claims, attempts, ttl, wait, not_after, st.sampled_from((*[permits] * 7, 1, 3))),
         st.builds(
             lambda claim, attempt, until, keeps: lock_commands.give_up(
                 NAME, claim, attempt, not_after_ms=until, keeps_lock=keeps
@@ -203,6 +208,10 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
         tablet = Tablet(make_engines("memory"), str(Path(directory) / "t"))
         model = Model(tablet.clock_ms)
         answers: list[Any] = []
+        permits = data.draw(st.sampled_from((1, 2)), label="permits")
+        for claim in CLAIMS[: data.draw(st.integers(0, 4), label="queued")]:
+            op = _enter(claim, 1, 2_000, 5_000, tablet.clock_ms + 9_000, permits)
+            assert tablet.run(op)[0] == model.run(op)
         for _ in range(data.draw(st.integers(5, 30), "steps")):
             kind = data.draw(st.sampled_from(STEPS), "kind")
             if kind in ("wait", "expire"):
@@ -213,7 +222,7 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
                     model.expire()
             else:
                 is_new = kind == "new" or not answers
-                op = data.draw(_ops(tablet.clock_ms) if is_new else st.sampled_from(answers), "op")
+                op = data.draw(_ops(tablet.clock_ms, permits) if is_new else st.sampled_from(answers), "op")
                 answers.append(op)
                 assert tablet.run(op)[0] == model.run(op)
             _compare(tablet, model)
@@ -226,9 +235,10 @@ def _compare(tablet: Tablet, model: Model) -> None:
         assert found is None
         assert tablet.get(NAME) is None
     else:
-        first = model.queue[0]
-        assert found == [b"", first.fence, first.due, len(model.queue) - 1]
-        assert tablet.get(NAME)[1] == first.fence
+        first, *others = [(b"", each.fence, each.due) for each in model.queue[: model.permits]]
+        shared = [model.permits, others] if model.permits > 1 else []
+        assert found == [*first, len(model.queue[model.permits :]), *shared]
+        assert tablet.get(NAME)[1] == model.fences[-1]
     for claim in CLAIMS:
         waiter = model.of(claim)
         assert tablet.machine.query(["claim", NAME, claim]) == (None if waiter is None else [waiter.fence])
