@@ -324,8 +324,5 @@ def _is_number(text: str) -> bool:
 def _expiry_time(expires: str) -> str:
     from kvstore.units import duration_ms
 
-    # `duration_ms` has no unit for days.
-    days = expires.removesuffix("d")
-    text = f"{int(days) * 24}h" if expires.endswith("d") and _is_number(days) else expires
-    end_s = time.time() + duration_ms(text, "--expires", 1000, EXPIRES_MS_MAX) / 1000  # noqa: TID251
+    end_s = time.time() + duration_ms(expires, "--expires", 1000, EXPIRES_MS_MAX) / 1000  # noqa: TID251
     return datetime.fromtimestamp(end_s, UTC).isoformat(timespec="seconds")

@@ -25,7 +25,7 @@ def _matching(pattern: re.Pattern[str]) -> Schema:
 
 _PARAMETERS: Final[dict[str, Schema]] = {
     "bytes": {"type": "string", "description": "Percent-encoded bytes."},
-    "duration": _matching(units.DURATION),
+    "duration": _matching(re.compile(units.DURATION_PATTERN)),
     "integer": _COUNT,
 }
 _HEADERS: Final[dict[str, Schema]] = {

@@ -50,7 +50,7 @@ def test_a_capacity_of_bytes():
     assert len(cache) == 10
 
 
-@pytest.mark.parametrize("ttl", [0, -1, "soon", True, "1 hour"])
+@pytest.mark.parametrize("ttl", [0, -1, "soon", True, "1 week"])
 def test_what_is_no_ttl(ttl):
     with pytest.raises(InvalidArgument, match="^ttl must be "):
         Cache(1, ttl=ttl)

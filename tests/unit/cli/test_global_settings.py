@@ -17,7 +17,7 @@ def test_durations_are_read(text: object, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize("text", ["", "s", "soon", "0", "-1s", "inf", "nan", "1d", "1e300"])
+@pytest.mark.parametrize("text", ["", "s", "soon", "0", "-1s", "inf", "nan", "1w", "1e300"])
 def test_what_is_no_duration_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="duration"):
         DURATION.convert(text, None, None)

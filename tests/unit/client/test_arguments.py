@@ -82,7 +82,7 @@ def test_durations_are_those_of_the_api_and_of_python(given: Any, seconds: float
 
 
 @pytest.mark.parametrize(
-    "given", [0, -1, math.nan, math.inf, -math.inf, "0s", "soon", "1d", "-1s", "", timedelta(-1), 10**400]
+    "given", [0, -1, math.nan, math.inf, -math.inf, "0s", "soon", "1w", "-1s", "", timedelta(-1), 10**400]
 )
 def test_a_duration_that_cannot_be_meant_says_what_does(given: Any) -> None:
     for wrong in (

@@ -364,7 +364,7 @@ def test_a_ttl_is_counted_from_the_shard_clock_and_reported_as_what_is_left(node
     assert "KV-TTL" not in node.ask("GET", "/v1/kv/a").headers
 
 
-@pytest.mark.parametrize("ttl", ["", "0", "99ms", "-1s", "1d", "1e3", "30 s", "99999999h", "soon", "%FF"])
+@pytest.mark.parametrize("ttl", ["", "0", "99ms", "-1s", "1w", "1e3", "30 x", "99999999h", "soon", "%FF"])
 def test_a_bad_ttl_is_400_and_writes_nothing(node: ApiNode, ttl: str) -> None:
     document = node.problem(node.ask("PUT", f"/v1/kv/a?ttl={ttl}", b"1"), 400, "invalid-argument")
     assert "ttl" in document["detail"]
