@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from kvstore.apps.document_file import FilePath
     from kvstore.client import AsyncClient, Change, Client
     from kvstore.client.arguments import Duration
+    from kvstore.client.base.driver import BaseDriver
 
 E = TypeVar("E", threading.Event, asyncio.Event)
 OnOutage = Literal["raise", "default"]
@@ -106,10 +107,10 @@ class _Copy(Generic[E]):
             self.is_current = True
             self.answered.set()
 
-    def is_worth_waiting(self, kv: Client | AsyncClient) -> bool:
+    def is_worth_waiting(self, driver: BaseDriver) -> bool:
         """Return whether a caller that has a fallback should keep waiting for the store. All callers in a
         process share one deadline, so an outage delays only the first ones."""
-        now, routes = now_s(), kv._driver.core.routes
+        now, routes = now_s(), driver.core.routes
         if self._deadline is None:
             self._deadline = now + self._wait_s
         if all(routes.is_suspect(address, now) for address in routes.addresses):
@@ -214,7 +215,7 @@ class Experiments(_Evaluations):
         on_outage: OnOutage = "raise",
         wait: Duration | None = None,
     ) -> None:
-        self._kv = kv
+        self._driver = kv._driver
         self._reporter = Reporter(on_exposure, exposure_once, is_async=False)
         self._copy = _Copy(lambda: threading.Event(), file, on_outage, wait)
         self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
@@ -253,7 +254,7 @@ class Experiments(_Evaluations):
     def _wait(self, limit_s: float | None) -> None:
         if limit_s is not None and not self._copy.is_current:
             self._copy.answered.wait(limit_s)
-        while limit_s is None and self._copy.is_worth_waiting(self._kv):
+        while limit_s is None and self._copy.is_worth_waiting(self._driver):
             self._copy.answered.wait(POLL_S)
 
 
@@ -276,7 +277,7 @@ class AsyncExperiments(_Evaluations):
         on_outage: OnOutage = "raise",
         wait: Duration | None = None,
     ) -> None:
-        self._kv = kv
+        self._driver = kv._driver
         self._reporter = Reporter(on_exposure, exposure_once, is_async=True)
         self._copy = _Copy(asyncio.Event, file, on_outage, wait)
         self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
@@ -305,7 +306,7 @@ class AsyncExperiments(_Evaluations):
         limit_s = _limit_of(timeout, self._copy.expects_outage)
         if limit_s is not None and not self._copy.is_current:
             await self._wait_for_answer(limit_s)
-        while limit_s is None and self._copy.is_worth_waiting(self._kv):
+        while limit_s is None and self._copy.is_worth_waiting(self._driver):
             await self._wait_for_answer(POLL_S)
         if self._copy.expects_outage:
             self._copy.fall_back()

@@ -131,7 +131,7 @@ class AsyncBackgroundWatch(_BaseWatch):
         self._notice_fork()
         loop = asyncio.get_running_loop()
         if self._task is None or self._task.get_loop() is not loop:
-            self._kv._driver.check_loop()
+            self._kv._root._driver.check_loop()
             self._task = loop.create_task(self._run(self._process), name="kvstore-following")
 
     def check(self) -> None:

@@ -121,6 +121,7 @@ class StoreLoads(Loads[Hashable, bytes]):
 
 
 def loads_of(kv: Client | AsyncClient) -> StoreLoads:
-    """Return the loads that all caches of this client share."""
-    loads: StoreLoads = kv._driver.attached.setdefault(StoreLoads, StoreLoads())
+    """Return the loads that all caches of this client, or of this namespace of it, share."""
+    prefix = None if kv._namespace is None else kv._namespace.prefix
+    loads: StoreLoads = kv._root._driver.attached.setdefault((StoreLoads, prefix), StoreLoads())
     return loads

@@ -58,6 +58,12 @@ class Pending(Generic[T]):
             raise self._outcome
         return self._outcome[0]
 
+    def __bool__(self) -> bool:
+        # No warning if the result is true as well, because then either reading of `if pending:` is right.
+        if isinstance(self._outcome, tuple) and self._outcome[0]:
+            return True
+        return arguments.always_true("a Pending", "ask its result() after the block")
+
     def resolve(self, value: T) -> None:
         self._outcome = (value,)
 
@@ -83,6 +89,9 @@ class Operation(Generic[T]):
         self.fields: dict[str, Any] = {"op": name, "key": key, **fields}
         self.bytes_count = len(key) + len(fields.get("value", b"")) + _OP_OVERHEAD_BYTES
         self.pending: Pending[Any] = Pending()
+
+    def __bool__(self) -> bool:
+        return arguments.always_true("an operation", "it does nothing until commit() or a batch sends it")
 
     def as_call(self) -> ApiCall[T]:
         """Return the HTTP request that sends this operation on its own. It is not built in advance, because a

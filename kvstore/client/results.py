@@ -54,7 +54,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of `delete`."""
+    """The result of `delete`. It is true if a key was deleted."""
 
     deleted: int
     """The number of keys that were deleted."""
@@ -64,6 +64,9 @@ class DeleteResult:
     """The key's last item, if it existed and the call had `prev=True`."""
     replayed: bool = False
     """True if an earlier attempt of this call had already been applied."""
+
+    def __bool__(self) -> bool:
+        return self.deleted > 0
 
 
 @dataclass(frozen=True, slots=True)

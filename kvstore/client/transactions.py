@@ -20,6 +20,7 @@ from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.namespace import Namespace
 
 RERUN_S_MIN = 0.01
 RERUN_S_MAX = 0.5
@@ -32,6 +33,9 @@ class Compare(NamedTuple):
     subject: str
     relation: str
     operand: int | bytes | str
+
+    def __bool__(self) -> bool:
+        return arguments.always_true("a compare", "only commit() evaluates it, and takes several as a list")
 
     def fields(self) -> dict[str, Any]:
         return {"key": self.key, self.subject: {self.relation: self.operand}}
@@ -114,7 +118,7 @@ def when(key: str | bytes) -> When:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The result of a transaction."""
+    """The result of a transaction. It is true if it `succeeded`."""
 
     succeeded: bool
     """True if all compares held and `then` was applied; False if `otherwise` was applied."""
@@ -125,10 +129,14 @@ class Committed:
     replayed: bool = False
     """True if an earlier attempt of this call had already been applied."""
 
+    def __bool__(self) -> bool:
+        return self.succeeded
+
 
 def commit(
     compares: Sequence[Compare], then: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]]
 ) -> ApiCall[Committed]:
+    compares, then, otherwise = list(compares), list(then), list(otherwise)  # a generator can be read once
     if not compares and not then:
         raise InvalidArgument("a transaction needs a compare or an operation")
     for compare in compares:
@@ -195,11 +203,15 @@ def read_all(keys: Sequence[bytes]) -> ApiCall[list[Item | None]]:
 
 
 class OptimisticTxn:
-    """The reads and buffered writes of a transaction that has not committed yet."""
+    """The reads and buffered writes of a transaction, by their stored keys."""
+
+    _namespace: Namespace | None = None
 
     def __init__(self) -> None:
         self._reads: dict[bytes, Item | None] = {}
         self._writes: dict[bytes, Operation[Any]] = {}
+        self._end: str | None = None
+        """How the transaction has ended, for error messages. None while it is open."""
         self.committed: Committed | None = None
         """The result of the commit. None before the commit, or if there was nothing to commit."""
 
@@ -221,7 +233,17 @@ class OptimisticTxn:
         self._write(op.delete(key))
 
     def _write(self, operation: Operation[Any]) -> None:
+        self._check_open()
+        if self._namespace is not None:
+            operation = self._namespace.operation(operation)
         self._writes[operation.key] = operation
+
+    def _check_open(self) -> None:
+        if self._end is not None:
+            raise RuntimeError(f"the transaction {self._end}: begin another with txn() or transact()")
+
+    def _stored(self, key: str | bytes) -> bytes:
+        return codec.key_bytes(key) if self._namespace is None else self._namespace.key(key)
 
     def _known(self, key: bytes) -> tuple[Item | None] | None:
         """Return `(item,)` if the transaction has read or written the key, else None. A buffered write has
@@ -233,9 +255,8 @@ class OptimisticTxn:
             return (Item(key, written.fields["value"], 0, 0, 0),)
         return (self._reads[key],) if key in self._reads else None
 
-    def _unknown(self, keys: Sequence[str | bytes]) -> list[bytes]:
-        encoded = dict.fromkeys(codec.key_bytes(key) for key in keys)
-        return [key for key in encoded if self._known(key) is None]
+    def _unknown(self, keys: Sequence[bytes]) -> list[bytes]:
+        return [key for key in dict.fromkeys(keys) if self._known(key) is None]
 
     def _remember(self, key: bytes, item: Item | None) -> None:
         self._reads[key] = item

@@ -42,7 +42,7 @@ class Scan(BaseScan, AsyncIterator[Item]):
             if not self._pages.next_count:
                 raise StopAsyncIteration
             self._pages.take(await self._driver.call_within(self._next_page(), self._timeout_s))
-        return self._pages.ready.popleft()
+        return self._pop_item()
 
 
 class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
@@ -105,10 +105,13 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
             check: if operations failed, raise one of their errors at the end of the block, `OutcomeUnknown`
                 first. With False, only each operation's `result()` raises.
         """
-        limit_s = self._driver.limit(timeout)
-        batch = Batch()
-        yield batch
-        await self._send(batch, limit_s)
+        limit_s = self._root._driver.limit(timeout)
+        batch = Batch(self._namespace)
+        try:
+            yield batch
+        finally:
+            batch._has_ended = True
+        await self._root._send(batch, limit_s)
         if check:
             batch.settle()
 

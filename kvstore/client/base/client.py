@@ -7,8 +7,9 @@ start time of a one-shot program.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from kvstore.client import api_calls, arguments, codec, op
 from kvstore.client.base.driver import BaseDriver
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.watch import BaseWatch
     from kvstore.client.coordination import ClaimOptions, ClaimQueue
+    from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
     from kvstore.client.plan import ApiCall
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
@@ -35,6 +37,8 @@ TTL_S_DEFAULT = 10.0
 
 
 class BaseScan:
+    _namespace: Namespace | None = None
+
     def __init__(
         self, driver: BaseDriver, keys: api_calls.Range, limit: int | None, timeout_s: float
     ) -> None:
@@ -47,6 +51,13 @@ class BaseScan:
         `from_=scan.pos` yields all changes since the snapshot."""
         return self._pages.pos
 
+    def __bool__(self) -> bool:
+        return arguments.always_true("a scan", "use list(scan), or count()")
+
+    def _pop_item(self) -> Item:
+        item = self._pages.ready.popleft()
+        return item if self._namespace is None else self._namespace.shown(item)
+
     def _next_page(self) -> ApiCall[api_calls.Page]:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
@@ -54,6 +65,7 @@ class BaseScan:
 class BaseClient(Generic[Scan, Watch, HoldingBlock]):
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
+    _namespace: Namespace | None = None
 
     def __init__(
         self,
@@ -81,6 +93,32 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
             endpoints, timeout, is_routing=direct, is_patient=patient, trust=tls, token=token
         )
         self._set_up_coalescing(direct)
+
+    @classmethod
+    def from_env(cls, **options: Any) -> Self:
+        """Create a client from the variables that kvctl reads: KVCTL_ENDPOINTS, which must be set, and
+        KVCTL_TOKEN, KVCTL_TIMEOUT, KVCTL_CA, KVCTL_CERT and KVCTL_KEY.
+
+        Args:
+            options: arguments of the constructor, like `timeout=2`. They override the variables.
+        """
+        from kvstore.client.environment import client_arguments
+
+        endpoints, options = client_arguments(os.environ, options)
+        return cls(endpoints, **options)
+
+    def namespace(self, prefix: str | bytes) -> Self:
+        """Return a view of this client that puts `prefix` before every key and before the names of locks and
+        the like, and takes it off the keys that it returns. It shares the client's connections, so closing
+        either closes both."""
+        from kvstore.client.namespace import view_of
+
+        return view_of(self, prefix)
+
+    @property
+    def _root(self) -> Self:
+        """The client that has the driver: this one, unless it is a namespace."""
+        return self
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
         """Replace `_call` with a version that combines concurrent calls into shared requests."""

@@ -2,22 +2,65 @@
 
 from __future__ import annotations
 
-from kvstore.client import codec, op
+import warnings
+
+from kvstore.client import op
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.item import Item
-from kvstore.client.transactions import OptimisticTxn, read_all
+from kvstore.client.plan import ApiCall, Plan, execute
+from kvstore.client.transactions import Committed, OptimisticTxn, read_all
+from kvstore.errors import Conflict, KvError, NotApplied
+
+_COMMITTED = "has been committed"
 
 
 class BaseTransaction(OptimisticTxn):
+    _has_tried = False
+
     def __init__(self, driver: BaseDriver, deadline: float) -> None:
         super().__init__()
         self._driver = driver
         self._deadline = deadline
+        self._failure: KvError | None = None
+        """The error of a commit that must not be sent again."""
+
+    def __del__(self) -> None:
+        if self._writes and self._end is None and not self._has_tried:
+            message = "a transaction's writes were never committed: use it in a `with` block"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+    def _leave(self) -> None:
+        """End the transaction at the end of its block or function."""
+        self._end = self._end or "has ended without a commit"
+
+    def _check_readable(self) -> None:
+        """Reads stay possible after a commit. After any other end they would show writes that never
+        happened."""
+        if self._end != _COMMITTED:
+            self._check_open()
+
+    def _committing(self, call: ApiCall[Committed] | None) -> Plan[None]:
+        if self._failure is not None:
+            raise self._failure
+        self._check_open()
+        assert call is not None, "an open transaction has something to commit here"
+        self._end, self._has_tried = "is being committed, or its commit was interrupted", True
+        try:
+            driver = self._driver
+            self._settle((yield from execute(driver.core, call, self._left_s(), driver.event())))
+        except KvError as error:
+            if isinstance(error, NotApplied) and not isinstance(error, Conflict):
+                self._end = None  # the caller may try again
+            else:
+                self._end, self._failure = f"has ended with {type(error).__name__}", error
+            raise
+        self._end = _COMMITTED
 
     def _view(self, key: bytes) -> Item | None:
         known = self._known(key)
         assert known is not None, "the key was read or written"
-        return known[0]
+        item = known[0]
+        return item if self._namespace is None else self._namespace.shown(item)
 
     def _left_s(self) -> float:
         raise NotImplementedError
@@ -26,7 +69,8 @@ class BaseTransaction(OptimisticTxn):
 class TransactionCommands(BaseTransaction):
     def get(self, key: str | bytes) -> Item | None:
         """Read a key. The transaction sees its own writes, and reads each key from the store only once."""
-        encoded = codec.key_bytes(key)
+        self._check_readable()
+        encoded = self._stored(key)
         if not self._unknown([encoded]):
             return self._driver.ready(self._view(encoded))
 
@@ -38,12 +82,14 @@ class TransactionCommands(BaseTransaction):
 
     def get_all(self, *keys: str | bytes) -> list[Item | None]:
         """Like `get`, but reads several keys atomically, also across shards."""
-        missing = self._unknown(keys)
+        self._check_readable()
+        encoded = [self._stored(key) for key in keys]
+        missing = self._unknown(encoded)
 
         def finish(items: list[Item | None]) -> list[Item | None]:
             for key, item in zip(missing, items, strict=True):
                 self._remember(key, item)
-            return [self._view(codec.key_bytes(key)) for key in keys]
+            return [self._view(key) for key in encoded]
 
         if not missing:
             return self._driver.ready(finish([]))
@@ -51,8 +97,10 @@ class TransactionCommands(BaseTransaction):
 
     def commit(self) -> None:
         """Apply the writes. The end of the block calls this. Raises Conflict if a key that was read has
-        changed."""
-        call = self._call()
-        if call is None:
+        changed. The writes are applied once: another call repeats the outcome, and a later write raises
+        RuntimeError."""
+        call = None if self._end == _COMMITTED else self._call()
+        if call is None and self._end in (None, _COMMITTED):
+            self._end = _COMMITTED
             return self._driver.ready(None)
-        return self._driver.call_then(call, self._left_s(), self._settle)
+        return self._driver.drive(self._committing(call))

@@ -16,6 +16,7 @@ from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, foll
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.namespace import Namespace
 
 
 class _Closable(Protocol):
@@ -27,6 +28,8 @@ Effect = Send | Sleep | Open | Receive | Emit
 
 
 class BaseWatch(Generic[Stream]):
+    _namespace: Namespace | None = None
+
     def __init__(
         self,
         driver: BaseDriver,
@@ -80,7 +83,7 @@ class BaseWatch(Generic[Stream]):
     def _pop_change(self) -> Change:
         change = self._ready.popleft()
         self.pos = change.pos
-        return change
+        return change if self._namespace is None else self._namespace.shown(change)
 
     def _close_stream(self) -> None:
         stream, self._stream = self._stream, None

@@ -1,0 +1,40 @@
+"""Reads the arguments of a client from the environment variables that kvctl reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.client import arguments
+from kvstore.client.routes import addresses_of
+from kvstore.errors import InvalidArgument
+
+
+def client_arguments(variables: Mapping[str, str], given: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the endpoints, and `given` completed from the variables. An empty variable counts as unset."""
+
+    def read(name: str) -> str | None:
+        return variables.get(f"KVCTL_{name}", "").strip() or None
+
+    endpoints = read("ENDPOINTS")
+    if endpoints is None:
+        note = "; KVCTL_CONTEXT is only for kvctl" if read("CONTEXT") else ""
+        raise InvalidArgument(f"set KVCTL_ENDPOINTS to HOST:PORT of a node, like 127.0.0.1:7401{note}")
+    try:
+        _, is_tls = addresses_of([endpoints])
+    except InvalidArgument as error:
+        raise InvalidArgument(f"KVCTL_ENDPOINTS: {error}") from None
+    found = dict(given)
+    if "timeout" not in given and (timeout := read("TIMEOUT")):
+        found["timeout"] = arguments.seconds(timeout, "KVCTL_TIMEOUT")
+    found.setdefault("token", read("TOKEN"))
+    if is_tls and "tls" not in given:
+        from kvstore.tls.certificates import CertificateError, client_context
+
+        # Under `kvctl watch --exec`, KVCTL_KEY is the changed key and not a file.
+        key = None if "KVCTL_EVENT" in variables else read("KEY")
+        try:
+            found["tls"] = client_context(read("CA"), read("CERT"), key)
+        except CertificateError as error:
+            raise InvalidArgument(f"KVCTL_CA, KVCTL_CERT or KVCTL_KEY: {error}") from error
+    return endpoints, found

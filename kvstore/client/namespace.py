@@ -1,0 +1,187 @@
+"""Namespaces: views of a client that put a prefix before every key and name, and take it off the results.
+
+A namespace is an instance of its client's class that has no driver. The methods in `FORWARDED` call the
+client with their arguments moved. Any other method runs on the namespace itself, so it either consists of
+forwarded methods, or fails when it reaches for the driver. No method can bypass the prefix unnoticed.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable
+from dataclasses import is_dataclass, replace
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from kvstore.client import arguments, codec, op
+from kvstore.client.op import Operation, Pending
+from kvstore.client.transactions import Compare
+from kvstore.errors import InvalidArgument
+from kvstore.reserved import RESERVED, prefix_end
+
+if TYPE_CHECKING:
+    from kvstore.client.base.client import BaseClient
+
+T = TypeVar("T")
+C = TypeVar("C", bound="BaseClient[Any, Any, Any]")
+
+FORWARDED = frozenset(
+    {
+        *("put", "get", "delete", "incr", "wait_for", "explain", "get_all", "commit"),
+        *("scan", "count", "delete_range", "watch", "txn", "transact"),
+        *("grant", "lease_info", "leases", "keep_alive", "revoke"),
+        *("lock", "elect", "leader", "observe", "close"),
+    }
+)
+"""`Namespace.move` finds their keys and names by the names of their parameters."""
+
+_SHOWING = tuple(prefix for prefix, reservation in RESERVED.items() if reservation.grant == "lock")
+"""The prefixes of the keys that show a lock or the like under its name."""
+
+
+class Namespace:
+    """Translates between the keys that a caller uses and the keys that are stored."""
+
+    def __init__(self, prefix: bytes) -> None:
+        if not prefix:
+            raise InvalidArgument('a namespace needs a prefix, like "shop/"')
+        if any(each.startswith(prefix) or prefix.startswith(each) for each in RESERVED):
+            raise InvalidArgument(f"namespace {prefix!r} overlaps the keys that are reserved for the store")
+        if prefix.rfind(b"{") > prefix.rfind(b"}"):
+            raise InvalidArgument(
+                f"namespace {prefix!r} has an open {{, which would spoil its keys' hash tags"
+            )
+        self.prefix = prefix
+
+    def move(self, given: dict[str, Any], *, is_range: bool) -> None:
+        """Put the prefix before the keys and names among a method's arguments."""
+        for name, value in given.items():
+            if value is None:
+                continue
+            if name == "key":
+                given[name] = self.key(value)
+            elif name == "keys" and not isinstance(value, str | bytes):
+                given[name] = tuple(map(self.key, value))
+            elif name == "prefix":
+                given[name] = self._stored(arguments.octets(value, name))
+            elif name == "name":
+                given[name] = self._name(value)
+            elif name == "compares":
+                given[name] = [self._compare(each) for each in value]
+            elif name in ("then", "otherwise"):
+                given[name] = [self.operation(each) for each in value]
+            elif name == "body":
+                given[name] = lambda transaction, body=value: body(self.shown(transaction))
+        if is_range and given.get("prefix") is None:
+            start, end = (arguments.octets(given.get(each) or b"", each) for each in ("start", "end"))
+            given.update(start=self.prefix + start, end=self.prefix + end if end else prefix_end(self.prefix))
+
+    def key(self, key: str | bytes) -> bytes:
+        return self._stored(codec.key_bytes(key))
+
+    def _stored(self, key: bytes) -> bytes:
+        """The lock `jobs` is stored as `shop/jobs`, so its key `_locks/jobs` is `_locks/shop/jobs`."""
+        head = _head_of(key)
+        return head + self.prefix + key[len(head) :]
+
+    def _name(self, name: str | bytes) -> str | bytes:
+        if not arguments.octets(name, "a name"):
+            return name  # the method refuses it
+        if isinstance(name, str) and self.prefix.isascii():
+            return self.prefix.decode() + name
+        return self.prefix + arguments.octets(name, "a name")
+
+    def _compare(self, compare: Compare) -> Compare:
+        return compare._replace(key=self.key(compare.key)) if isinstance(compare, Compare) else compare
+
+    def operation(self, operation: Operation[T]) -> Operation[T]:
+        """Return a copy of the operation for the stored key, with a `Pending` of its own."""
+        op.check(operation)
+        moved = copy.copy(operation)
+        moved.key = self.key(operation.key)
+        moved.fields = {**operation.fields, "key": moved.key}
+        moved.bytes_count += len(self.prefix)
+        moved.pending = _Pending(self)
+        return moved
+
+    def shown(self, result: Any) -> Any:
+        """Take the prefix off the keys in a result. An object with further calls, like a scan or a
+        transaction, is given this namespace."""
+        if type(result) in (list, tuple):
+            return type(result)(map(self.shown, result))
+        if hasattr(result, "_namespace"):
+            result._namespace = self
+        elif is_dataclass(result) and not isinstance(result, type):
+            changed: dict[str, Any] = {}
+            for name in result.__dataclass_fields__:
+                value = getattr(result, name)
+                if name == "key":
+                    changed[name] = self._own(value)
+                elif name == "keys":  # a lease may also have keys outside of the namespace
+                    changed[name] = tuple(filter(None, map(self._own, value)))
+                elif name in ("prev", "items", "results"):
+                    changed[name] = self.shown(value)
+            return replace(result, **changed)
+        return result
+
+    def _own(self, stored: bytes) -> bytes | None:
+        head = _head_of(stored)
+        return head + stored[len(head + self.prefix) :] if stored.startswith(self.prefix, len(head)) else None
+
+
+def _head_of(key: bytes) -> bytes:
+    return next((each for each in _SHOWING if key.startswith(each)), b"")
+
+
+class _Pending(Pending[T]):
+    __slots__ = ("_shown",)
+
+    def __init__(self, namespace: Namespace) -> None:
+        super().__init__()
+        self._shown = namespace.shown
+
+    def resolve(self, value: T) -> None:
+        super().resolve(self._shown(value))
+
+
+def view_of(client: C, prefix: str | bytes) -> C:
+    outer = b"" if client._namespace is None else client._namespace.prefix
+    root = client._root
+    kind: Any = _view_type(type(root))
+    view: C = object.__new__(kind)
+    vars(view).update(
+        vars(root), _root=root, _namespace=Namespace(outer + arguments.octets(prefix, "prefix"))
+    )
+    return view
+
+
+@cache
+def _view_type(kind: type) -> type:
+    members: dict[str, Any] = {name: _forwarding(name, getattr(kind, name)) for name in FORWARDED}
+    members["_root"] = None
+    members["_driver"] = members["_call"] = property(_refuse)
+    members["is_closed"] = property(lambda view: view._root.is_closed)
+    return type(f"{kind.__name__}Namespace", (kind,), members)
+
+
+def _refuse(view: object) -> NoReturn:
+    raise TypeError("this concerns the whole cluster, so it takes the client itself and not a namespace")
+
+
+def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    signature = inspect.signature(method)
+    is_range = "start" in signature.parameters
+
+    def call(view: Any, *args: Any, **keywords: Any) -> Any:
+        bound = signature.bind(view._root, *args, **keywords)
+        view._namespace.move(bound.arguments, is_range=is_range)
+        return getattr(view._root, name)(*bound.args[1:], **bound.kwargs)
+
+    def blocking(view: Any, /, *args: Any, **keywords: Any) -> Any:
+        return view._namespace.shown(call(view, *args, **keywords))
+
+    async def awaiting(view: Any, /, *args: Any, **keywords: Any) -> Any:
+        return view._namespace.shown(await call(view, *args, **keywords))
+
+    return wraps(method)(awaiting if inspect.iscoroutinefunction(method) else blocking)

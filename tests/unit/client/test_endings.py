@@ -1,0 +1,83 @@
+"""A transaction or batch ends once, and a result in an `if` means what it looks like."""
+
+# ruff: noqa: F811, PT012 - fixtures; what the end of a block raises is what these are about
+
+import pytest
+
+from kvstore.client import Client, Conflict, NotApplied, OutcomeUnknown, op, when
+from tests.support.either_client import cluster, kv  # noqa: F401
+from tests.support.live_cluster import problem
+
+
+def test_a_commit_inside_transact_is_applied_once_and_its_conflict_is_retried(kv):
+    runs = []
+
+    def pay(t):
+        runs.append(t)
+        t.put("account", str(int(t.get("account").value) - 30))
+        if len(runs) == 1:
+            kv.put("account", "500")
+        t.commit()
+        t.commit()
+
+    kv.put("account", "1000")
+    kv.transact(pay)
+    assert (kv.get("account").text, len(runs)) == ("470", 2)
+    for ended in runs:
+        with pytest.raises(RuntimeError, match="the transaction has"):
+            ended.delete("account")
+
+
+def test_a_conflict_that_the_block_swallows_is_raised_again_at_its_end(kv):
+    with pytest.raises(Conflict), kv.txn() as t:
+        t.put("b", str(t.get("a")))
+        kv.put("a", "1")
+        with pytest.raises(Conflict):
+            t.commit()
+    assert kv.get("b") is None
+
+
+def test_a_commit_is_sent_again_only_if_it_was_certainly_not_applied(kv, cluster):
+    t = kv.txn()
+    t.put("a", "1")
+    cluster.before = lambda seen: problem(507, "disk-full")
+    with pytest.raises(NotApplied):
+        t.commit()
+    answers = iter([problem(504, "outcome-unknown"), problem(507, "disk-full")])
+    cluster.before = lambda seen: next(answers, None) if seen.target == "/v1/txn" else None
+    for _ in range(2):
+        with pytest.raises(OutcomeUnknown):
+            t.commit()
+    assert len(cluster.requests(path="/v1/txn")) == 3
+
+
+def test_a_transaction_that_an_exception_ended_is_neither_read_nor_committed(kv):
+    with pytest.raises(KeyError), kv.txn() as t:
+        t.put("a", "1")
+        raise KeyError
+    for late in (t.commit, t.__enter__, lambda: t.get("a")):
+        with pytest.raises(RuntimeError, match="without a commit"):
+            late()
+    assert kv.get("a") is None
+
+
+def test_a_transaction_that_is_never_committed_warns():
+    with Client("127.0.0.1:1") as kv, pytest.warns(RuntimeWarning, match="never committed"):
+        kv.txn().put("a", "1")
+
+
+def test_results_are_true_if_something_happened(kv):
+    assert kv.commit([when("a").absent()], then=(op.put(key, "") for key in "ab"))
+    assert not kv.commit([when("a").absent()], then=[op.put("a", "2")], otherwise=[op.get("a")])
+    assert kv.get("a")
+    assert kv.delete("b")
+    assert not kv.delete("b")
+    assert kv.incr("zero", 0)
+
+
+def test_what_is_no_answer_warns_in_an_if(kv):
+    with kv.batch() as batch:
+        missing = batch.get("a")
+    for question in (missing, kv.scan(), when("a").exists(), op.delete("a")):
+        with pytest.warns(RuntimeWarning, match="always true"):
+            assert question
