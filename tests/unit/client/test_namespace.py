@@ -97,7 +97,7 @@ def test_what_cannot_be_kept_inside_is_refused_also_a_method_that_is_added_later
             lambda: shop.fetch("GET", "/v1/kv/a"),
             lambda: Experiments(shop),
             lambda: SharedCache(shop, "pages"),
-            lambda: Limiter(shop, "api"),
+            lambda: Limiter(shop),
         ):
             with pytest.raises(TypeError, match="not a namespace"):
                 refused()
