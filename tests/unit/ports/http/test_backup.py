@@ -137,3 +137,13 @@ def test_any_node_serves_the_pages_of_a_new_shard() -> None:
     node.problem(node.ask("GET", "/v1/backup/6?revision=0"), 404, "not-found")
     node.router.split(4, is_known=False)
     assert node.ask("GET", "/v1/backup/6?revision=0").status == 200
+
+
+def test_only_a_caller_that_asks_gets_the_cost_of_old_versions() -> None:
+    node = ApiNode()
+    node.put("a")
+    shard = max(node.ask("POST", "/v1/backup").content["shards"], key=lambda each: each["revision"])
+    node.put("a")
+    target = f"/v1/backup/{shard['id']}?revision={shard['revision']}"
+    assert node.ask("GET", target).content.keys() == {"items", "next"}
+    assert node.ask("GET", f"{target}&cost=1").content["cost"] > 0
