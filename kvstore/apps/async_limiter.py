@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
 from kvstore.apps.document_file import FilePath
-from kvstore.apps.following import AsyncBackgroundWatch, WatchCallbacks
 from kvstore.apps.shared_limits import (
     Own,
     Prefetch,
@@ -30,6 +29,7 @@ from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.batch import OnOutcome
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
+from kvstore.client.following import AsyncBackgroundWatch, WatchCallbacks
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
 from kvstore.limiter.matching import Rule

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.contact import SILENCE_S, ask
 from kvstore.apps.document_file import FilePath
-from kvstore.apps.following import BackgroundWatch, WatchCallbacks
 from kvstore.apps.shared_limits import (
     Prefetch,
     RequestKind,
@@ -26,6 +25,7 @@ from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.clock import claim_s
 from kvstore.client.exchange import Event
+from kvstore.client.following import BackgroundWatch, WatchCallbacks
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
 from kvstore.forks import now_s

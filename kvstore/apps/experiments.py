@@ -18,8 +18,8 @@ from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.exposures import Exposure as Exposure
 from kvstore.apps.exposures import OnExposure, Reporter
 from kvstore.apps.flag_overrides import overridden, overrides
-from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client import Resynced, arguments
+from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.experiments import stored

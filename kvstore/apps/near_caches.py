@@ -10,12 +10,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, overload
 
 from kvstore.apps.caches import Cache
-from kvstore.apps.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
 from kvstore.apps.functions import check_keys
 from kvstore.apps.loads import ABSENT, Absent
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
 from kvstore.client.clock import claim_s
+from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
 from kvstore.errors import Conflict, InvalidArgument, ReadTimeout, Unavailable
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 A value that `json.dumps` accepts is stored as plain JSON, so its tuples come back as lists. Any other value
 is stored as the prefix `TYPED` and a JSON document in which each non-scalar is a list `[tag, ...]`. Reading
-it imports no module and calls no `__init__`.
+it imports no module and calls no `__init__`; structs and pydantic models run their own checks.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, reduce
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from uuid import UUID
 from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo
+
+if TYPE_CHECKING:
+    from kvstore.client.typed_json import JsonCodec
 
 TYPED: Final = b"typed:"
 """No JSON begins like this, so a plain result is never taken for a typed one."""
@@ -91,6 +94,12 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         return ["enum", _name_of(kind), *each_of([value.value])]
     if value is None or isinstance(value, str | int | float):
         return value
+    if (names := _fields_of_model(kind)) is not None:
+        try:
+            content = json.loads(_codec_of(kind).encode(value))
+        except ValueError as error:
+            raise TypeError(str(error)) from None
+        return ["model", _name_of(kind), names, *each_of([content])]
     if (names := _fields_of(kind)) is not None:
         record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
         others = {} if is_key else _other_attributes(value, names)
@@ -124,6 +133,11 @@ def _untagged(described: Any) -> Any:
             return kind(_untagged(value))
         case ["record", name, names, *values]:
             return _record(_class_of(name), names, [*map(_untagged, values)])
+        case ["model", name, names, content]:
+            kind = _class_of(name)
+            if _fields_of_model(kind) != names:
+                raise LookupError(f"{kind.__name__} has other fields")
+            return _codec_of(kind).decode(json.dumps(_untagged(content)).encode())
         case ["attributes", ["record", *_] as fields, others]:
             record = _untagged(fields)
             vars(record).update(_untagged(others))
@@ -143,10 +157,24 @@ def _untagged(described: Any) -> Any:
 
 
 def _fields_of(kind: type) -> list[str] | None:
-    """The names of the fields of a dataclass or a named tuple. None for any other class."""
+    """The names of the fields of a dataclass, a msgspec struct or a named tuple. None for other classes."""
+    if hasattr(kind, "__struct_fields__"):
+        return list(kind.__struct_fields__)
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return list(kind._fields)
     return [each.name for each in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else None
+
+
+def _fields_of_model(kind: Any) -> list[str] | None:
+    """The names of the fields of a pydantic model. None for any other class."""
+    is_model = hasattr(kind, "__pydantic_validator__") and hasattr(kind, "model_fields")
+    return list(kind.model_fields) if is_model else None
+
+
+def _codec_of(model: type) -> JsonCodec[Any]:
+    from kvstore.client.typed_json import codec_of  # late, because a local cache needs no client
+
+    return codec_of(model)
 
 
 def _other_attributes(record: Any, fields: list[str]) -> dict[str, Any]:
@@ -164,6 +192,8 @@ def _record(kind: type, names: list[str], values: list[Any]) -> Any:
         raise LookupError(f"{kind.__name__} has other fields")
     if issubclass(kind, tuple):
         return tuple.__new__(kind, values)
+    if hasattr(kind, "__struct_fields__"):  # a struct cannot be made empty
+        return kind(**dict(zip(names, values, strict=True)))
     record: Any = object.__new__(kind)
     for name, value in zip(names, values, strict=True):
         object.__setattr__(record, name, value)  # also sets the fields of a frozen dataclass

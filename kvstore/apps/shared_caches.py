@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
 from kvstore.apps.cache_outage import CacheOutage
-from kvstore.apps.following import check_client
 from kvstore.apps.functions import FunctionCall, FunctionNames, check_keys, qualified_name
 from kvstore.apps.serializers import Outdated, Serializer, TypedJson, check_serializer
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Item, api_calls, arguments, cached, op
+from kvstore.client.following import check_client
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall, is_session_unknown
 from kvstore.documents import check_name

@@ -24,6 +24,7 @@ The modules:
     plan                     picks the node for a call, and retries it; no I/O
     coalesce, sharing        combine concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks
+    typed, live, following   values as objects, and copies that a background watch keeps up to date
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 
@@ -69,14 +70,19 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.txn import Transaction
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
+    from kvstore.client.live import AsyncLive, Live
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
+    from kvstore.client.typed import AsyncTyped, Typed
+    from kvstore.client.typed_json import InvalidValue
 
 __all__ = [
     "AsyncClient",
     "AsyncHeld",
     "AsyncLease",
+    "AsyncLive",
     "AsyncTransaction",
+    "AsyncTyped",
     "AsyncWatch",
     "Batch",
     "Change",
@@ -92,12 +98,14 @@ __all__ = [
     "Held",
     "IncrResult",
     "InvalidArgument",
+    "InvalidValue",
     "Item",
     "KvError",
     "Leader",
     "Lease",
     "LeaseInfo",
     "LeaseNotFound",
+    "Live",
     "LockLost",
     "Locked",
     "NoLeader",
@@ -116,6 +124,7 @@ __all__ = [
     "TouchResult",
     "Transaction",
     "TxnConflict",
+    "Typed",
     "Unavailable",
     "Watch",
     "errors",
@@ -134,8 +143,11 @@ _LAZY = {
     "blocking.txn": ("Transaction",),
     "blocking.watch": ("Watch",),
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
+    "live": ("AsyncLive", "Live"),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "when"),
+    "typed": ("AsyncTyped", "Typed"),
+    "typed_json": ("InvalidValue",),
 }
 """The names that are imported on first use, by module. Inside the `aio` modules the classes have no `Async`
 prefix (`AsyncHeld` is `Held`), except for `AsyncClient`."""
@@ -145,6 +157,6 @@ if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a 
     def __getattr__(name):
         for module, names in _LAZY.items():
             if name in names:
-                local_name = name if name == "AsyncClient" else name.removeprefix("Async")
-                return getattr(import_module(f"kvstore.client.{module}"), local_name)
+                found = import_module(f"kvstore.client.{module}")
+                return getattr(found, name if hasattr(found, name) else name.removeprefix("Async"))
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -30,6 +30,7 @@ GROUPS = {
         client,
         "Batch Pending op when When Compare Committed Transaction AsyncTransaction",
     ),
+    "Typed values": (client, "Typed AsyncTyped Live AsyncLive InvalidValue"),
     "Watches": (client, "Watch AsyncWatch Change Put Delete Expire Progress Resynced"),
     "Leases, locks and elections": (client, "Lease AsyncLease LeaseInfo Held AsyncHeld Leader"),
     "Rate limiters": (apps, "Limiter BlockingLimiter AsyncLimiter Verdict"),

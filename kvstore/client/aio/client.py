@@ -25,6 +25,7 @@ from kvstore.client.plan import prepare
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.typed import AsyncTyped
 
 T = TypeVar("T")
 
@@ -150,6 +151,13 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     async def grant(self, ttl: Duration, id: str | None = None, *, timeout: Duration | None = None) -> Lease:
         """Create a lease that expires after `ttl` seconds unless it is renewed."""
         return await coordination.grant(self._driver, ttl, id, timeout)
+
+    def typed(self, kind: type[T]) -> AsyncTyped[T]:
+        """Read and write keys as objects of this type, stored as JSON: a dataclass, a msgspec struct, a
+        pydantic model, or a type like `list[int]`."""
+        from kvstore.client.typed import AsyncTyped
+
+        return AsyncTyped(self, kind)
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield the leader of an election, now and after every change; None while it has no leader."""

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
+import pydantic
 import pytest
 
 from kvstore.apps import serializers
@@ -32,6 +34,15 @@ class Box:
     count: int = field(default=1, init=False)
 
 
+class Parcel(msgspec.Struct, frozen=True, kw_only=True):
+    content: object
+
+
+class Link(pydantic.BaseModel):
+    url: pydantic.HttpUrl = pydantic.Field(alias="URL")
+    seen: dict[int, date]
+
+
 @pytest.mark.parametrize(
     "value",
     [
@@ -40,6 +51,7 @@ class Box:
         [date(2025, 1, 2), time(3, 4), timedelta(-1, 2, 3), Decimal("1.10"), UUID(int=7), b"\xff"],
         {date(2025, 1, 2): {1}, 2: frozenset("a")},
         Box(Box((Size.LARGE, Point(1, 2), ["date", "x"], None, True, 1.5))),
+        Parcel(content=[Link(URL="https://example.com/a", seen={1: date(2025, 1, 2)}), date(2025, 1, 2)]),
     ],
 )
 def test_a_value_comes_back_with_its_types_also_in_another_process(value):

@@ -9,16 +9,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import forks
-from kvstore.client import Client
+from kvstore.client.base.client import Commands
 from kvstore.errors import Denied, KvError, Unauthenticated
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, Change, Watch
+    from kvstore.client import AsyncClient, Change, Client, Watch
 
 PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvstore.apps.following")
+"""Released programs configure the logger by this name."""
 
 
 class WatchCallbacks(NamedTuple):
@@ -47,7 +48,8 @@ class _BaseWatch(forks.PerProcess):
     def _on_error(self, error: KvError) -> None:
         if is_refusal(error) and not self._is_refused:
             self._is_refused = True
-            log.warning("changes of the keys %r cannot be followed: %s", self._options["prefix"], error)
+            keys = self._options.get("key") or self._options["prefix"]
+            log.warning("changes of the keys %r cannot be followed: %s", keys, error)
         self._copy.on_error(error)
 
 
@@ -176,7 +178,7 @@ def is_refusal(error: KvError | None) -> bool:
 
 
 def check_client(kv: object, *, is_blocking: bool) -> None:
-    if isinstance(kv, Client) != is_blocking:
+    if isinstance(kv, Commands) != is_blocking:
         raise TypeError(
             f"expected {'a Client' if is_blocking else 'an AsyncClient'}, got {type(kv).__name__}: "
             "what takes an AsyncClient has Async in its name"

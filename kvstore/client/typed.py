@@ -1,0 +1,225 @@
+"""Keys whose values are objects of one type, stored as JSON: `kv.typed(Settings)`.
+
+Each method is written once, as a generator that yields the result of a client's call and gets its value back.
+`Typed` sends the result straight back, and `AsyncTyped` awaits it first.
+"""
+
+# ruff: noqa: ASYNC109 - the timeout of a call covers its retries and is sent to the server.
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from kvstore.client import codec
+from kvstore.client.live import AsyncLive, Live
+from kvstore.client.typed_json import InvalidValue, JsonCodec, codec_of
+from kvstore.errors import Conflict, KeyNotFound
+from kvstore.forks import now_s
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+    from kvstore.client.item import Item
+    from kvstore.client.results import PutResult
+
+T = TypeVar("T")
+R = TypeVar("R")
+Steps = Generator[Any, Any, R]
+
+JSON: Final = "application/json"
+
+
+class BaseTyped(Generic[T]):
+    def __init__(self, kv: Any, kind: type[T]) -> None:
+        self._kv = kv
+        self._codec: JsonCodec[T] = codec_of(kind)
+
+    def encode(self, value: T) -> bytes:
+        """Return the JSON of a value, for a transaction, a batch or a queue. Raises InvalidValue."""
+        return self._codec.encode(value)
+
+    def decode(self, stored: bytes) -> T:
+        """Return the object in the `value` of an item or a change. Raises InvalidValue."""
+        return self._codec.decode(stored)
+
+    def _value_of(self, item: Item) -> T:
+        try:
+            return self.decode(item.value)
+        except InvalidValue as error:
+            raise InvalidValue(f"the key {item.key!r} is {error}") from None
+
+    def _get(self, key: str | bytes, timeout: Duration | None) -> Steps[T | None]:
+        item = yield self._kv.get(key, timeout=timeout)
+        return None if item is None else self._value_of(item)
+
+    def _put(self, key: str | bytes, value: T, **options: Any) -> Steps[PutResult]:
+        result: PutResult = yield self._kv.put(key, self.encode(value), content_type=JSON, **options)
+        return result
+
+    def _update(
+        self, key: str | bytes, change: Callable[[T], T], default: T | None, timeout: Duration | None
+    ) -> Steps[T]:
+        _check_plain(change, "change")
+        limit_s = self._kv._driver.limit(timeout)
+        deadline = now_s() + limit_s
+        while True:
+            item = yield self._kv.get(key, timeout=limit_s)
+            options: dict[str, Any] = {"if_revision": item.revision if item else 0}
+            if item is not None:
+                old = self._value_of(item)
+                if item.lease is not None:
+                    options["lease"] = item.lease
+                elif item.ttl_s is not None:
+                    options["ttl"] = max(item.ttl_s, 0.001)
+            elif default is not None:
+                old = self.decode(self.encode(default))  # a copy, because `change` may modify its argument
+            else:
+                raise KeyNotFound(f"there is no key {codec.key_bytes(key)!r} to update: give a default")
+            new = change(old)
+            if new is None:
+                raise InvalidValue(f"the function must return the new {self._codec.name}, and returned None")
+            try:
+                yield from self._put(key, new, timeout=limit_s, **options)
+            except Conflict:
+                if now_s() >= deadline:
+                    raise
+            else:
+                return new
+
+    def _live_arguments(
+        self, key: str | bytes, default: T | None, on_change: Callable[[T], object] | None
+    ) -> tuple[Any, ...]:
+        if on_change is not None:
+            _check_plain(on_change, "on_change")
+        if default is not None:
+            self.encode(default)
+        return self._kv, codec.key_bytes(key), self._codec, default, on_change
+
+
+class Typed(BaseTyped[T]):
+    """Reads and writes keys as objects of one type. `Client.typed` returns it."""
+
+    def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
+        """Read a key. Returns None if it does not exist, and raises InvalidValue if it does not fit."""
+        return _run(self._get(key, timeout))
+
+    def put(
+        self,
+        key: str | bytes,
+        value: T,
+        *,
+        ttl: Duration | None = None,
+        lease: str | None = None,
+        if_revision: int | None = None,
+        if_absent: bool = False,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Write a value, with the options of `Client.put`. Raises InvalidValue if it does not fit."""
+        conditions = {"if_revision": if_revision, "if_absent": if_absent}
+        return _run(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
+
+    def update(
+        self,
+        key: str | bytes,
+        change: Callable[[T], T],
+        *,
+        default: T | None = None,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Replace the value with `change(value)`, and return that. The key keeps its lease, or the time that
+        it had left to live. If another client writes the key meanwhile, `change` is called again.
+
+        Args:
+            default: the value to change if the key does not exist. Without it, that raises KeyNotFound.
+            timeout: applies to each read and write. After it, no further attempt begins.
+
+        Raises:
+            Conflict: other clients changed the key during every attempt.
+        """
+        return _run(self._update(key, change, default, timeout))
+
+    def live(
+        self, key: str | bytes, *, default: T | None = None, on_change: Callable[[T], object] | None = None
+    ) -> Live[T]:
+        """Read a key, and keep its value up to date in the background.
+
+        Args:
+            default: the value while the key does not exist. Without it, a missing key raises KeyNotFound now,
+                and a later delete leaves the last value in place.
+            on_change: is called with each new value, in the background. What it raises is logged.
+
+        Raises:
+            InvalidValue: the present value does not fit, so there is no good value to begin with.
+        """
+        return Live(*self._live_arguments(key, default, on_change))
+
+
+class AsyncTyped(BaseTyped[T]):
+    """`Typed` for an `AsyncClient`."""
+
+    async def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
+        """Read a key, as `Typed.get` does."""
+        return await _run_awaiting(self._get(key, timeout))
+
+    async def put(
+        self,
+        key: str | bytes,
+        value: T,
+        *,
+        ttl: Duration | None = None,
+        lease: str | None = None,
+        if_revision: int | None = None,
+        if_absent: bool = False,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Write a value, as `Typed.put` does."""
+        conditions = {"if_revision": if_revision, "if_absent": if_absent}
+        return await _run_awaiting(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
+
+    async def update(
+        self,
+        key: str | bytes,
+        change: Callable[[T], T],
+        *,
+        default: T | None = None,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Change a value, as `Typed.update` does. `change` is a plain function."""
+        return await _run_awaiting(self._update(key, change, default, timeout))
+
+    def live(
+        self, key: str | bytes, *, default: T | None = None, on_change: Callable[[T], object] | None = None
+    ) -> AsyncLive[T]:
+        """Follow a key, as `Typed.live` does. Use the result with `await` or `async with`."""
+        return AsyncLive(*self._live_arguments(key, default, on_change))
+
+
+def _run(steps: Steps[R]) -> R:
+    outcome = None
+    while True:
+        try:
+            outcome = steps.send(outcome)
+        except StopIteration as end:
+            result: R = end.value
+            return result
+
+
+async def _run_awaiting(steps: Steps[R]) -> R:
+    try:
+        call = next(steps)
+        while True:
+            try:
+                outcome = await call
+            except Exception as error:  # noqa: BLE001 - raised in the generator, as a blocking call would
+                call = steps.throw(error)
+            else:
+                call = steps.send(outcome)
+    except StopIteration as end:
+        result: R = end.value
+        return result
+
+
+def _check_plain(function: object, name: str) -> None:
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise TypeError(f"{name} must be a plain function, without async; got {function!r:.80}")

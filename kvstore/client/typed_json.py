@@ -1,0 +1,111 @@
+"""Converts dataclasses, msgspec structs and pydantic models to JSON and back. Only this module knows these
+libraries' rules. It imports pydantic only for a type of pydantic's."""
+
+from __future__ import annotations
+
+from codecs import BOM_UTF8
+from functools import lru_cache
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin
+
+import msgspec
+
+T = TypeVar("T")
+
+_CODECS: Final = 256
+"""Preparing a codec takes up to a millisecond, so the codecs of this many types are kept."""
+
+
+class InvalidValue(ValueError):
+    """A value does not fit its type. The text names the field. Nothing was written."""
+
+
+class JsonCodec(Generic[T]):
+    def __init__(self, kind: type[T]) -> None:
+        self._kind = kind
+        self.name = kind.__name__ if isinstance(kind, type) else str(kind)
+        self._adapter: Any = None
+        if _has_pydantic(kind):
+            from pydantic import TypeAdapter
+
+            self._adapter = TypeAdapter(kind)
+        elif isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType):
+            raise TypeError(
+                f"expected a dataclass, a msgspec struct, a pydantic model, or a type like list[int]; "
+                f"got {self.name:.80}"
+            )
+
+    def decode(self, stored: bytes) -> T:
+        text = stored.removeprefix(BOM_UTF8)
+        try:
+            if self._adapter is None:
+                return msgspec.json.decode(text, type=self._kind)
+            value: T = self._adapter.validate_json(text)
+            return value
+        except Exception as error:  # noqa: BLE001 - the type's own checks may raise anything
+            raise InvalidValue(f"not a valid {self.name}: {_reason(error)}") from None
+
+    def encode(self, value: T) -> bytes:
+        """Refuses a value that `decode` would refuse or get wrong, so that no reader meets it."""
+        kind: Any = self._kind
+        if _is_model(kind) and not isinstance(value, kind):
+            raise InvalidValue(f"expected a {self.name}, got a {type(value).__name__}")
+        try:
+            stored = self._dump(value)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidValue(f"this {self.name} cannot be written as JSON: {error}") from None
+        read = self.decode(stored)
+        if self._adapter is not None and self._plain(read) != self._plain(value):
+            raise InvalidValue(
+                f"this {self.name} would be read back with other values: a SecretStr, for example, is "
+                "written as stars unless its field has a serializer"
+            )
+        return stored
+
+    def unknown_fields(self, stored: bytes, value: T) -> list[str]:
+        """The top-level fields of `stored` that `value`, which was decoded from it, has ignored."""
+        if not _is_model(self._kind):
+            return []
+        try:
+            given = msgspec.json.decode(stored.removeprefix(BOM_UTF8), type=dict[str, msgspec.Raw])
+            written = msgspec.json.decode(self._dump(value), type=dict[str, msgspec.Raw])
+        except (TypeError, ValueError, msgspec.MsgspecError):
+            return []
+        left_out = (*getattr(value, "__struct_encode_fields__", ()), *getattr(value, "__dict__", ()))
+        return sorted(given.keys() - written.keys() - set(left_out))
+
+    def _dump(self, value: T) -> bytes:
+        if self._adapter is None:
+            return msgspec.json.encode(value)
+        stored: bytes = self._adapter.dump_json(value, by_alias=True, round_trip=True, warnings=False)
+        return stored
+
+    def _plain(self, value: T) -> object:
+        return self._adapter.dump_python(value, round_trip=True, warnings=False)
+
+
+def codec_of(kind: Any) -> JsonCodec[Any]:
+    """Raises TypeError for a type that JSON cannot hold."""
+    if not isinstance(kind, type) and get_origin(kind) is None:
+        raise TypeError(f"expected a type, like the class Settings; got a {type(kind).__name__}")
+    return _kept_codec(kind)
+
+
+_kept_codec = lru_cache(_CODECS)(JsonCodec)
+
+
+def _has_pydantic(kind: Any) -> bool:
+    return hasattr(kind, "__pydantic_validator__") or any(map(_has_pydantic, get_args(kind)))
+
+
+def _is_model(kind: Any) -> bool:
+    marks = ("__dataclass_fields__", "__struct_fields__", "__pydantic_validator__")
+    return isinstance(kind, type) and any(hasattr(kind, mark) for mark in marks)
+
+
+def _reason(error: Exception) -> str:
+    """Leaves out the input that pydantic quotes, which may be a secret."""
+    if not hasattr(error, "errors"):
+        return str(error) or type(error).__name__
+    return "; ".join(
+        f"{each['msg']} - at `{'.'.join(['$', *map(str, each['loc'])])}`" for each in error.errors()[:3]
+    )
