@@ -20,8 +20,8 @@ class InvalidValue(ValueError):
 
 
 class JsonCodec(Generic[T]):
-    def __init__(self, kind: type[T]) -> None:
-        self._kind = kind
+    def __init__(self, kind: Any) -> None:
+        self._kind: type[T] = kind
         self.name = kind.__name__ if isinstance(kind, type) else str(kind)
         self._adapter: Any = None
         if _has_pydantic(kind):
