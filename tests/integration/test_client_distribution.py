@@ -14,6 +14,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "deploy/client/pyproject.toml").read_text())
+PYTHON = os.environ.get("KVSTORE_CLIENT_PYTHON", sys.executable)
 FRAMEWORKS = {"aiohttp", "asgiref", "django", "fastapi", "flask", "flask_login", "limits", "starlette"}
 OPTIONAL = {"opentelemetry", "pydantic", "_typeshed"}
 PROGRAM = """
@@ -81,12 +82,12 @@ def test_it_works_alone_and_beside_the_server(tmp_path, kv_cluster):
         return done.stdout.strip()
 
     def pip(*arguments):
-        run(sys.executable, "-m", "pip", "--python", python, "--quiet", *arguments)
+        run(PYTHON, "-m", "pip", "--python", python, "--quiet", *arguments)
 
     def package_in_use(**variables):
         return Path(run(python, "-c", PROGRAM, kv_cluster.endpoints[0], **variables)).parent
 
-    run(os.environ.get("KVSTORE_CLIENT_PYTHON", sys.executable), "-m", "venv", "--without-pip", "venv")
+    run(PYTHON, "-m", "venv", "--without-pip", "venv")
     python = str(tmp_path / "venv/bin/python")
     [site] = (tmp_path / "venv/lib").glob("python*/site-packages")
     pip("install", "--only-binary", ":all:", f"git+file://{ROOT}#subdirectory=deploy/client")
