@@ -149,8 +149,11 @@ def _row(path: Path) -> dict[str, Any]:
 
 
 def _meta(path: Path) -> Meta:
+    from kvstore.node.repair.aside import ENTRIES
     from kvstore.store.format import keys, records
 
+    if (path / ENTRIES).exists():
+        raise Fatal(f"{path} holds only log entries, without the tablet that they continue")
     (packed,) = engines_of(OsFiles(), [path]).read(str(path), [keys.META])
     if packed is None:
         raise Fatal(f"{path} holds no complete tablet")

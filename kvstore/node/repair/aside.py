@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Final
 
+import msgspec
+
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.files import Files, join
 from kvstore.node.disk.tablets import Tablets
@@ -24,6 +26,7 @@ from kvstore.wal import Key
 log = logging.getLogger(__name__)
 
 ASIDE: Final = "aside"
+ENTRIES: Final = "entries.msgpack"
 LIST_S: Final = 5.0
 """While anything is put aside, the directory is listed this often, to notice what was dropped."""
 CHUNK_BYTES: Final = 1 << 20
@@ -62,7 +65,8 @@ class Aside:
         self._run((replica.shard, replica.incarnation), work, then)
 
     def put_damaged(self, key: Key, damaged: QuarantinedReplica, then: Callable[[str], None]) -> None:
-        """Copy the files of a quarantined replica as they are, and apply what fits of its log."""
+        """Copy the files of a quarantined replica as they are, and apply its log. Entries that no tablet
+        can apply are kept in a file, because they may be the only copy of some writes."""
         halted, entries = damaged.halted, damaged.entries
         if halted is not None:
             entries = halted.core.log.between(halted.core.log.base_index, halted.core.last_index)
@@ -71,14 +75,17 @@ class Aside:
             if halted is not None:
                 with suppress(Fatal):
                     halted.machine.flush()()
-            names = self._tablets.names_of(key)
+            names, is_applied = self._tablets.names_of(key), not entries
             for name in names:
                 with self._afresh(path := join(self._path, name)):
                     self._copy_files(self._tablets.path(name), path)
-                    self._catch_up(path, entries)
+                    is_applied |= self._catch_up(path, entries)
             if not names and entries and entries[0].index == 1:
                 with self._afresh(path := join(self._path, f"{key[0]}-{key[1]}-log")):
-                    self._catch_up(path, entries)
+                    is_applied = self._catch_up(path, entries)
+            if not is_applied:
+                with self._afresh(path := join(self._path, f"{key[0]}-{key[1]}-entries")):
+                    self._write_entries(path, entries)
 
         self._run(key, work, then)
 
@@ -105,7 +112,8 @@ class Aside:
                 new.datasync()
         files.sync_dir(target)
 
-    def _catch_up(self, path: str, entries: Sequence[Entry]) -> None:
+    def _catch_up(self, path: str, entries: Sequence[Entry]) -> bool:
+        """Returns whether the tablet now has all the entries."""
         try:
             if entries:
                 self._writer.catch_up(path, entries)
@@ -113,6 +121,18 @@ class Aside:
             raise
         except Fatal as error:
             log.warning("%s is kept without the rest of its log: %s", path, error)
+            return False
+        return True
+
+    def _write_entries(self, path: str, entries: Sequence[Entry]) -> None:
+        self._files.mkdirs(path)
+        with closing(self._files.create(join(path, ENTRIES))) as file:
+            offset = 0
+            for packed in map(msgspec.msgpack.encode, entries):
+                file.write_at(offset, packed)
+                offset += len(packed)
+            file.datasync()
+        self._files.sync_dir(path)
 
     def _run(self, key: Key, work: Callable[[], None], then: Callable[[str], None]) -> None:
         def write() -> list[str]:
