@@ -91,6 +91,14 @@ groups:
         annotations:
           summary: "no shard was split for an hour: `kvctl cluster status` says what the splits wait for"
 
+      # The least lag, because a node that is cut off hears no reports.
+      - alert: KvstoreFollowerLags
+        expr: min by (job, namespace, follower) (kv_follower_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup or mirror {{ $labels.follower }} is behind or has stopped: see its log, or `kvctl cluster followers --retire` it"
+
       - alert: KvstoreFilesRunOut
         expr: |
           (process_open_fds{job="kvstore"} or (process_open_fds and on (job, instance) kv_disk_full))

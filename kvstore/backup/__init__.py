@@ -6,6 +6,8 @@ manifest.
     stream.py       the same files one after another, for a pipe
     pace.py         how long to pause between two reads
     changes.py      the items of the change stream, which continues a backup
+    messages.py     the requests and answers by which that stream is read
+    reader.py       which of those requests to send, and when
 
 The package is pure: files and times are arguments.
 """

@@ -31,6 +31,8 @@ SPLITS_KEY: Final = b"shards"
 """The meta shard key that says how many shards are wanted, and how far their splits are."""
 ACCESS_KEY: Final = b"access"
 """The meta shard key of users, roles, tokens and whether authentication is on (`meta/access.py`)."""
+FOLLOWERS_KEY: Final = b"followers"
+"""The meta shard key that names the followers of the change stream (`backup/followers.py`)."""
 
 
 class Level(NamedTuple):
@@ -160,9 +162,11 @@ LEVELS: Final = (
             peer.ReclaimReply,
             peer.ActivityRequest,
             peer.ActivityReply,
+            peer.FollowerSeen,
         ),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
+        meta_keys=(FOLLOWERS_KEY,),
         settings=("browser_hosts",),
     ),
 )

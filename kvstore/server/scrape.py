@@ -56,6 +56,9 @@ def scraper(
         metrics.raft_proposals_applied.of().value = host.tally.entries_applied
         _fill_shards(metrics, node)
         _fill_watches(metrics, node)
+        metrics.follower_lag_seconds.cells.clear()
+        for name, lag_s in node.followers.lags_s().items():
+            metrics.follower_lag_seconds.of(name).value = lag_s
         metrics.forget_replicas()
         for replica in host.replicas.values():
             _fill_replica(metrics, replica)

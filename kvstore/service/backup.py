@@ -29,7 +29,7 @@ from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
-from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS, RESERVED, prefix_end
+from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
 from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
@@ -42,6 +42,7 @@ from kvstore.store.kv.queries import Row, ScanPage
 from kvstore.store.redis.space import PREFIXES as DATABASES
 from kvstore.store.restore.ops import PinHistory, PinNamed, PinResult
 from kvstore.store.results import require_ok
+from kvstore.store.stream.rows import HOLDERS, PUBLISHED
 from kvstore.types import META_SHARD, ShardId
 
 PAGE_ITEMS: Final = 500
@@ -57,8 +58,6 @@ PIN_MS: Final = 120_000
 """How long a backup's revisions stay readable without a keepalive."""
 SERVES_S: Final = 5.0
 """A partial backup leaves out a shard that does not answer for this long, which outlasts an election."""
-_PUBLISHED: Final = frozenset(prefix + b"p" for prefix in DATABASES)
-"""The records that carry published messages to Redis' subscribers. A message is not delivered twice."""
 
 
 class CutShard(msgspec.Struct, frozen=True):
@@ -119,7 +118,7 @@ class Backups:
             start, end = prefix, prefix_end(prefix)
             while True:
                 page = ScanPage(*await self._read(shard.id, ("scan", start, end, options), deadline))
-                if any(Row(*row).key not in _PUBLISHED for row in page.rows):
+                if any(Row(*row).key not in PUBLISHED for row in page.rows):
                     return True
                 if not page.has_more or page.last_key is None:
                     return False
@@ -226,8 +225,8 @@ class Backups:
             if not has_more or len(rows) >= PAGE_ITEMS or bytes_left <= 0:
                 break
         if has_redis:
-            rows = [row for row in rows if row.key not in _PUBLISHED]
-        items = [_item(row, backup_format) for row in rows if not row.key.startswith((LOCKS, ELECTIONS))]
+            rows = [row for row in rows if row.key not in PUBLISHED]
+        items = [_item(row, backup_format) for row in rows if not row.key.startswith(HOLDERS)]
         return BackupPage(items, after if has_more else None, cost)
 
     async def records(self, context: Context, after: bytes) -> BackupPage:

@@ -53,6 +53,7 @@ class NodeView:
         self.me = node.me
         self.activity = node.activity.own
         self.activity_of_all = node.activity.ask_all
+        self.followers = node.followers
         self._node = node
         self._host = node.host
         self._transport = transport

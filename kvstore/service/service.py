@@ -10,6 +10,7 @@ from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
 from kvstore.service.backup import Backups
 from kvstore.service.batch import Batches
+from kvstore.service.changes import Changes
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.etcd.service import Etcd
 from kvstore.service.kv import Keys
@@ -41,6 +42,7 @@ class Service:
         self.leases = Leasing(backend)
         self.locks = Locks(backend)
         self.backups = Backups(backend)
+        self.changes = Changes(backend)
         self.restores = Restores(backend)
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)

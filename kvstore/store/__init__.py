@@ -33,6 +33,7 @@ for _module in (
     *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
+    *("stream.queries", "stream.rows"),
 ):
     import_module(f"{__name__}.{_module}")
 

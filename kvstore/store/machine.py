@@ -48,6 +48,8 @@ from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
+from kvstore.store.stream.journal import Journal
+from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import ClockMs, LogIndex, Revision, Term
@@ -102,6 +104,7 @@ class Machine:
         )
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
+        self._journal = Journal(self._meta)
         self.configuration = Configuration() if members is None else _decode_configuration(members)
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
         self.seal = None if seal is None else _decode_seal(seal)
@@ -298,6 +301,8 @@ class Machine:
         pending = batch.pending
         self._meta = batch.meta
         self._hashes += batch.hashes
+        if batch.events:
+            self._journal.add(batch.events, batch.meta.applied)
         self.configuration, self.seal = batch.configuration, batch.seal
         self.limits = batch.limits
         self.is_empty = False
@@ -388,7 +393,10 @@ class Machine:
         if name == "gets":
             found = answer_size.read_heads(self._heads.get_all, query[1])
             return [None if head is None else records.item(head) for head in found]
-        return queries.unpack(query).answer(self._engine, self._meta)
+        unpacked = queries.unpack(query)
+        if isinstance(unpacked, JournalQuery):
+            return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
+        return unpacked.answer(self._engine, self._meta)
 
     def head(self, record_key: bytes) -> bytes | None:
         """Reads a head through the cache. Raises: Fatal or Corrupt if the tablet fails."""
@@ -429,6 +437,10 @@ class Machine:
         if first is not None and keys.expiry_parts(first[0])[0] < clock_ms:
             return True
         return self._compaction.is_overdue(self._engine, self._meta._replace(clock_ms=clock_ms), self.limits)
+
+    def has_follower_pins(self) -> bool:
+        """Raises: Fatal or Corrupt if the tablet fails."""
+        return self.seal is None and self._engine.get(keys.FOLLOWER_PINS) is not None
 
     def limits_to_propose(self) -> bytes | None:
         """Returns a command that sets the shard's limits to this node's configuration, or None if they are

@@ -35,6 +35,7 @@ from kvstore.store.format.records import (
     SealRecord,
 )
 from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, SLICE_WORK, Steps
+from kvstore.store.stream.journal import Event
 from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
@@ -80,6 +81,7 @@ class WriteBatch:
         "deadlines",
         "ends",
         "engine",
+        "events",
         "has_refused",
         "hashes",
         "heads",
@@ -153,6 +155,8 @@ class WriteBatch:
         """The meta record before the batch, and after `close` the new one."""
         self.hashes: list[tuple[LogIndex, int]] = []
         """The state hashes that the machine will remember, with their indexes."""
+        self.events: list[Event] = []
+        """For the machine's journal."""
         self.pending: dict[bytes, bytes | None] = {}
         """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}

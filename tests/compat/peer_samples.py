@@ -127,6 +127,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ActivityReply(
         7, (peer.HotKey(b"k", 1.5, 0.25),), ((2.0, peer.SlowRequest("http", "put", "200", 130, "ann", b"k")),)
     ),
+    peer.FollowerSeen("offsite", 1200),
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}

@@ -34,6 +34,7 @@ from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
+from kvstore.store.stream.ops import PinFollower
 from kvstore.store.txn import ops as txn_commands
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import VOTERS, Tablet
@@ -207,6 +208,8 @@ OPS = {
     "semaphore-other-permits": lock_commands.Enter(b"_locks/s", OTHER, 2, 1_000, 0, 20_000, b""),
     "semaphore-second": lock_commands.EnterSemaphore(b"_locks/s", OTHER, 3, 1_000, 0, 20_001, b"y", 2),
     "semaphore-release": lock_commands.release(b"_locks/s", CLAIM),
+    "pin-follower": PinFollower(b"offsite", 3000, 300_000),
+    "pin-followers-released": PinFollower(b"", 0, 0),
 }
 
 

@@ -162,6 +162,7 @@ store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
+store.stream.journal: COMMITS_MAX LEASES_MAX
 store.txn.apply: GROUP_MAX
 store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX

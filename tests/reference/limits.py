@@ -130,6 +130,7 @@ GROUPS = {
             "without a majority that has room, writes that add data get 507 `disk-full`",
         ),
         ("the id of a backup", "store.restore.ops:BACKUP_ID_BYTES_MAX", "400 `invalid-argument`"),
+        ("continuous backups and mirrors", "node.backup.followers:FOLLOWERS_MAX", "400 `invalid-argument`"),
         ("replicas of a shard", "config.settings:REPLICATION_MAX", "the setting is refused"),
         ("users, roles and tokens together", "access.directory:BYTES_MAX", TOO_LARGE),
         ("grants of a role", "access.directory:GRANTS_MAX", TOO_LARGE),
@@ -157,6 +158,16 @@ GROUPS = {
         ("the time that a write to the log hangs", "timeouts.disk_dead_s", "the node exits"),
         ("the time for running requests at a stop", "timeouts.stop_s", "they are cut off"),
         ("the time between a backup's keepalives", "service.backup:PIN_MS", "410 `compacted`"),
+        (
+            "the absence of a continuous backup or mirror, if the history is shorter",
+            "service.changes:PIN_MS",
+            "it begins a new full copy",
+        ),
+        (
+            "the full copy of a continuous backup or mirror",
+            "backup.reader:COPY_S_MAX",
+            "the changes since its start are no longer kept for it",
+        ),
         ("shards", "placement.hashing:SHARDS_MAX", "the number is refused"),
         (
             "shards with `shards: auto`",

@@ -13,7 +13,11 @@ GROUPS = (
     ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
     ("Rate limits, caches and experiments", "http_applications.md", "/v1/limits /v1/caches /v1/exp /ofrep"),
     ("Nodes and shards", "http_cluster.md", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
-    ("Backups and imports", "http_cluster.md#backups", "/v1/backup /v1/restore /v1/etcd"),
+    (
+        "Backups and imports",
+        "http_cluster.md#backups",
+        "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers",
+    ),
     ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),
     ("Health, metrics and the console", "../operations/monitor.md", "/"),
 )

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgpack
 import msgspec
@@ -20,6 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.config import Config, NodeConfig
 from kvstore.errors import KvError
 from kvstore.http.messages import Headers, Request, Response
+from kvstore.node.backup.followers import Followers
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
@@ -387,6 +389,7 @@ class StubCluster:
         self.recoveries: list[Recover] = []
         self.records: dict[NodeId, NodeRecord] = {}
         self.activity = Activity(lambda: 0.0)
+        self.followers = Mock(Followers, **{"lags_s.return_value": {}})
 
     def activity_of_all(self) -> Promise[Any]:
         replies: Promise[Any] = Promise()
@@ -522,7 +525,8 @@ def _is_repeatable(op: commands.Op) -> bool:
     if subject == "kvstore.store.leases.ops":
         return op[0] not in (lease_commands.GRANT, lease_commands.GRANT_TO)
     repeatable = ("kvstore.store.locks.ops", "kvstore.store.restore.ops", "kvstore.store.etcd.restore")
-    return subject in (*repeatable, "kvstore.store.redis.restore") or op[0] in REPEATABLE_TXN_OPS
+    repeatable += ("kvstore.store.redis.restore", "kvstore.store.stream.ops")
+    return subject in repeatable or op[0] in REPEATABLE_TXN_OPS
 
 
 class StubRuntime:

@@ -11,12 +11,15 @@ from kvstore.cli.command import Command, LazyGroup, pass_settings
 from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
+_FOLLOWERS = ("kvstore.cli.cluster.followers:followers", "List or retire continuous backups and mirrors.")
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
 
-@click.group(cls=LazyGroup, table={"reclaim": _RECLAIM, "recover": _RECOVER, "set": _SET})
+@click.group(
+    cls=LazyGroup, table={"followers": _FOLLOWERS, "reclaim": _RECLAIM, "recover": _RECOVER, "set": _SET}
+)
 def cluster() -> None:
     """Show the cluster's status, resize it, raise its feature level, free disk space, or recover it."""
 

@@ -1,6 +1,7 @@
 """Has the shards that this node leads delete the history and the sessions that have ended.
 
 Every entry does some of that work, so this matters when the writes stop, as they do on a full disk.
+While a disk is full, the followers of the change stream lose their pins.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.runtime.promises import Promise, sleep, spawn
 from kvstore.store import commands
 from kvstore.store.kv.ops import CompactHistory
+from kvstore.store.stream.ops import PinFollower
 from kvstore.types import META_SHARD
 
 LOOK_S_MIN: Final = 1.0
@@ -55,29 +57,31 @@ class Overdue:
         for replica in list(self._host.replicas.values()):
             # A fixed time, so that a shard in which ever more ends does not keep the others waiting.
             clock_ms = replica.stamp_ms(runtime.now())
-            while self._has_overdue(replica, clock_ms):
+            while op := self._next_op(replica, clock_ms):
                 try:
-                    await self._compact(replica)
+                    await self._propose(replica, op)
                 except KvError:
                     break
                 await sleep(runtime, REST_S)
 
-    def _has_overdue(self, replica: Replica, clock_ms: int) -> bool:
+    def _next_op(self, replica: Replica, clock_ms: int) -> commands.Op | None:
         host = self._host
         if replica.led_term is None or replica.shard == META_SHARD:
-            return False
+            return None
         if host.is_stopped or host.replicas.get(replica.shard) is not replica:
-            return False
+            return None
         try:
-            return replica.machine.has_overdue(clock_ms)
+            if host.full_nodes and replica.machine.has_follower_pins():
+                return PinFollower(b"", 0, 0)
+            return CompactHistory(0) if replica.machine.has_overdue(clock_ms) else None
         except Fatal as error:
             replica.read_failed(error)
             host.mark_dirty(replica)
-            return False
+            return None
 
-    def _compact(self, replica: Replica) -> Promise[Answer]:
+    def _propose(self, replica: Replica, op: commands.Op) -> Promise[Answer]:
         promise: Promise[Answer] = Promise()
-        command, deadline = commands.encode(None, [CompactHistory(0)]), self._host.runtime.now() + WRITE_S
+        command, deadline = commands.encode(None, [op]), self._host.runtime.now() + WRITE_S
         # `is_forwarded` keeps the call from being forwarded to a new leader.
         self._host.propose(replica, Call(replica.shard, command, deadline, promise.settle, is_forwarded=True))
         return promise

@@ -13,6 +13,7 @@ from kvstore.errors import Fatal, KvError, ShardSealed, Unsupported
 from kvstore.files import Files, join
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.rewrites import Rewrites
+from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
@@ -26,6 +27,8 @@ from kvstore.wire.peer import ReclaimReply, ReclaimRequest
 
 WATCHES_S: Final = 1.0
 """Watches get this long to read the changes that are about to be deleted."""
+FOLLOWERS_S: Final = 3.0
+"""The same if the change stream has followers, which would otherwise need a new full copy."""
 WAIT_S: Final = 5.0
 """The longest wait for one slice of a shard's history, for a node's size, and for a follower to catch up."""
 ANSWER_S: Final = 0.5
@@ -55,7 +58,9 @@ class Reclaim:
         wal: Wal,
         files: Files,
         data: str,
+        cluster_map: ClusterMap,
     ) -> None:
+        self._map = cluster_map
         self._host = host
         self._runtime = host.runtime
         self._router = router
@@ -107,7 +112,7 @@ class Reclaim:
         result, through = await one_slice(0), 0
         if not keeps_history:
             through = result.revision
-            await sleep(self._runtime, WATCHES_S)
+            await sleep(self._runtime, FOLLOWERS_S if self._map.followers else WATCHES_S)
             result = await one_slice(through)
         while result.has_more:
             result = await one_slice(through)

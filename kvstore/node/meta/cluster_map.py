@@ -8,6 +8,7 @@
 | `settings` | `ClusterSettings` as JSON |
 | `shards` | `Splits` as JSON; missing until the number of shards is set, or is `auto` |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
+| `followers` | the names of the change stream's followers, separated by spaces |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
@@ -31,6 +32,7 @@ from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import (
     ACCESS_KEY,
     FINAL_REMOVALS_LEVEL,
+    FOLLOWERS_KEY,
     LEVEL_KEY,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
@@ -172,6 +174,8 @@ class ClusterMap:
         """The cluster's current feature level."""
         self.access = b""
         """The undecoded `access` record, or empty if there is none."""
+        self.followers = b""
+        """The undecoded `followers` record."""
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
@@ -238,7 +242,15 @@ class ClusterMap:
 
     def _state(self) -> tuple[object, ...]:
         placements = dict(self.desired_placements)
-        return dict(self.nodes), placements, self.settings, self.splits, self.level, self.access
+        return (
+            dict(self.nodes),
+            placements,
+            self.settings,
+            self.splits,
+            self.level,
+            self.access,
+            self.followers,
+        )
 
     def _take(self, key: bytes, value: bytes | None) -> None:
         if key.startswith(PLACEMENT_PREFIX):
@@ -259,6 +271,8 @@ class ClusterMap:
             self.level = int(value)
         elif key == ACCESS_KEY:
             self.access = value
+        elif key == FOLLOWERS_KEY:
+            self.followers = value
 
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Return the records from which `take` can rebuild this copy."""
@@ -267,6 +281,7 @@ class ClusterMap:
         return [
             *access,
             *splits,
+            *([(FOLLOWERS_KEY, self.followers)] if self.followers else []),
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
             *(
                 (placement_key(shard), encode(placement))

@@ -16,6 +16,7 @@ from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http import (
     backup,
     batch,
+    changes,
     cluster,
     console,
     etcd_import,
@@ -49,6 +50,7 @@ _SUBJECTS: Final = (
     cluster,
     shards,
     backup,
+    changes,
     etcd_import,
     users,
     monitoring,

@@ -10,6 +10,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mr` | the state of a restore or recovery (`restore/apply.py`) |
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
 | `mb` | the same, for backups that have an id |
+| `mf` | the same, for followers of the change stream |
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
@@ -42,6 +43,7 @@ ETCD: Final = b"me"
 LIMITS: Final = b"ml"
 PINS: Final = b"mh"
 NAMED_PINS: Final = b"mb"
+FOLLOWER_PINS: Final = b"mf"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
 SEAL: Final = b"ms"

@@ -11,12 +11,15 @@ also be below the floor that etcd's clients have set, or be beyond the limits of
 
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
 so an abandoned backup does not block compaction for long. A pin with a name can also be released.
+
+The pin of a follower of the change stream is weaker. It does not keep the shard from splitting, since both
+children inherit it, and it yields to a `CompactHistory` that names a revision.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -37,6 +40,7 @@ from kvstore.store.format.records import (
 from kvstore.store.kv.ops import CompactHistory, CompactResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
+from kvstore.store.stream.ops import PinFollower
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
@@ -48,6 +52,7 @@ _RECORDS_KEPT: Final = 1024
 """The most change records that are cached as they are written, so that compaction need not read them again.
 With 100 changes per record, that covers the default `history_revisions`."""
 PINS_MAX: Final = 16
+_HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.FOLLOWER_PINS, keys.ETCD)
 
 Pins = dict[int, int]
 """Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
@@ -74,11 +79,13 @@ class _Holds(NamedTuple):
     """What keeps history beyond the shard's own limits."""
 
     pins: Pins
+    followers: NamedPins
     etcd: KeySpace | None
 
     @classmethod
     def read(cls, get: Get, clock_ms: int) -> _Holds:
-        return cls(_all_pins(get, clock_ms), key_space_of(get(keys.ETCD)))
+        followers = _named_pins(get, clock_ms, keys.FOLLOWER_PINS)
+        return cls(_all_pins(get, clock_ms), followers, key_space_of(get(keys.ETCD)))
 
     def is_due(
         self, record: _Record, following: _Record, now: WriteBatch | Meta, limits: StoreLimits, through: int
@@ -91,11 +98,16 @@ class _Holds(NamedTuple):
                 return False
             if etcd and before > etcd.floor and not _is_beyond(before, since_ms, now, etcd):
                 return False
+            if self.followers and _holds_back(self.followers.values(), before, now.clock_ms):
+                return False
         return not self.is_pinned(before, now.clock_ms)
 
     def is_pinned(self, before: int, clock_ms: int) -> bool:
-        pins = self.pins
-        return bool(pins) and any(each < before and clock_ms < until_ms for each, until_ms in pins.items())
+        return bool(self.pins) and _holds_back(self.pins.items(), before, clock_ms)
+
+
+def _holds_back(pins: Iterable[tuple[int, int]], before: int, clock_ms: int) -> bool:
+    return any(revision < before and clock_ms < until_ms for revision, until_ms in pins)
 
 
 class Compaction:
@@ -147,7 +159,7 @@ class Compaction:
     def _delete(self, batch: WriteBatch, budget: int, through: int) -> bool:
         """Deletes about `budget` changes at most. Returns whether the budget has run out."""
         writes = batch.writes
-        if self._holds is None or keys.PINS in writes or keys.NAMED_PINS in writes or keys.ETCD in writes:
+        if self._holds is None or not writes.keys().isdisjoint(_HOLDING):
             self._holds = _Holds.read(batch.get, batch.clock_ms)
         while budget > 0:
             if len(self._oldest) < 2 and not self._read_ahead(batch):
@@ -211,8 +223,8 @@ def _unnamed_pins(get: Get, clock_ms: int) -> Pins:
     return {revision: until_ms for revision, until_ms in pins.items() if clock_ms < until_ms}
 
 
-def _named_pins(get: Get, clock_ms: int) -> NamedPins:
-    record = get(keys.NAMED_PINS)
+def _named_pins(get: Get, clock_ms: int, record_key: bytes = keys.NAMED_PINS) -> NamedPins:
+    record = get(record_key)
     pins = {} if record is None else _decode_named_pins(record)
     return {name: each for name, each in pins.items() if clock_ms < each[1]}
 
@@ -239,3 +251,13 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
     else:
         pin(batch, revision, length_ms)
     batch.writes[keys.NAMED_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
+
+
+@applies(PinFollower)
+def _apply_pin_follower(batch: WriteBatch, op: PinFollower) -> Result:
+    pins = _named_pins(batch.get, batch.clock_ms, keys.FOLLOWER_PINS) if op.name else {}
+    pins.pop(op.name, None)
+    if op.name and op.length_ms and len(pins) < PINS_MAX:
+        pins[op.name] = op.revision, batch.clock_ms + op.length_ms
+    batch.writes[keys.FOLLOWER_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
+    return [OK]

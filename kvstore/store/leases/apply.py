@@ -47,6 +47,7 @@ from kvstore.store.leases.ops import (
 )
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
+from kvstore.store.stream.journal import LeaseChanged
 from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1
@@ -80,6 +81,7 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     due_ms = batch.clock_ms + op.ttl_ms
     write_lease(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, due_ms, False, 0))
     batch.set_deadline(due_ms, deadlines.LEASE, op.lease_id)
+    batch.events.append(LeaseChanged(op.lease_id))
     return GenerationResult(OK, generation).as_list()
 
 
@@ -100,6 +102,7 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
             owner = batch.get(keys.LEASE_OWNER + lease_id)
             if owner is None:
                 owner = batch.writes[keys.LEASE_OWNER + lease_id] = op.owner
+                batch.events.append(LeaseChanged(lease_id))
         owners.append(owner)
     return OwnResult(OK, owners).as_list()
 
@@ -160,6 +163,7 @@ def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
 def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> None:
     """Deletes the lease, and records that its keys must be deleted shard by shard (see `ends.py`)."""
     batch.writes[keys.lease(lease_id)] = None
+    batch.events.append(LeaseChanged(lease_id))
     if batch.get(keys.LEASE_OWNER + lease_id) is not None:
         batch.writes[keys.LEASE_OWNER + lease_id] = None
     batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)

@@ -65,6 +65,7 @@ RULES: Final[dict[bytes, Rule]] = {
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),
+    keys.FOLLOWER_PINS: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
     # A child gets new ones.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM), NEITHER),

@@ -38,6 +38,7 @@ from kvstore.store.results import (
 )
 from kvstore.store.sessions import EarlierResults
 from kvstore.store.slices import Steps
+from kvstore.store.stream.journal import Aborted, Applied, Voted
 from kvstore.store.txn import compares
 from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
 from kvstore.store.txn.ops import (
@@ -201,6 +202,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
         not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, identity
     )
     intents.hold(batch, txid, record)
+    batch.events.append(Voted(txid, batch.revision))
     return [OK, YES, vote]
 
 
@@ -263,8 +265,11 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[Result]:
     _unreserve_leases(batch, record)
     if not op.commit:
         _refuse(batch, txid, record.not_after_ms)
+        batch.events.append(Aborted(txid))
         return [OK, NO]
+    before = batch.revision
     result = yield from _run_branch(batch, record.then if branch else record.otherwise, branch)
+    batch.events.append(Applied(txid, before, batch.revision))
     if record.identity is not None:
         batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))

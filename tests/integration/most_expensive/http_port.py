@@ -223,6 +223,24 @@ def backup(http):
     assert left <= 0
 
 
+@CASES.add("changes_cut", "changed_keys", "changed_leases", "followers", "report_follower", "retire_follower")
+def changes(http):
+    own = {"cluster_id": http("cluster")["id"]}
+    before = {shard["id"]: shard["revision"] for shard in http("changes_cut", body=own)["shards"]}
+    http("report_follower", "f", body=own | {"lag_ms": 0, "pins": list(before.items())})
+    left = len(http.put_all(len(http.keys()), lambda: {"lease": "large"}))
+    for shard in http("changes_cut", body=own)["shards"]:
+        http("changed_leases", shard["id"], body=own)
+        place = before[shard["id"]] + 1, 0
+        while place is not None:
+            body = own | {"revision": place[0], "ordinal": place[1], "until": shard["revision"]}
+            answer = http("changed_keys", shard["id"], body=body)
+            place, left = answer["next"], left - len(answer["items"])
+    assert left <= 0
+    assert http("followers")["followers"]
+    http("retire_follower", "f")
+
+
 @CASES.add("lease_grant", "lease_get", "lease_list", "lease_keepalive", "lease_keepalive_many")
 def leases_with_large_keys(http):
     keys = http.keys()

@@ -15,6 +15,7 @@ import pytest
 import kvstore
 import kvstore.extensions
 import kvstore.service
+from kvstore.backup import messages
 from kvstore.config import Limits
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.watch import Interest
@@ -158,6 +159,12 @@ CASES: dict[str, Case] = {
     "backups.release": Case("admin", lambda s, c: s.backups.release(c, SHARD, b"backup")),
     "backups.keys": Case("admin", lambda s, c: s.backups.keys(c, SHARD, 0, None)),
     "backups.records": Case("admin", lambda s, c: s.backups.records(c, b"")),
+    "changes.cut": Case("admin", lambda s, c: s.changes.cut(c, messages.CutRequest(""))),
+    "changes.keys": Case("admin", lambda s, c: s.changes.keys(c, SHARD, messages.KeysRequest("", 1, 1))),
+    "changes.leases": Case("admin", lambda s, c: s.changes.leases(c, SHARD, messages.LeasesRequest(""))),
+    "changes.report": Case("admin", lambda s, c: s.changes.report(c, "a", messages.Report(""))),
+    "changes.followers": Case("admin", lambda s, c: s.changes.followers(c)),
+    "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
     "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
     "accounts.users": Case("admin", lambda s, c: s.accounts.users(c)),
     "accounts.user": Case("admin", lambda s, c: s.accounts.user(c, "bob")),

@@ -1,0 +1,95 @@
+"""The bodies of the requests by which the change stream is read, and of their answers."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+
+FOLLOWER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+
+Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
+Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
+"""A cut has at most one for each commit that a replica remembers."""
+
+
+class CutRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    cluster_id: str
+    """The `id` of /v1/cluster. Another cluster answers 410."""
+
+
+class ShardCut(msgspec.Struct, frozen=True):
+    id: int
+    revision: int
+    ahead: list[int]
+    """Later revisions that belong to the cut: the rest of transactions that it has in other shards."""
+    clock_ms: int
+    lease_mark: int
+    """Names the present state of the shard's leases."""
+    leases_changed_at: int
+    """The leases are unchanged since any mark at or above this one."""
+
+
+class CutAnswer(msgspec.Struct, frozen=True):
+    """A state of all shards that splits no transaction, and has every write acknowledged before the
+    request."""
+
+    shards: list[ShardCut]
+    meta_revision: int
+    """While it stays the same, so does /v1/backup/meta."""
+
+
+class KeysRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
+    """Asks for the changes from `revision` through `until`, without the first `ordinal` changes of
+    `revision`, without the revisions `skip`, and with the later revisions `ahead`."""
+
+    revision: Number
+    until: Number
+    ordinal: Number = 0
+    skip: Revisions = []
+    ahead: Revisions = []
+
+
+class KeysPage(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Items as in a backup of format 2, or `[key, null]` for a key that is gone. A change may be left out if
+    a later one of the same request replaces it."""
+
+    items: list[list[Any]]
+    next: tuple[int, int] | None
+    """The `revision` and `ordinal` of the next page; null on the last page."""
+    children: list[int] = []
+    """If the shard has split: send the same request to these shards."""
+
+
+class LeasesRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
+    """Asks for the leases that have changed since a mark, or without one for a page of all leases."""
+
+    since: Number | None = None
+    after: Annotated[bytes, msgspec.Meta(max_length=1024)] = b""
+
+
+class LeasesPage(msgspec.Struct, frozen=True, omit_defaults=True):
+    items: list[list[Any]] | None
+    """Each is `[id, ttl_ms]`, followed by the owner if there is one. Null if the changes are no longer known,
+    or the shard has split: take a new cut, and list all leases."""
+    mark: int = 0
+    ended: list[bytes] = []
+    next: bytes | None = None
+    """The `after` of the next page."""
+
+
+class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
+    lag_ms: Number | None = None
+    """The age of the newest cut that the follower has stored, if it has one."""
+    pins: Annotated[list[tuple[Number, Number]], msgspec.Meta(max_length=4096)] = []
+    """Pairs of shard and revision. The changes after these revisions are kept for five minutes."""
+
+
+class Follower(msgspec.Struct, frozen=True):
+    name: str
+    lag_ms: int
+    """The age of its newest stored cut. Without a report, the time since the node learned of the follower."""
+
+
+class FollowerList(msgspec.Struct, frozen=True):
+    followers: list[Follower]

@@ -1,0 +1,113 @@
+"""Reads the change stream of a running cluster. `kvstore/backup/reader.py` makes the decisions."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Self
+
+from kvstore.backup.changes import Cut, Item, Position
+from kvstore.backup.reader import Reader, Request, Steps, Wait
+from kvstore.client import api_calls
+from kvstore.client.blocking.driver import Driver, Latch
+from kvstore.client.plan import ApiCall, Kind
+from kvstore.errors import KvError, NotFound, Unsupported
+
+REPORT_S = 1.0
+"""The longest time between two reports. One also follows each `confirm`."""
+
+
+class ChangeStream:
+    """Entering pins the history after `position`, and a thread keeps the pins, so copy the full backup inside
+    the block. Iterating yields the items until `stop`, and waits while the cluster is unavailable.
+
+    Both raise StreamLost if a new full copy is needed, and Unsupported below feature level 3."""
+
+    def __init__(
+        self, driver: Driver, name: str, position: Position, say: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._driver = driver
+        self._reader = Reader(name, position, lambda: datetime.now(UTC).timestamp())
+        self._say = say
+        self._is_troubled = False
+        self._is_stopped = False
+        self._stopped = Latch()
+        self._is_closed = False
+        self._report_due = threading.Event()
+
+    def __enter__(self) -> Self:
+        try:
+            while not (self._reader.has_pinned or self._is_stopped):
+                list(self._run(self._reader.report(), self._on_trouble))
+        except NotFound as error:
+            raise Unsupported("the change stream needs nodes of release 0.4.0 or later") from error
+        threading.Thread(target=self._keep_reporting, name="kvctl-follower", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """The pins stay until they expire, so that a follower can be restarted."""
+        self.stop()
+        self._is_closed = True
+        self._report_due.set()
+
+    def __iter__(self) -> Iterator[Item]:
+        for item in self._run(self._reader.steps(), self._on_trouble):
+            if self._is_troubled and isinstance(item, Cut):
+                self._is_troubled = False
+                self._say("kvctl: the cluster answers again")
+            yield item
+
+    def confirm(self, cut: Cut) -> None:
+        """Call once everything up to the cut is stored. The history before it is then no longer pinned."""
+        self._reader.confirm(cut)
+        self._report_due.set()
+
+    def stop(self) -> None:
+        """Ends the iteration, after the request under way. Safe in a signal handler and in any thread."""
+        self._is_stopped = True
+        self._stopped.release()
+
+    def _keep_reporting(self) -> None:
+        while not self._is_closed:
+            self._report_due.wait(REPORT_S)
+            self._report_due.clear()
+            # The iteration meets any lasting error too.
+            with suppress(KvError):
+                list(self._run(self._reader.report(), lambda _: None))
+
+    def _on_trouble(self, error: KvError) -> None:
+        if not self._is_troubled:
+            self._is_troubled = True
+            self._say(f"kvctl: waiting for the cluster: {error.detail}")
+
+    def _run(self, steps: Steps[None], on_trouble: Callable[[KvError], None]) -> Iterator[Item]:
+        answer: bytes | KvError | None = None
+        while not self._is_stopped:
+            try:
+                step, answer = steps.send(answer), None
+            except StopIteration:
+                return
+            if isinstance(step, Request):
+                answer = self._send(step)
+            elif isinstance(step, Wait):
+                if step.error is not None:
+                    on_trouble(step.error)
+                self._stopped.wait(step.seconds)
+            else:
+                yield step
+
+    def _send(self, request: Request) -> bytes | KvError:
+        call = ApiCall(
+            Kind.REPEATABLE if request.method == "PUT" else Kind.READ,
+            request.method,
+            request.target,
+            lambda reply: bytes(reply.body),
+            body=request.body,
+            headers=(api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK),
+        )
+        try:
+            return self._driver.call(call, None)
+        except KvError as error:
+            return error

@@ -1,0 +1,46 @@
+"""`kvctl cluster followers`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import click
+
+from kvstore.cli import output
+from kvstore.cli.cluster.responses import as_object
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.global_settings import Settings
+from kvstore.client import api_calls, codec
+
+TIMEOUT_S = 10.0
+ROUTE = "/v1/followers"
+
+
+@click.command(cls=Command)
+@click.option("--retire", metavar="NAME", help="Forget this follower, which has stopped for good.")
+@pass_settings
+def followers(settings: Settings, retire: str | None) -> None:
+    """List the continuous backups and mirrors that follow the cluster, and how far each lags.
+
+    A follower stays listed after it has stopped, and its growing lag raises an alert, until you retire it.
+    One that still runs is listed again at once.
+
+    \b
+    Examples:
+      kvctl cluster followers
+      kvctl cluster followers --retire offsite
+    """
+    with closing(settings.driver(TIMEOUT_S, is_long=False)) as driver:
+        if retire is not None:
+            target = f"{ROUTE}/{codec.path_segment(codec.key_bytes(retire))}"
+            driver.call(api_calls.fetch("DELETE", target), None)
+            settings.hint(f"retired {retire}")
+            return
+        found = as_object(driver.call(api_calls.fetch("GET", ROUTE), None), ROUTE)
+    if settings.form() != "table":
+        settings.show(found)
+    elif found["followers"]:
+        rows = ([each["name"], f"{each['lag_ms'] / 1000:,.1f}s"] for each in found["followers"])
+        output.table(["FOLLOWER", "LAG"], rows)
+    else:
+        settings.hint("the cluster has no followers")

@@ -1,0 +1,91 @@
+"""The followers of the change stream, and how far each lags.
+
+The meta shard has their names, so a follower that has died is still known. Their lags are only in memory, so
+that an idle cluster writes nothing: the node that gets a follower's report passes it to all others.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.errors import InvalidArgument, NotFound
+from kvstore.node.features import FOLLOWERS_KEY
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.host import Host
+from kvstore.runtime.protocols import Lane
+from kvstore.types import NodeId
+from kvstore.wire.peer import FollowerSeen
+
+FOLLOWERS_MAX: Final = 16
+
+
+class Followers:
+    def __init__(self, host: Host, records: MetaRecords, cluster_map: ClusterMap) -> None:
+        self._host = host
+        self._records = records
+        self._map = cluster_map
+        self._cut_at: dict[str, float] = {}
+        """When each follower's newest stored cut began, by this node's clock."""
+        self._known_at: dict[str, float] = {}
+        """When this node learned of each follower. Without a report, its lag counts from then."""
+        host.register({FollowerSeen: self._on_seen})
+        cluster_map.on_change.append(self._update)
+        self._update()
+
+    @property
+    def may_pin(self) -> bool:
+        """No history is kept for followers while a disk is full."""
+        return not self._host.full_nodes
+
+    def lags_s(self) -> dict[str, float]:
+        now = self._host.runtime.now()
+        return {name: now - self._cut_at.get(name, since) for name, since in self._known_at.items()}
+
+    async def enrol(self, name: str, deadline: float) -> None:
+        """Raises: InvalidArgument if there are too many; the errors of a write."""
+
+        def with_it(stored: bytes | None) -> bytes | None:
+            names = _names(stored)
+            if name in names:
+                return None
+            if len(names) >= FOLLOWERS_MAX:
+                raise InvalidArgument(
+                    f"the cluster has {FOLLOWERS_MAX} followers, which is the most: retire one with "
+                    "`kvctl cluster followers --retire NAME`"
+                )
+            return " ".join(sorted([*names, name])).encode()
+
+        if name not in self._known_at:
+            await self._records.replace(FOLLOWERS_KEY, with_it, deadline)
+
+    async def retire(self, name: str, deadline: float) -> None:
+        """Raises: NotFound; the errors of a write."""
+
+        def without_it(stored: bytes | None) -> bytes:
+            names = _names(stored)
+            # After a recovery of the meta shard, the nodes may know of a follower that it has lost.
+            if name not in names and name not in self._known_at:
+                raise NotFound(f"there is no follower {name!r}; the cluster has {', '.join(names) or 'none'}")
+            return " ".join(each for each in names if each != name).encode()
+
+        await self._records.replace(FOLLOWERS_KEY, without_it, deadline)
+
+    def report(self, name: str, lag_ms: int) -> None:
+        seen = FollowerSeen(name, lag_ms)
+        self._on_seen(self._host.me, seen)
+        for node in self._host.peers:
+            self._host.post(node, Lane.CONTROL, seen)
+
+    def _on_seen(self, _node: NodeId, seen: FollowerSeen) -> None:
+        if seen.name in self._known_at:
+            self._cut_at[seen.name] = self._host.runtime.now() - seen.lag_ms / 1000
+
+    def _update(self) -> None:
+        now, names = self._host.runtime.now(), _names(self._map.followers)
+        self._known_at = {name: self._known_at.get(name, now) for name in names}
+        self._cut_at = {name: at for name, at in self._cut_at.items() if name in names}
+
+
+def _names(record: bytes | None) -> list[str]:
+    return (record or b"").decode().split()

@@ -1,0 +1,106 @@
+"""Finds a cut that splits no transaction, by reads alone: nothing is written, and no transaction waits.
+
+Under steady transactions there may be no revision per shard that splits none. So this cut is a revision per
+shard, plus some later revisions: the missing parts of transactions that it has in another shard.
+
+Three rounds read all shards, one round after the other:
+
+1. each shard's revision, and the transactions that are committed there and perhaps not everywhere;
+2. each shard's revision again, which is the least that the cut has;
+3. the transactions that each shard has committed since round 1, and those that it has prepared.
+
+The cut takes every transaction of which it has a part, and in each shard of that transaction all revisions up
+to its vote. `docs/internals/change_stream.md` has the proof.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from itertools import starmap
+from typing import Final
+
+from kvstore.backup.messages import ShardCut
+from kvstore.errors import ShardSealed, Unavailable
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.router import Router
+from kvstore.runtime.promises import gather, sleep
+from kvstore.runtime.protocols import Runtime
+from kvstore.store.stream.journal import Commit
+from kvstore.store.stream.queries import CommitsAnswer
+from kvstore.types import ShardId
+
+LOOK_S: Final = 0.02
+"""The pause before shards are asked again for a commit that is on its way to them."""
+
+
+async def running_cut(router: Router, runtime: Runtime, deadline: float) -> list[ShardCut]:
+    """Raises: Unavailable if a transaction stays half done; the router's errors if a shard is down."""
+    while True:
+        with suppress(ShardSealed):
+            if found := await _attempt(router, runtime, deadline):
+                return found
+        await _rest(runtime, deadline)
+
+
+async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[ShardCut] | None:
+    """Returns None if a replica has forgotten commits since the first round."""
+    shards = sorted(router.shards())
+
+    async def ask(query: Callable[[ShardId], tuple[object, ...]]) -> dict[ShardId, ReadAnswer]:
+        answers = await gather([router.read(each, query(each), "linearizable", deadline) for each in shards])
+        return dict(zip(shards, answers, strict=True))
+
+    def unpacked(answers: Mapping[ShardId, ReadAnswer]) -> dict[ShardId, CommitsAnswer]:
+        return {shard: CommitsAnswer(*answer.value) for shard, answer in answers.items()}
+
+    first = unpacked(await ask(lambda _: ("commits", None)))
+    least = {shard: answer.value[0] for shard, answer in (await ask(lambda _: ("revision",))).items()}
+    while True:
+        answers = await ask(lambda shard: ("commits", first[shard].revision))
+        last = unpacked(answers)
+        if any(each.commits is None for each in last.values()):
+            return None
+        commits = {shard: list(starmap(Commit, each.commits or ())) for shard, each in last.items()}
+        revisions, taken = closure(least, (txid for each in first.values() for txid in each.txids), commits)
+        if all(taken.isdisjoint(each.txids) for each in last.values()):
+            break
+        await _rest(runtime, deadline)
+    return [
+        ShardCut(
+            shard,
+            revisions[shard],
+            sorted(
+                each.after
+                for each in commits[shard]
+                if each.txid in taken and revisions[shard] <= each.before < each.after
+            ),
+            # A resting replica answers with the clock of its last tick.
+            max(answers[shard].clock_ms, router.clock_of(shard) or 0),
+            last[shard].applied,
+            last[shard].leases_changed_at,
+        )
+        for shard in shards
+    ]
+
+
+def closure(
+    least: Mapping[ShardId, int], committed: Iterable[bytes], commits: Mapping[ShardId, list[Commit]]
+) -> tuple[dict[ShardId, int], set[bytes]]:
+    """Returns the revisions of the cut, and the transactions that it has."""
+    revisions, taken = dict(least), set(committed)
+    while True:
+        taken.update(each.txid for at, own in commits.items() for each in own if each.before < revisions[at])
+        raised = {
+            shard: max([revisions[shard], *(each.voted for each in own if each.txid in taken)])
+            for shard, own in commits.items()
+        }
+        if raised == revisions:
+            return revisions, taken
+        revisions = raised
+
+
+async def _rest(runtime: Runtime, deadline: float) -> None:
+    if runtime.now() + 2 * LOOK_S >= deadline:
+        raise Unavailable("no cut was found in time: a transaction is not yet done everywhere", retry_after=1)
+    await sleep(runtime, LOOK_S)

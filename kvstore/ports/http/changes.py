@@ -1,0 +1,80 @@
+"""The routes of the change stream, which `kvctl backup follow` and `kvctl mirror` read."""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from kvstore.backup.messages import (
+    CutAnswer,
+    CutRequest,
+    FollowerList,
+    KeysPage,
+    KeysRequest,
+    LeasesPage,
+    LeasesRequest,
+    Report,
+)
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Routes
+from kvstore.ports.http.shards import parse_shard
+from kvstore.wire import api, bodies
+
+_Body = TypeVar("_Body", bound=CutRequest)
+_ERRORS: Final = (404, 410, 501, 503, 504)
+
+routes = Routes()
+
+
+@routes.add("POST", "/v1/changes", body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:])
+async def changes_cut(exchange: Exchange) -> None:
+    """Take a cut of all shards that splits no transaction. It writes nothing, and delays no request."""
+    exchange.reply(await exchange.service.changes.cut(exchange, _body(exchange, CutRequest)))
+
+
+@routes.add(
+    "POST", "/v1/changes/{shard}/keys", body=KeysRequest, answers={200: ("", KeysPage)}, errors=_ERRORS
+)
+async def changed_keys(exchange: Exchange, encoded_shard: str) -> None:
+    """Read a page of the keys that changed in one shard between two cuts. In JSON, bytes are base64."""
+    shard, request = parse_shard(encoded_shard), _body(exchange, KeysRequest)
+    exchange.reply(await exchange.service.changes.keys(exchange, shard, request))
+
+
+@routes.add(
+    "POST", "/v1/changes/{shard}/leases", body=LeasesRequest, answers={200: ("", LeasesPage)}, errors=_ERRORS
+)
+async def changed_leases(exchange: Exchange, encoded_shard: str) -> None:
+    """Read the leases of one shard that have changed, or a page of all. In JSON, bytes are base64."""
+    shard, request = parse_shard(encoded_shard), _body(exchange, LeasesRequest)
+    exchange.reply(await exchange.service.changes.leases(exchange, shard, request))
+
+
+@routes.add("GET", "/v1/followers", answers={200: ("", FollowerList)}, errors=(501,))
+def followers(exchange: Exchange) -> None:
+    """List the continuous backups and mirrors that follow the cluster, with their lag."""
+    exchange.reply(exchange.service.changes.followers(exchange))
+
+
+@routes.add(
+    "PUT",
+    "/v1/followers/{name}",
+    body=Report,
+    body_limit="txn_bytes_max",
+    errors=(404, 410, 413, 501, 503, 504),
+)
+async def report_follower(exchange: Exchange, encoded_name: str) -> None:
+    """Report a follower's lag, and keep the history that it still needs. A new name is enrolled."""
+    name, report = api.path_text(encoded_name, "the name"), _body(exchange, Report)
+    await exchange.service.changes.report(exchange, name, report)
+    exchange.reply({})
+
+
+@routes.add("DELETE", "/v1/followers/{name}", errors=(404, 501, 503, 504, 507))
+async def retire_follower(exchange: Exchange, encoded_name: str) -> None:
+    """Retire a follower that has stopped for good. Its lag and its pins are dropped."""
+    await exchange.service.changes.retire(exchange, api.path_text(encoded_name, "the name"))
+    exchange.reply({})
+
+
+def _body(exchange: Exchange, kind: type[_Body]) -> _Body:
+    return bodies.decode(kind, exchange.request.headers, exchange.request.body, f"a {kind.__name__}")

@@ -1,0 +1,95 @@
+"""A replica's latest commits of transactions across shards, and its latest changes of leases.
+
+The change log has neither. The journal is only in memory, and begins anew when the replica is opened. So it
+says from where on it is complete, and a reader that needs more takes another way.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from kvstore.store.format.records import Meta
+
+COMMITS_MAX: Final = 1024
+"""Enough for the few round trips of one cut."""
+LEASES_MAX: Final = 2048
+"""Enough for the time between two cuts."""
+
+
+class Voted(NamedTuple):
+    txid: bytes
+    revision: int
+
+
+class Applied(NamedTuple):
+    txid: bytes
+    before: int
+    after: int
+    """The shard's revision before and after the commit. They are equal if it wrote nothing here."""
+
+
+class Aborted(NamedTuple):
+    txid: bytes
+
+
+class LeaseChanged(NamedTuple):
+    lease_id: bytes
+
+
+Event = Voted | Applied | Aborted | LeaseChanged
+
+
+class Commit(NamedTuple):
+    txid: bytes
+    voted: int
+    """The shard's revision at the vote, or 0 if that was before the journal began."""
+    before: int
+    after: int
+
+
+class Journal:
+    def __init__(self, meta: Meta) -> None:
+        self._votes: dict[bytes, int] = {}
+        """The revision at the vote of each transaction that is still prepared."""
+        self._commits: deque[Commit] = deque()
+        self._commits_after = meta.revision
+        self._leases: deque[tuple[int, bytes]] = deque()
+        """Each id with the applied index at which its change took effect here."""
+        self._leases_after = meta.applied
+
+    def add(self, events: Iterable[Event], applied: int) -> None:
+        """Call when the entries up to `applied`, which made these events, have taken effect."""
+        for event in events:
+            if isinstance(event, Voted):
+                self._votes[event.txid] = event.revision
+            elif isinstance(event, Applied):
+                self._commits.append(Commit(event.txid, self._votes.pop(event.txid, 0), *event[1:]))
+            elif isinstance(event, Aborted):
+                self._votes.pop(event.txid, None)
+            else:
+                self._leases.append((applied, event.lease_id))
+        while len(self._commits) > COMMITS_MAX:
+            self._commits_after = self._commits.popleft().after
+        while len(self._leases) > LEASES_MAX:
+            self._leases_after = self._leases.popleft()[0]
+
+    def commits_after(self, revision: int) -> list[Commit] | None:
+        """The commits that left the shard above `revision`. None if some may be forgotten."""
+        if revision < self._commits_after:
+            return None
+        return list(takewhile(lambda commit: commit.after > revision, reversed(self._commits)))
+
+    @property
+    def leases_changed_at(self) -> int:
+        """No entry above this index has changed a lease."""
+        return self._leases[-1][0] if self._leases else self._leases_after
+
+    def leases_after(self, index: int) -> list[bytes] | None:
+        """At least the leases that entries above `index` have changed. None if some may be forgotten."""
+        if index < self._leases_after:
+            return None
+        recent = takewhile(lambda each: each[0] > index, reversed(self._leases))
+        return sorted({lease_id for _, lease_id in recent})

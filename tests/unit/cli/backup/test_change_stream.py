@@ -1,0 +1,61 @@
+"""The reader of the change stream over HTTP. `tests/sim/test_change_stream.py` has the faults."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.backup import reader
+from kvstore.backup.changes import Cut, Position, StreamLost
+from kvstore.backup.pace import Pace
+from kvstore.cli.backup.change_stream import ChangeStream
+from kvstore.cli.backup.copying import Copier
+from kvstore.cli.progress import Progress
+from kvstore.client import Client
+from tests.sim.stream_clients import Copy
+from tests.support.live_cluster import LiveCluster
+from tests.unit.cli.conftest import Run
+
+
+def begun(client: Client) -> Position:
+    return Position.of_backup(
+        Copier(client._driver, Pace(), Progress("backup", is_quiet=True), is_partial=False).begin()
+    )
+
+
+def test_the_stream_continues_a_backup_and_shows_its_lag(run: Run, cluster: LiveCluster) -> None:
+    copy = Copy()
+    with closing(Client(*cluster.endpoints)) as client, patch.object(reader, "CUT_S", 0.0):
+        with ChangeStream(client._driver, "offsite", begun(client)) as stream:
+            run("lease", "grant", "90s", "--id", "w7")
+            run("put", "leased", "here", "--lease", "w7", "--content-type", "a/b")
+            client.put("gone", "soon")
+            cuts = []
+            for item in stream:
+                copy.apply(item)
+                if isinstance(item, Cut):
+                    stream.confirm(item)
+                    cuts.append(sorted(copy.rows))
+                    client.delete("gone")
+                if len(cuts) == 2:
+                    stream.stop()
+        assert cuts == [[b"gone", b"leased"], [b"leased"]]
+        assert copy.rows[b"leased"] == [b"leased", b"here", "a/b", b"w7", None]
+        assert copy.leases == {b"w7": [b"w7", 90_000]}
+    listed = json.loads(run("cluster", "followers", "-o", "json").stdout)["followers"]
+    assert [each["name"] for each in listed] == ["offsite"]
+    assert "offsite" in run("cluster", "followers", "-o", "table").stdout
+    assert "there is no follower 'other'" in run("cluster", "followers", "--retire", "other").stderr
+    assert run("cluster", "followers", "--retire", "offsite").exit_code == 0
+    assert "offsite" not in run("cluster", "followers").stdout
+
+
+def test_another_cluster_is_named(cluster: LiveCluster) -> None:
+    with closing(Client(*cluster.endpoints)) as client:
+        elsewhere = replace(begun(client), cluster_id="ab" * 16)
+        with pytest.raises(StreamLost, match="another cluster"), ChangeStream(client._driver, "a", elsewhere):
+            pass
