@@ -99,6 +99,15 @@ groups:
         annotations:
           summary: "the backup or mirror {{ $labels.follower }} is behind or has stopped: see its log, or `kvctl cluster followers --retire` it"
 
+      - alert: KvstoreQuotaNearlyFull
+        expr: |
+          sum by (job, namespace, quota, unit) (kv_quota_used)
+            / max by (job, namespace, quota, unit) (kv_quota_limit) >= 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "quota {{ $labels.quota }} has used over 90 % of its {{ $labels.unit }}: see `kvctl quota ls`"
+
       - alert: KvstoreFilesRunOut
         expr: |
           (process_open_fds{job="kvstore"} or (process_open_fds and on (job, instance) kv_disk_full))

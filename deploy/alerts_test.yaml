@@ -161,3 +161,18 @@ tests:
           - {labels: '{severity="warning", instance="g1"}', value: 1}
           - {labels: '{severity="critical", instance="n3"}', value: 1}
           - {labels: '{severity="critical", instance="g1"}', value: 1}
+
+  - name: a quota whose use on all nodes together is near its limit
+    interval: 1m
+    input_series:
+      - {series: 'kv_quota_used{job="kvstore", instance="n1", quota="logs", unit="keys"}', values: "50x10"}
+      - {series: 'kv_quota_used{job="kvstore", instance="n2", quota="logs", unit="keys"}', values: "45x10"}
+      - {series: 'kv_quota_used{job="kvstore", instance="n1", quota="jobs", unit="keys"}', values: "80x10"}
+      - {series: 'kv_quota_limit{job="kvstore", instance="n1", quota="logs", unit="keys"}', values: "100x10"}
+      - {series: 'kv_quota_limit{job="kvstore", instance="n2", quota="logs", unit="keys"}', values: "100x10"}
+      - {series: 'kv_quota_limit{job="kvstore", instance="n1", quota="jobs", unit="keys"}', values: "100x10"}
+    promql_expr_test:
+      - expr: 'count by (quota) (ALERTS{alertname="KvstoreQuotaNearlyFull", alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{quota="logs"}', value: 1}

@@ -36,6 +36,7 @@
     │   │   ├── NoLeader        503 no-leader             retryable, `retry_after`
     │   │   └── NotReady        503 not-ready
     │   ├── ReadTimeout         504 timeout               a read passed its deadline
+    │   ├── QuotaExceeded       507 quota-exceeded        names the quota, its limit and its use
     │   └── DiskFull            507 disk-full
     ├── OutcomeUnknown          504 outcome-unknown       a write that may have happened
     └── Fatal                   stop the node: never an HTTP reply
@@ -245,6 +246,13 @@ class ReadTimeout(NotApplied):
 
 class DiskFull(NotApplied):
     code, http_status, title = "disk-full", 507, "Disk is full"
+
+
+class QuotaExceeded(NotApplied):
+    """The write does not fit into a quota. Fields: `quota`, `limit` (max_bytes or max_keys), `max`, `used`,
+    and the `size` that the write would add."""
+
+    code, http_status, title = "quota-exceeded", 507, "Quota exceeded"
 
 
 class OutcomeUnknown(KvError):

@@ -35,6 +35,7 @@ _COMMANDS = {
     "explain": ("kvstore.cli.cluster.commands:explain", "Show where a key is stored."),
     "doctor": ("kvstore.cli.monitoring.doctor:doctor", "Check the cluster and suggest remedies."),
     "top": ("kvstore.cli.monitoring.top:top", "Show the load on nodes and shards, live."),
+    "quota": ("kvstore.cli.monitoring.quota:quota", "See which prefixes take the space, and limit them."),
     "debug": ("kvstore.cli.monitoring.debug:debug", "Collect status, metrics and stacks into one archive."),
     "bench": ("kvstore.cli.bench.command:bench", "Measure throughput and latency."),
     "auth": ("kvstore.cli.security.access:auth", "Turn authentication on or off."),

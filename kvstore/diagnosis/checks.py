@@ -24,6 +24,7 @@ SYNC_S_STALLED = 1.0
 LAG_ENTRIES_MAX = 1000
 LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
+QUOTA_SHARE_MAX = 0.9
 BACKUP_AHEAD_S_MAX = 3600.0
 NAMED_MAX = 5
 RECLAIM_LEVEL = 3
@@ -31,6 +32,8 @@ METRICS: Final = (
     "kv_disk_free_bytes",
     "kv_event_loop_lag_seconds",
     "kv_interpreter_info",
+    "kv_quota_limit",
+    "kv_quota_used",
     "kv_raft_replication_lag_entries",
     "kv_wal_fsync_duration_seconds",
     "process_max_fds",
@@ -67,7 +70,25 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
             found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
-    return findings
+    return findings + _quotas(now)
+
+
+def _quotas(now: ClusterSample) -> list[Finding]:
+    """A cluster without quotas has no such finding."""
+    limits: dict[tuple[str, str], int] = {}
+    used = Counter[tuple[str, str]]()
+    for _, metrics in now.metrics():
+        limits |= {(of["quota"], of["unit"]): int(value) for of, value in metrics.of("kv_quota_limit")}
+        used.update({(of["quota"], of["unit"]): int(value) for of, value in metrics.of("kv_quota_used")})
+    full = [
+        f"{name} ({used[name, unit]} of {limit} {unit})"
+        for (name, unit), limit in sorted(limits.items())
+        if used[name, unit] >= QUOTA_SHARE_MAX * limit
+    ]
+    if full:
+        step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set"
+        return [Finding("quotas", WARNING, f"full or nearly full: {_first_few(full)}", step)]
+    return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
 
 
 def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:

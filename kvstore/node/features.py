@@ -33,6 +33,8 @@ ACCESS_KEY: Final = b"access"
 """The meta shard key of users, roles, tokens and whether authentication is on (`meta/access.py`)."""
 FOLLOWERS_KEY: Final = b"followers"
 """The meta shard key that names the followers of the change stream (`backup/followers.py`)."""
+QUOTAS_KEY: Final = b"quotas"
+"""The meta shard key of all quotas (`quotas/record.py`)."""
 
 
 class Level(NamedTuple):
@@ -166,7 +168,7 @@ LEVELS: Final = (
         ),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
-        meta_keys=(FOLLOWERS_KEY,),
+        meta_keys=(FOLLOWERS_KEY, QUOTAS_KEY),
         settings=("browser_hosts",),
     ),
 )
@@ -174,6 +176,7 @@ SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
 FINAL_REMOVALS_LEVEL: Final = 3
 """From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
+QUOTAS_LEVEL: Final = 3
 SPLITS_LEVEL: Final = 2
 """The level that has splits, and `shards: auto`."""
 ETCD_LEVEL: Final = 2

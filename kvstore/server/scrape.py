@@ -59,6 +59,7 @@ def scraper(
         metrics.follower_lag_seconds.cells.clear()
         for name, lag_s in node.followers.lags_s().items():
             metrics.follower_lag_seconds.of(name).value = lag_s
+        fill_quotas(metrics, node)
         metrics.forget_replicas()
         for replica in host.replicas.values():
             _fill_replica(metrics, replica)
@@ -75,6 +76,18 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
     metrics.shards_wanted.of().value = splits.goal_of(record, shard_map)
     metrics.shards_splitting.of().value = len(splits.under_way(record, shard_map))
     metrics.replication.of().value = node.cluster_map.settings.replication
+
+
+def fill_quotas(metrics: NodeMetrics, node: Node) -> None:
+    for family in (metrics.quota_limit, metrics.quota_used, metrics.quota_refusals):
+        family.cells.clear()
+    for prefix, (name, quota) in node.quotas.quotas.items():
+        use = node.quotas.led_use(prefix)
+        metrics.quota_refusals.of(name).value = node.quotas.refusal_counts[name]
+        for unit, used, limit in (("bytes", use.bytes, quota.max_bytes), ("keys", use.keys, quota.max_keys)):
+            metrics.quota_used.of(name, unit).value = used
+            if limit is not None:
+                metrics.quota_limit.of(name, unit).value = limit
 
 
 def _fill_watches(metrics: NodeMetrics, node: Node) -> None:

@@ -21,7 +21,7 @@ from kvstore.access import directory
 from kvstore.access.directory import ON, Directory
 from kvstore.access.grants import ADMIN
 from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
-from kvstore.node.features import ACCESS_KEY
+from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ETCD, REDIS
@@ -29,6 +29,7 @@ from kvstore.runtime.promises import gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_lease_id
+from kvstore.service.quotas import restore_quotas
 from kvstore.store import commands
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
 from kvstore.store.etcd.space import PREFIX, TAG
@@ -221,6 +222,8 @@ class _AllShards:
         for index, (key, value) in enumerate(records):
             if key == ACCESS_KEY:
                 await self._merge_users(restore_id, _directory_in(value, f"$.rows[{index}][1]"))
+            elif key == QUOTAS_KEY and await self._is_filling(restore_id):
+                await restore_quotas(self._backend, value, self._deadline)
         results = await self._write_all(ops.EndRestore(restore_id, True))
         if any(ops.StateResult(*result).state != COMPLETE for result in results.values()):
             raise NotFound("this backup is not being restored: begin first")
@@ -230,11 +233,14 @@ class _AllShards:
         so that a delayed `end` cannot bring back a user that was removed later.
 
         Raises: AccessRefused, and the store then stays closed."""
-        states = await self._states()
-        if all((each.restore_id, each.state) == (restore_id, FILLING) for each in states.values()):
+        if await self._is_filling(restore_id):
             await self._backend.access.change(lambda current: current.merged(backup), self._deadline)
             if backup.mode == ON:
                 await self._backend.access.until_in_force()
+
+    async def _is_filling(self, restore_id: bytes) -> bool:
+        states = await self._states()
+        return all((each.restore_id, each.state) == (restore_id, FILLING) for each in states.values())
 
     async def abort(self) -> None:
         """Empty and reopen the shards that any restore has closed."""

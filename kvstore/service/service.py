@@ -18,6 +18,7 @@ from kvstore.service.leases import Leasing
 from kvstore.service.locks import Locks
 from kvstore.service.monitoring import Monitoring
 from kvstore.service.overview import Overviews
+from kvstore.service.quotas import Quotas
 from kvstore.service.ranges import Ranges
 from kvstore.service.restore import Restores
 from kvstore.service.txn import Txns
@@ -48,6 +49,7 @@ class Service:
         self.admin = Admin(backend, control)
         self.overviews = Overviews(backend)
         self.activities = Activities(backend)
+        self.quotas = Quotas(backend)
         self.monitoring = Monitoring(backend)
         self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}

@@ -34,6 +34,7 @@ for _module in (
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
     *("stream.queries", "stream.rows"),
+    *("quotas.ops", "quotas.queries"),
 ):
     import_module(f"{__name__}.{_module}")
 

@@ -44,6 +44,8 @@ from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
+from kvstore.store.quotas.meters import Meters
+from kvstore.store.quotas.use import Use
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
@@ -94,6 +96,7 @@ class Machine:
         self._deadlines = Deadlines(engine)
         self._intents = Intents(engine)
         self._ends = EndedCount(engine)
+        self.meters = Meters(engine)
         self._restoring = Restoring(engine)
         self._applied_restoring = Restoring(engine)
         """What readers see. `_restoring` is ahead of it between two slices."""
@@ -291,6 +294,8 @@ class Machine:
                 yield
                 break
         batch.close(entry.index, entry.term)
+        if self.meters.prefixes:
+            yield from self.meters.note(batch)
         if len(batch.pending) > 2 * batch.slice_work:
             yield from self._engine.write_in_steps(batch.pending)
         else:
@@ -308,6 +313,8 @@ class Machine:
         self.is_empty = False
         self.written = pending if self.keeps_written else _NOTHING
         self._heads.settle(len(pending), batch.large_heads)
+        if self.meters.prefixes:
+            self.meters.settle(batch)
         self._sessions.trim()
         self._intents.settle()
         if keys.RESTORE in pending:
@@ -393,10 +400,16 @@ class Machine:
         if name == "gets":
             found = answer_size.read_heads(self._heads.get_all, query[1])
             return [None if head is None else records.item(head) for head in found]
+        if name == "quota_use":
+            return [None if use is None else [use.bytes, use.keys] for use in map(self.use_of, query[1])]
         unpacked = queries.unpack(query)
         if isinstance(unpacked, JournalQuery):
             return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
         return unpacked.answer(self._engine, self._meta)
+
+    def use_of(self, prefix: bytes) -> Use | None:
+        """See `Meters.use_of`."""
+        return self.meters.use_of(prefix, self.intents)
 
     def head(self, record_key: bytes) -> bytes | None:
         """Reads a head through the cache. Raises: Fatal or Corrupt if the tablet fails."""

@@ -18,7 +18,7 @@ bound.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -80,6 +80,10 @@ class BaseOp(Shape, frozen=True):
     def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
         """The keys that the op only reads, and the keys that it writes."""
         return (), ()
+
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        """For quotas: each key that the op may create or enlarge, with the most bytes of its new value."""
+        return ()
 
     def is_blocked(self, intents: Intents) -> bool:
         """Whether a prepared transaction holds a key that the op needs. Its command then fails as LOCKED."""

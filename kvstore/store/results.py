@@ -27,6 +27,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     OutOfRange,
     Overloaded,
+    QuotaExceeded,
     RevisionInFuture,
     ShardSealed,
     TooLarge,
@@ -71,6 +72,8 @@ TOO_MUCH: Final = 25
 """Followed by the things of which a request has too many, and their limit."""
 OTHER_PERMITS: Final = 62
 """Followed by the number of permits that the lock's queue has, and the number that the op names."""
+OVER_QUOTA: Final = 40
+"""Followed by the fields of the op `Refuse`."""
 
 Result = list[Any]
 
@@ -133,6 +136,11 @@ def _txn_error(position: int, cause: Result, succeeded: bool) -> KvError:
     return error
 
 
+def _quota_error(name: str, unit: str, limit: int, used: int, added: int) -> KvError:
+    detail = f"quota {name} allows {limit} {unit}: {used} are in use, and this write would add {added}"
+    return QuotaExceeded(detail, quota=name, limit=f"max_{unit}", max=limit, used=used, size=added)
+
+
 _RESTORING: Final = "the store is being restored from a backup"
 _RECOVERING: Final = "shards are being recovered from a lost majority; `kvctl cluster recover` completes this"
 _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
@@ -148,6 +156,7 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     LEASE_NOT_FOUND: lambda: LeaseNotFound("there is no such lease; it may have expired"),
     LOCK_LOST: lambda: LockLost("this token no longer holds the lock or waits for it"),
     TXN_FAILED: _txn_error,
+    OVER_QUOTA: _quota_error,
     READS_TOO_LARGE: lambda size: TooLarge(
         f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size
     ),

@@ -30,6 +30,7 @@ from kvstore.store.kv.ops import CompactHistory, DeleteRange, ExpiringIncr, PutO
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.quotas.ops import Refuse
 from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
@@ -210,6 +211,7 @@ OPS = {
     "semaphore-release": lock_commands.release(b"_locks/s", CLAIM),
     "pin-follower": PinFollower(b"offsite", 3000, 300_000),
     "pin-followers-released": PinFollower(b"", 0, 0),
+    "refuse": Refuse("logs", "bytes", 1_000, 990, 50),
 }
 
 

@@ -18,7 +18,8 @@ REQUESTS = {
     "cancel": parcel.Cancel(IDENTITY, True),
 }
 ANSWERS = {
-    "ran": parcel.Ran([[b"+OK\r\n", b":1\r\n"], *parcel.NotRun]),
+    "ran": parcel.Ran([[b"+OK\r\n", b":1\r\n"], *map(parcel.NotRun, range(4))]),
+    "ran-quota": parcel.Ran([parcel.NotRun.QUOTA]),
     "waiting": parcel.Waiting([b"BRPOP", b"q", b"0"]),
 }
 

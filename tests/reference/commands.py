@@ -18,7 +18,7 @@ GROUPS = {
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",
     "Running a cluster": "init cluster node shard explain backup",
-    "Finding and repairing faults": "doctor top debug wal quarantine aside",
+    "Finding and repairing faults": "doctor top quota debug wal quarantine aside",
     "Users and certificates": "auth user role cert",
 }
 

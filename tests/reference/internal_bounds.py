@@ -58,7 +58,7 @@ client.sharing: END_S_MAX
 client.transactions: RERUN_S_MIN RERUN_S_MAX
 client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
 diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
-diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX
+diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX
 documents: _FIELD_CHARS_MAX
 gateway.backends.heads: _KINDS_MAX
 gateway.steps.jwt: REMEMBERED_MAX
@@ -160,6 +160,7 @@ store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
 store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
+store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
 store.stream.journal: COMMITS_MAX LEASES_MAX

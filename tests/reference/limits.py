@@ -188,6 +188,12 @@ GROUPS = {
         ),
     ),
     "Quotas, hot keys and slow requests": (
+        ("quotas of a cluster", "node.quotas.record:QUOTAS_MAX", TOO_LARGE),
+        ("a quota's name", "node.quotas.record:NAME_CHARS_MAX", INVALID),
+        ("a quota's prefix", "node.quotas.record:PREFIX_CHARS_MAX", INVALID),
+        ("prefixes in `/v1/usage`", "service.quotas:GROUPS_MAX", "the smaller ones are left out"),
+        ("prefixes that it tells apart", "service.quotas:KEPT_GROUPS_MAX", "small ones are counted too low"),
+        ("such requests at once on a node", "service.quotas:WALKS_MAX", OVERLOADED),
         (
             "hot keys, and slow requests, in `/v1/activity`",
             "service.activity:ROWS_MAX",

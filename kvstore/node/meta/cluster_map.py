@@ -9,6 +9,7 @@
 | `shards` | `Splits` as JSON; missing until the number of shards is set, or is `auto` |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 | `followers` | the names of the change stream's followers, separated by spaces |
+| `quotas` | a `Quota` for each name, as JSON |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
@@ -36,6 +37,7 @@ from kvstore.node.features import (
     LEVEL_KEY,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
+    QUOTAS_KEY,
     SETTINGS_KEY,
     SPLITS_KEY,
 )
@@ -45,7 +47,7 @@ from kvstore.types import NodeId, ShardId
 
 log = logging.getLogger(__name__)
 
-IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY,)
+IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY, QUOTAS_KEY)
 """Prefixes of the meta shard's keys that go into backups. The restore service must handle each of them."""
 
 JOINING: Final = "joining"
@@ -176,6 +178,8 @@ class ClusterMap:
         """The undecoded `access` record, or empty if there is none."""
         self.followers = b""
         """The undecoded `followers` record."""
+        self.quotas = b""
+        """The same for `quotas`."""
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
@@ -250,6 +254,7 @@ class ClusterMap:
             self.level,
             self.access,
             self.followers,
+            self.quotas,
         )
 
     def _take(self, key: bytes, value: bytes | None) -> None:
@@ -273,6 +278,8 @@ class ClusterMap:
             self.access = value
         elif key == FOLLOWERS_KEY:
             self.followers = value
+        elif key == QUOTAS_KEY:
+            self.quotas = value
 
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Return the records from which `take` can rebuild this copy."""
@@ -280,6 +287,7 @@ class ClusterMap:
         splits = [(SPLITS_KEY, encode(self.splits))] if self.splits != Splits() else []
         return [
             *access,
+            *([(QUOTAS_KEY, self.quotas)] if self.quotas else []),
             *splits,
             *([(FOLLOWERS_KEY, self.followers)] if self.followers else []),
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),

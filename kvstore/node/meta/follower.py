@@ -16,7 +16,7 @@ import msgspec
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.features import SPLITS_KEY
+from kvstore.node.features import QUOTAS_KEY, SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, encode, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
@@ -116,7 +116,8 @@ class MapFollower:
         self._is_complete = True
         # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
-        # A recovery may have lost the order to split.
+        # A recovery may have lost the order to split, and the quotas.
+        found[QUOTAS_KEY] = b""
         found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))
         found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)

@@ -11,6 +11,7 @@ it. From there it follows its key to a child, or fails with ShardSealed if it wa
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from kvstore.errors import (
     DiskFull,
@@ -35,6 +36,9 @@ from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.ops import Packed
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
+
+if TYPE_CHECKING:
+    from kvstore.node.quotas.gate import QuotaGate
 
 HELD_ANSWER_S = 0.5
 """A delete that waits for disk space is told so this long before its deadline."""
@@ -78,6 +82,8 @@ class Router:
         """This node's disk is nearly full."""
         self.holds_deletes = False
         """Deletes wait, because they have used up part of a nearly full disk (`disk/rewrites.py`)."""
+        self.quotas: QuotaGate | None = None
+        """None while the cluster has no quota."""
         self._shortcuts: dict[int, Shortcut] = {}
         """The shortcuts for forwarded commands, by the code of the command's first op."""
 
@@ -362,6 +368,8 @@ class Router:
             if not call.is_forwarded and self._checked_ops(call) is None:
                 return
             if (self.is_read_only or self._host.full_nodes) and self._lacks_room_for(replica, call):
+                return
+            if self.quotas is not None and not self.quotas.admits(replica, call):
                 return
             if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
                 self._host.propose(replica, call)

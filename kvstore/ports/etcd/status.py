@@ -40,6 +40,7 @@ _BY_ERROR: Final[dict[type, tuple[int, str | None]]] = {
     errors.ReadTimeout: (UNAVAILABLE, "request timed out"),
     errors.Overloaded: (RESOURCE_EXHAUSTED, "too many requests"),
     errors.DiskFull: (RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
+    errors.QuotaExceeded: (RESOURCE_EXHAUSTED, None),
     errors.Compacted: (OUT_OF_RANGE, "mvcc: required revision has been compacted"),
     errors.RevisionInFuture: (OUT_OF_RANGE, "mvcc: required revision is a future revision"),
     errors.LeaseNotFound: (NOT_FOUND, "requested lease not found"),

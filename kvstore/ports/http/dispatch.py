@@ -25,6 +25,7 @@ from kvstore.ports.http import (
     locks,
     monitoring,
     openapi,
+    quotas,
     ranges,
     requests,
     shards,
@@ -53,6 +54,7 @@ _SUBJECTS: Final = (
     changes,
     etcd_import,
     users,
+    quotas,
     monitoring,
     console,
 )

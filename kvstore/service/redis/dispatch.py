@@ -24,7 +24,7 @@ from kvstore.store.request_identity import REDIS_PRINCIPAL
 
 PARCEL_BYTES_MAX: Final = 512 << 10
 """Only a parcel with a single step is larger."""
-PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05}
+PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01}
 """Before a batch that could not run is sent again."""
 
 
@@ -168,11 +168,11 @@ class Dispatch:
                 return
             job.deadline = now + self._backend.config.timeouts.request_s
         elif now >= job.deadline:
-            is_locked = reason is NotRun.LOCKED
+            detail = (
+                "the use of a quota is not known yet" if reason is NotRun.QUOTA else "the shard is too busy"
+            )
             job.fail(
-                TxnConflict("a transaction holds a key")
-                if is_locked
-                else Unavailable("the shard is too busy")
+                TxnConflict("a transaction holds a key") if reason is NotRun.LOCKED else Unavailable(detail)
             )
             return
         if reason is NotRun.WRITES:

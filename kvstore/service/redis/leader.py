@@ -209,6 +209,7 @@ class Leader:
         except Exception as error:
             log.exception("shard=%d a group of Redis commands failed unexpectedly", self._replica.shard)
             failure = KvError(f"internal error ({type(error).__name__})")
+        steps.end()
         if not is_valid and (failure is None or isinstance(failure, NotApplied)):
             self._is_proposed = False
         if self.check_term():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from kvstore.node.replication.replica import Replica
@@ -15,6 +16,7 @@ from kvstore.service.redis.batch import WINDOW, Batch
 from kvstore.service.redis.parcel import NotRun
 from kvstore.service.redis.snapshot import Snapshot, has_attributes, record_of, revision_of
 from kvstore.store.ops import INT64_MAX
+from kvstore.store.quotas.use import Use, use_of
 from kvstore.store.redis.ops import Record
 from kvstore.store.redis.space import prefix_of
 
@@ -219,6 +221,16 @@ class Overlay:
             grown += (len(key) + len(new[0]) if new else 0) - (len(key) + len(old[0]) if old else 0)
             has_changed |= (old and old[0]) != (new and new[0])
         return has_changed and grown >= 0
+
+    def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
+        """What the effects since `mark` add to each key under these prefixes, or take from it."""
+        for key, before in dict(reversed(self._effects[mark:])).items():
+            if before is not True and key.startswith(prefixes):
+                old, new = (
+                    record_of(self.snapshot.head(key)) if before is False else before,
+                    self._writes[key],
+                )
+                yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
 
     def all_writes(self) -> dict[bytes, Record | None]:
         """The messages come last, so that subscribers get them after the writes."""

@@ -63,6 +63,8 @@ class NotRun(enum.IntEnum):
     LOCKED = 2
     """A transaction over several shards holds one of its keys."""
     FLUSHING = 3
+    QUOTA = 4
+    """It adds data under a quota whose use is being measured. Sent from feature level 3 on."""
 
 
 Replies = list[bytes] | NotRun

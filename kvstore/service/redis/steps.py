@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from kvstore.errors import Fatal, KvError, Unavailable
+from kvstore.node.quotas.gate import QuotaGate, error_for
 from kvstore.node.replication.replica import Replica
 from kvstore.redis import layout
 from kvstore.redis.database import Database, Limits
@@ -24,6 +25,7 @@ from kvstore.service.redis.batch import WINDOW, Batch, Multi, Step
 from kvstore.service.redis.overlay import Overlay, Stopped
 from kvstore.service.redis.parcel import NotRun, Replies
 from kvstore.service.redis.scripts import Scripts
+from kvstore.store.quotas.use import gains_of
 from kvstore.store.redis.space import FLUSHING
 
 log = logging.getLogger(__name__)
@@ -81,6 +83,8 @@ class Steps:
         self._database_number = 0
         self.overlay = Overlay(backend, replica, is_writable=scripts is not None)
         self.is_disk_full = backend.router.refuses_growth(replica)
+        self._quotas = backend.router.quotas
+        self._batch_mark = 0
 
     @property
     def has_no_bytes_left(self) -> bool:
@@ -145,6 +149,7 @@ class Steps:
         """Runs as many steps as there is room for. None of them waits. `after_step` gets the overlay's mark
         from before a step that had effects, and may return work to do before the next."""
         replies: list[bytes] = []
+        self._batch_mark = self.overlay.mark()
         try:
             database = self._open(batch)
             for step in batch.steps:
@@ -164,6 +169,7 @@ class Steps:
 
     def run_blocking(self, batch: Batch) -> Work[Replies | Blocked]:
         """Runs the only step of a batch."""
+        self._batch_mark = self.overlay.mark()
         try:
             reply = yield from self._run_step(self._open(batch), batch.steps[0])
         except Stopped as stop:
@@ -247,8 +253,30 @@ class Steps:
         elif self.is_disk_full and overlay.adds_data(mark):
             overlay.undo(mark)
             reply = error_reply(OOM)
+        elif self._quotas is not None and overlay.mark() > mark:
+            reply = self._over_quota(self._quotas, mark) or reply
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
+
+    def _over_quota(self, quotas: QuotaGate, mark: int) -> bytes | None:
+        """Undoes a step that does not fit into a quota, and returns its error."""
+        overlay = self.overlay
+        growth = gains_of(overlay.changes_of_use(mark, quotas.prefixes), quotas.prefixes)
+        verdict = quotas.admit_step(overlay.snapshot.replica, self, growth) if growth else True
+        if verdict is True:
+            return None
+        overlay.undo(mark)
+        if verdict is False:
+            raise Stopped(NotRun.QUOTA)
+        if mark > self._batch_mark:
+            # The client's earlier commands may make room once they are applied.
+            raise Stopped(NotRun.NO_ROOM)
+        return error_reply(f"OOM {error_for(verdict)}")
+
+    def end(self) -> None:
+        """Call this once the group's op is applied, or will not be."""
+        if self._quotas is not None:
+            self._quotas.end_group(self.overlay.snapshot.replica, self)
 
     def _run_multi(self, database: Database, multi: Multi) -> Work[bytes]:
         overlay = self.overlay

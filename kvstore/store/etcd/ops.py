@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.store.etcd import tree
@@ -50,6 +50,10 @@ class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
 
     def problem(self) -> str | None:
         return tree.problem_of(self.root, (tree.Put, tree.Delete, tree.Range, tree.Txn))
+
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        puts = (each for each in tree.walk(self.root) if isinstance(each, tree.Put))
+        return ((PREFIX + each.key, len(each.value)) for each in puts)
 
     def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
         writes = (each for each in tree.walk(self.root) if isinstance(each, tree.Put | tree.Delete))

@@ -7,12 +7,13 @@ An op without options is packed without that field, which `commands.put` and its
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
 from msgspec import Meta
 
 from kvstore.store.format.bounds import StoreLimits
-from kvstore.store.ops import BaseOp, Count, Int64, KeyOp, Op, Packed, Positive, Runs, Spec
+from kvstore.store.ops import INT64_MIN, BaseOp, Count, Int64, KeyOp, Op, Packed, Positive, Runs, Spec
 from kvstore.store.results import Fields, Ok, RevisionResult
 
 if TYPE_CHECKING:
@@ -93,6 +94,9 @@ class Put(KeyOp, frozen=True, tag=PUT):
     value: bytes
     options: PutOptions | None = None
 
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        return ((self.key, len(self.value)),)
+
     def problem(self) -> str | None:
         options = self.options or {}
         if "lease" not in options:
@@ -134,6 +138,9 @@ class Incr(KeyOp, frozen=True, tag=INCR):
     by: Int64
     low: Int64 | None
     high: Int64 | None
+
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        return ((self.key, len(str(INT64_MIN))),)
 
 
 class ExpiringIncr(Incr, frozen=True, tag=EXPIRING_INCR):

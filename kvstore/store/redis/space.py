@@ -43,6 +43,11 @@ def is_named_key(key: bytes) -> bool:
     return _KEY.match(key) is not None
 
 
+def is_member(key: bytes) -> bool:
+    """Whether this record of a database is part of a collection."""
+    return key.startswith(MEMBERS, key.find(b"/", len(REDIS)) + 1)
+
+
 def dropped_key(key: bytes, value: bytes) -> bytes | None:
     """The key to write, empty, when `key` is deleted. None unless it holds the header of a collection."""
     found = _KEY.match(key)

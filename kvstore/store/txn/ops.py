@@ -8,6 +8,7 @@ A branch holds gets, and puts, deletes and incrs without conditions of their own
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
@@ -97,6 +98,9 @@ class Txn(BaseOp, frozen=True, tag=TXN):
     def lock_sets(self) -> tuple[list[bytes], list[bytes]]:
         return _lock_sets(self)
 
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        return puts_of(self.then, self.otherwise)
+
     def problem(self) -> str | None:
         return _parts_problem(self)
 
@@ -146,6 +150,9 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
 
     def lock_sets(self) -> tuple[list[bytes], list[bytes]]:
         return _lock_sets(self)
+
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        return puts_of(self.then, self.otherwise)
 
     def is_blocked(self, intents: Intents) -> bool:
         """Never blocked here: applying a prepare deals with locked keys itself, as `waits` specifies."""
@@ -212,6 +219,10 @@ _BRANCH: Final[dict[int, type[BranchOp]]] = {
 
 def branch_op(op: Packed) -> BranchOp:
     return _BRANCH[op[0]](*op[1:])
+
+
+def puts_of(*branches: list[Packed]) -> Iterable[tuple[bytes, int]]:
+    return (put for branch in branches for op in branch for put in branch_op(op).puts())
 
 
 def transaction_of(op: Packed) -> Txn | Prepare | None:

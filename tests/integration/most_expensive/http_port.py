@@ -265,6 +265,19 @@ def reports(http):
     http("transfer", 0, body={"to": http("shard", 0)["replicas"][0]["node"]})
 
 
+@CASES.add("quotas", "quota_put", "quota_delete", "usage")
+def quotas(http):
+    http.keys()
+    http(
+        "quota_put",
+        "all",
+        body={"prefix": PREFIX, "max_keys": 1},
+    )
+    http("quotas")
+    assert http("usage")["keys"]
+    http("quota_delete", "all")
+
+
 @CASES.add("cluster_set")
 def split(http):
     http.keys()

@@ -18,6 +18,7 @@ import kvstore.service
 from kvstore.backup import messages
 from kvstore.config import Limits
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
+from kvstore.node.quotas.record import Quota
 from kvstore.node.watch import Interest
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.redis.replies import CommandError
@@ -193,6 +194,10 @@ CASES: dict[str, Case] = {
     "admin.move": Case("admin", lambda s, c: s.admin.move(c, SHARD, N2, NodeId("n4"))),
     "admin.rebuild": Case("admin", lambda s, c: s.admin.rebuild(c, SHARD, N2)),
     "activities.current": Case(ANY_USER, lambda s, c: s.activities.current(c)),
+    "quotas.all": Case("admin", lambda s, c: s.quotas.all(c)),
+    "quotas.put": Case("admin", lambda s, c: s.quotas.put(c, "q", Quota("app/"))),
+    "quotas.remove": Case("admin", lambda s, c: s.quotas.remove(c, "q")),
+    "quotas.usage": Case("admin", lambda s, c: s.quotas.usage(c, b"", b"/")),
     "overviews.current": Case("admin", lambda s, c: s.overviews.current(c)),
     "monitoring.liveness": Case("admin", lambda s, c: s.monitoring.liveness(c, is_verbose=True)),
     "monitoring.readiness": Case("admin", lambda s, c: s.monitoring.readiness(c, is_verbose=True)),

@@ -1,0 +1,151 @@
+"""`kvctl quota`: which prefixes take the space, and limits for them."""
+
+from __future__ import annotations
+
+import os
+from base64 import b64decode
+from contextlib import closing
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from kvstore import units
+from kvstore.cli import exit_codes, output
+from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.client import api_calls, codec
+
+USAGE_S = 120.0
+"""Default of --timeout for `usage`, which reads every key."""
+
+
+@click.group(cls=LazyGroup)
+def quota() -> None:
+    """See which prefixes take the space, and limit their bytes and keys."""
+
+
+def _size(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    size = None if text is None else units.bytes_of(text)
+    if text is not None and size is None:
+        raise click.BadParameter(f"expected a size like 4096, 64MiB or 2GiB, got {text!r}")
+    return size
+
+
+@quota.command("set")
+@click.argument("name")
+@click.option("--prefix", metavar="P", help="Cover the keys with this prefix.")
+@click.option("--etcd", metavar="P", help="Cover etcd's keys with this prefix; '' is all of them.")
+@click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Cover this Redis database.")
+@click.option("--bytes", "max_bytes", callback=_size, metavar="SIZE", help="The most bytes, like 64MiB.")
+@click.option("--keys", "max_keys", type=click.IntRange(0), metavar="N", help="The most keys.")
+@pass_settings
+def set_(settings: Settings, name: str, **fields: Any) -> None:
+    """Create or replace a quota. Writes that would exceed it are refused; deletes always work.
+
+    \b
+    Examples:
+      kvctl quota set logs --prefix logs/ --bytes 2GiB
+      kvctl quota set sessions --redis 1 --keys 100000
+    """
+    body = {field: value for field, value in fields.items() if value is not None}
+    if len(body.keys() & {"prefix", "etcd", "redis"}) != 1 or not body.keys() & {"max_bytes", "max_keys"}:
+        raise click.UsageError("give one of --prefix, --etcd and --redis, and --bytes, --keys or both")
+    with settings.client() as client:
+        row = client.fetch("PUT", _route(name), body)
+    if settings.form() == "table":
+        _table([row])
+    else:
+        settings.show(row)
+
+
+@quota.command()
+@pass_settings
+def ls(settings: Settings) -> None:
+    """List the quotas with their use. A use of `-` is being counted.
+
+    \b
+    Examples:
+      kvctl quota ls
+    """
+    with settings.client() as client:
+        rows = client.fetch("GET", "/v1/quotas")["quotas"]
+    if settings.form() == "table":
+        _table(rows)
+    else:
+        output.show_rows(settings.form(), "quotas", rows, ())
+
+
+@quota.command()
+@click.argument("name")
+@pass_settings
+def rm(settings: Settings, name: str) -> None:
+    """Remove a quota. Its keys stay.
+
+    \b
+    Examples:
+      kvctl quota rm logs
+    """
+    with settings.client() as client:
+        removed = client.fetch("DELETE", _route(name))
+    if settings.form() == "table":
+        settings.hint(f"removed the quota {output.cell(name)}")
+    else:
+        settings.show(removed)
+
+
+@quota.command()
+@click.argument("prefix", default="")
+@click.option("--etcd", "is_etcd", is_flag=True, help="PREFIX is one of etcd's keys.")
+@click.option("--delimiter", default="/", show_default=True, help="What ends a group's prefix.")
+@pass_settings
+def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> None:
+    """Show the largest prefixes one level below PREFIX, with or without quotas. This reads all their keys.
+
+    \b
+    Examples:
+      kvctl quota usage
+      kvctl quota usage logs/
+      kvctl quota usage --etcd /registry/
+    """
+    scope = {"etcd" if is_etcd else "prefix": os.fsencode(prefix)}
+    target = codec.query("/v1/usage", delimiter=os.fsencode(delimiter), **scope)
+    with closing(settings.driver(USAGE_S, is_long=True)) as driver:
+        found = driver.call(api_calls.fetch("GET", target)._replace(is_long=True), None)
+    if settings.form() == "table":
+        rows = ([_group(each), _bytes(each["bytes"]), each["keys"]] for each in found["groups"])
+        output.table(["PREFIX", "BYTES", "KEYS"], rows)
+        settings.hint(f"in all {_bytes(found['bytes'])} in {found['keys']} keys")
+    else:
+        settings.show(found)
+    if not found["complete"]:
+        step = "give a longer --timeout or a longer prefix, or see `kvctl doctor`"
+        raise Failure("time ran out, so these numbers are too low", exit_codes.CHECK_FAILED, step)
+
+
+def _route(name: str) -> str:
+    return f"/v1/quotas/{quote(os.fsencode(name), safe='')}"
+
+
+def _table(rows: list[dict[str, Any]]) -> None:
+    def cells(row: dict[str, Any]) -> list[Any]:
+        scope = next(f"{kind} {row[kind]}" for kind in ("prefix", "etcd", "redis") if kind in row)
+        sizes = _bytes(row["used_bytes"]), _bytes(row["max_bytes"])
+        return [row["name"], scope, *sizes, row["used_keys"], row["max_keys"]]
+
+    output.table(["NAME", "COVERS", "BYTES", "MAX BYTES", "KEYS", "MAX KEYS"], map(cells, rows))
+
+
+def _group(row: dict[str, Any]) -> str:
+    if "database" in row:
+        return f"(redis {row['database']})"
+    text = output.printable(b64decode(row["prefix_b64"]) if "prefix_b64" in row else row["prefix"].encode())
+    return f"(etcd) {text}" if row["space"] == "etcd" else text or "(no prefix)"
+
+
+def _bytes(count: int | None) -> str | None:
+    if count is None:
+        return None
+    unit = next((name for name, size in reversed(units.UNIT_BYTES.items()) if size <= count), "B")
+    return f"{count / units.UNIT_BYTES[unit]:.4g} {unit}"

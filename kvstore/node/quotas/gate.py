@@ -1,0 +1,358 @@
+"""Checks each write against the quotas at its shard's leader, before it enters the log.
+
+A write that adds nothing always passes. Any other is admitted, refused, or held until that can be decided
+(`ledger.py`). All replicas keep their meters counted, so that a new leader need not count first.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.quotas import record
+from kvstore.node.quotas.ledger import Ledger, Survey
+from kvstore.node.replication.calls import Call, Done
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.router import Router
+from kvstore.placement import hash_tag
+from kvstore.runtime.promises import sleep
+from kvstore.runtime.turns import detach
+from kvstore.store import commands
+from kvstore.store.ops import Packed, unpack
+from kvstore.store.quotas.ops import Refuse
+from kvstore.store.quotas.use import NOTHING, Use, growth_of
+from kvstore.store.request_identity import RequestIdentity, TxnIdentity
+from kvstore.store.results import error_of
+from kvstore.store.txn.ops import PREPARE, Prepare
+from kvstore.types import META_SHARD, ShardId
+
+COUNT_PAUSE_S: Final = 0.002
+"""Between two pages that the node's meters count."""
+SURVEY_S: Final = 1.0
+SURVEY_PAUSE_S: Final = 0.01
+RECENT_S: Final = 0.05
+"""A Redis command is not held but sent again, so a survey of this age counts as fresh for it."""
+HELD_SHARE: Final = 0.8
+"""Of the time to its deadline. Then a held write is told that it was not applied."""
+
+Growth = Mapping[bytes, Use]
+"""By the prefixes of quotas."""
+
+
+class _Held(NamedTuple):
+    since: int
+    """The number of the node's latest survey when the write arrived."""
+    until_s: float
+    prefixes: set[bytes]
+
+
+class _Books:
+    """Of one term in which this node leads a shard."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.term = replica.led_term
+        self.ledgers: dict[bytes, Ledger] = {}
+        self.charges: dict[object, list[tuple[Ledger, Use]]] = {}
+        """What was admitted and is not applied yet, by the call or Redis group."""
+        self.failed: dict[object, int] = {}
+        """Those that ended without an answer. They count until this log index is applied."""
+        self.held: dict[Call, _Held] = {}
+        self.held_bytes = 0
+        self.awaited: set[bytes] = set()
+        """The prefixes of the held writes. Later writes queue behind these."""
+        self.is_retry_due = False
+
+    def hold(self, call: Call, held: _Held) -> None:
+        self.held[call] = held
+        self.held_bytes += len(call.payload)
+        self.awaited |= held.prefixes
+
+
+class QuotaGate:
+    def __init__(self, host: Host, router: Router, cluster_map: ClusterMap) -> None:
+        self._host = host
+        self._runtime = host.runtime
+        self._router = router
+        self._map = cluster_map
+        self.quotas: dict[bytes, tuple[str, record.Quota]] = {}
+        """Name and definition, by the stored prefix."""
+        self.prefixes: tuple[bytes, ...] = ()
+        self.refusal_counts = Counter[str]()
+        self._books: dict[Replica, _Books] = {}
+        self._retried: dict[Call, _Held] = {}
+        self._survey_count = 0
+        self._is_counting = False
+        cluster_map.on_change.append(self._on_map)
+        self._on_map()
+
+    def _on_map(self) -> None:
+        named = record.decode(self._map.quotas)
+        self.quotas = {quota.stored_prefix(): (name, quota) for name, quota in named.items()}
+        self.prefixes = tuple(self.quotas)
+        self._router.quotas = self if named else None
+        for replica in self._host.replicas.values():
+            replica.machine.meters.keep(self.prefixes if _holds_keys(replica) else ())
+
+    def sweep(self) -> None:
+        """Runs every tick."""
+        if self.prefixes and not self._is_counting:
+            self._count()
+        for replica, books in list(self._books.items()):
+            for holder, index in list(books.failed.items()):
+                if replica.machine.applied >= index:
+                    self._release(books, holder)
+            self._retry(books)
+            if not self._is_current(books) and self._books.get(replica) is books:
+                del self._books[replica]
+
+    def _count(self) -> None:
+        """Counts one page of one meter, and goes on after a pause. Led shards go first."""
+        self._is_counting = False
+        replicas = () if self._host.is_stopped else self._host.replicas.values()
+        for replica in sorted(replicas, key=lambda each: each.led_term is None):
+            meters = replica.machine.meters
+            meters.keep(self.prefixes if _holds_keys(replica) else ())
+            try:
+                self._is_counting = meters.count_page()
+            except Fatal as error:
+                self._host.halt(replica, f"read failed: {error}")
+            if self._is_counting:
+                self._runtime.call_later(COUNT_PAUSE_S, self._count)
+                return
+
+    def led_use(self, prefix: bytes) -> Use:
+        """The use in the shards that this node leads, as far as it is counted."""
+        led = (each for each in self._host.replicas.values() if each.led_term is not None)
+        return sum((each.machine.use_of(prefix) or NOTHING for each in led if _holds_keys(each)), NOTHING)
+
+    # ---- commands --------------------------------------------------------------------------------
+
+    def admits(self, replica: Replica, call: Call) -> bool:
+        """Whether the leader may propose the call, whose refused ops are replaced. If not, the call is held
+        or has failed."""
+        if not _holds_keys(replica) or call.done is None:
+            return True
+        identity, ops = commands.decode(call.payload)
+        try:
+            growths = [growth_of(unpack(op).puts(), self.prefixes, replica.machine.head) for op in ops]
+            if not any(growths) or _repeats_a_vote(replica, ops[0]):
+                return True
+            books, now = self._books_of(replica), self._runtime.now()
+            # A write that has met a transaction's lock comes by again.
+            self._release(books, call)
+            until_s = now + HELD_SHARE * (call.deadline - now)
+            held = self._retried.get(call) or _Held(self._survey_count, until_s, set())
+            refusals = (
+                None if _awaits_a_try(replica, ops[0]) else self._decide(books, call, growths, held.since)
+            )
+        except Fatal:
+            # Applying the command meets the same damage, and halts the replica.
+            return True
+        if refusals is None:
+            self._hold(books, call, held._replace(prefixes={each for growth in growths for each in growth}))
+            return False
+        call.done = partial(self._on_done, books, call, call.done)
+        if refusals[0] is not None and ops[0][0] == PREPARE:
+            call.fail(error_for(refusals[0]))
+            return False
+        if any(refusals):
+            call.payload = commands.encode(identity, [no or op for no, op in zip(refusals, ops, strict=True)])
+        return True
+
+    def _hold(self, books: _Books, call: Call, held: _Held) -> None:
+        limits = books.replica.limits
+        if len(books.held) >= limits.queue_ops_max or books.held_bytes >= limits.queue_bytes_max:
+            detail = f"shard {call.shard} has {len(books.held)} writes waiting for a quota to be measured"
+            call.fail(Overloaded(detail, retry_after=1))
+        else:
+            books.hold(call, held)
+
+    def _on_done(
+        self, books: _Books, call: Call, done: Done, answer: Any, error: BaseException | None
+    ) -> None:
+        if error is None:
+            self._release(books, call)
+        else:
+            books.failed[call] = books.replica.core.last_index
+        done(answer, error)
+
+    def _retry_soon(self, books: _Books) -> None:
+        if books.held and not books.is_retry_due:
+            books.is_retry_due = True
+            self._runtime.call_soon(self._retry, books)
+
+    def _retry(self, books: _Books) -> None:
+        waiting, books.held, books.held_bytes, books.awaited = books.held, {}, 0, set()
+        books.is_retry_due = False
+        for call, held in waiting.items():
+            if self._runtime.now() >= held.until_s:
+                call.fail(self._unmeasured(books, held))
+            elif held.prefixes & books.awaited:
+                books.hold(call, held)
+            elif call.done is not None:
+                self._retried = {call: held}
+                self._router.dispatch(call)
+        self._retried = {}
+
+    def _unmeasured(self, books: _Books, held: _Held) -> KvError:
+        ledgers = [books.ledgers[each] for each in sorted(held.prefixes) if each in books.ledgers]
+        reasons = "; ".join(f"quota {each.name}: {each.problem or 'it is being counted'}" for each in ledgers)
+        return Unavailable(
+            f"the use of a quota is not known yet, so nothing was written: {reasons}", retry_after=1
+        )
+
+    # ---- groups of Redis commands ------------------------------------------------------------------
+
+    def admit_step(self, replica: Replica, group: object, growth: Growth) -> Refuse | bool:
+        """True admits one step of a group, and False means to try it again. Call `end_group` afterwards."""
+        books, since = self._books_of(replica), self._survey_count
+        for ledger in (self._ledger(books, prefix) for prefix in growth):
+            if ledger.survey is not None and self._runtime.now() - ledger.surveyed_at_s < RECENT_S:
+                since = min(since, ledger.survey.number - 1)
+        refusals = self._decide(books, group, [growth], since)
+        return refusals is not None and (refusals[0] or True)
+
+    def end_group(self, replica: Replica, group: object) -> None:
+        """The group's op is applied, or will not be in this term."""
+        if replica in self._books:
+            self._release(self._books[replica], group)
+
+    # ---- decisions -------------------------------------------------------------------------------
+
+    def _decide(
+        self, books: _Books, holder: object, growths: Sequence[Growth], since: int
+    ) -> list[Refuse | None] | None:
+        """Returns the refusal of each op that does not fit, and charges the others to `holder`. Returns None
+        if they must wait."""
+        machine = books.replica.machine
+        ledgers = {prefix: self._ledger(books, prefix) for growth in growths for prefix in growth}
+        # Entries of earlier terms may hold writes that another leader has admitted.
+        if machine.applied_term != books.term or not books.awaited.isdisjoint(ledgers):
+            return None
+        used: dict[bytes, Use] = {}
+        for prefix, ledger in ledgers.items():
+            if (own := machine.use_of(prefix)) is None or ledger.survey is None:
+                self._survey(books, prefix, ledger)
+                return None
+            used[prefix] = own
+        wanted = dict.fromkeys(ledgers, NOTHING)
+        refusals: list[Refuse | None] = []
+        for growth in growths:
+            refusal = None
+            for prefix, use in growth.items():
+                if (refusal := ledgers[prefix].refusal(used[prefix] + wanted[prefix], use)) is not None:
+                    if ledgers[prefix].is_fresh(since):
+                        break
+                    self._survey(books, prefix, ledgers[prefix])
+                    return None
+            else:
+                wanted |= {prefix: wanted[prefix] + use for prefix, use in growth.items()}
+            refusals.append(refusal)
+        for prefix, ledger in ledgers.items():
+            if not ledger.is_within(0.5, wanted[prefix]):
+                self._survey(books, prefix, ledger)
+        if not all(ledgers[each].may_admit(used[each], use, since) for each, use in wanted.items() if use):
+            return None
+        for prefix, use in wanted.items():
+            ledgers[prefix].admitted += use
+            books.charges.setdefault(holder, []).append((ledgers[prefix], use))
+        self.refusal_counts.update(refusal.quota for refusal in refusals if refusal is not None)
+        return refusals
+
+    def _release(self, books: _Books, holder: object) -> None:
+        books.failed.pop(holder, None)
+        for ledger, use in books.charges.pop(holder, ()):
+            ledger.applied += use
+            self._retry_soon(books)
+
+    def _books_of(self, replica: Replica) -> _Books:
+        books = self._books.get(replica)
+        if books is None or books.term != replica.led_term:
+            if books is not None:
+                self._retry_soon(books)
+            books = self._books[replica] = _Books(replica)
+        return books
+
+    def _is_current(self, books: _Books) -> bool:
+        return (
+            bool(self.prefixes) and self._router.hosts(books.replica) and books.replica.led_term == books.term
+        )
+
+    def _ledger(self, books: _Books, prefix: bytes) -> Ledger:
+        name, quota = self.quotas[prefix]
+        if prefix not in books.ledgers:
+            is_tagged = hash_tag(prefix) != prefix
+            share = 1 if is_tagged else 0.5 ** self._router.shard_map.bits_of(books.replica.shard)
+            books.ledgers[prefix] = Ledger(name, quota, share)
+        ledger = books.ledgers[prefix]
+        ledger.name, ledger.quota = name, quota
+        return ledger
+
+    # ---- surveys ---------------------------------------------------------------------------------
+
+    def _survey(self, books: _Books, prefix: bytes, ledger: Ledger) -> None:
+        if not ledger.is_alone and not ledger.is_surveying:
+            ledger.is_surveying = True
+            detach(self._run_survey(books, prefix, ledger))
+
+    async def _run_survey(self, books: _Books, prefix: bytes, ledger: Ledger) -> None:
+        # This also keeps the survey from changing under the decision that has asked for it.
+        await sleep(self._runtime, max(0.0, ledger.surveyed_at_s + SURVEY_PAUSE_S - self._runtime.now()))
+        number = self._survey_count = self._survey_count + 1
+        applied, deadline = ledger.applied, self._runtime.now() + SURVEY_S
+
+        async def ask(shard: ShardId, _: object) -> Use:
+            if shard == books.replica.shard:
+                return NOTHING
+            [use] = (await self._router.read(shard, ("quota_use", [prefix]), "linearizable", deadline)).value
+            if use is None:
+                raise Unavailable(f"shard {shard} is still counting")
+            return Use(*use)
+
+        try:
+            others = await ask_shards(self._router, self._router.shards(), ask)
+            ledger.survey, ledger.problem = Survey(number, sum(others.values(), NOTHING), applied), ""
+            ledger.surveyed_at_s = self._runtime.now()
+        except KvError as error:
+            ledger.problem = error.detail
+            await sleep(self._runtime, RECENT_S)
+        ledger.is_surveying = False
+        self._retry_soon(books)
+
+
+def error_for(refusal: Refuse) -> KvError:
+    error = error_of(refusal.result())
+    assert error is not None
+    return error
+
+
+def _holds_keys(replica: Replica) -> bool:
+    return replica.shard != META_SHARD and replica.machine.seal is None
+
+
+def _identity_of(op: Packed) -> TxnIdentity | None:
+    packed: Any = Prepare(*op[1:]).identity if op[0] == PREPARE else None
+    return None if packed is None else TxnIdentity(*packed)
+
+
+def _repeats_a_vote(replica: Replica, op: Packed) -> bool:
+    """Whether the op is a prepare that the shard will answer from its records. It must get that answer."""
+    if op[0] == PREPARE and Prepare(*op[1:]).txid in replica.machine.intents.pending:
+        return True
+    identity = _identity_of(op)
+    if identity is None:
+        return False
+    return replica.machine.first_result(RequestIdentity(identity.session, identity.sequence)) is not None
+
+
+def _awaits_a_try(replica: Replica, op: Packed) -> bool:
+    """Whether the op is a prepare of a request whose earlier try may still be committed."""
+    identity = _identity_of(op)
+    return identity is not None and replica.machine.intents.is_in_progress(identity)

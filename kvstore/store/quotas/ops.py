@@ -1,0 +1,31 @@
+"""The op that a leader puts in the place of one that does not fit into a quota."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from kvstore.store.ops import BaseOp, Count, Spec, applies
+from kvstore.store.results import OVER_QUOTA, Ok, Result
+from kvstore.store.write_batch import WriteBatch
+
+REFUSE: Final = 100
+
+
+class Refuse(BaseOp, frozen=True, tag=REFUSE):
+    """Changes nothing, and fails with its fields. It goes through the log so that the other ops of its
+    command run, and so that a retry of a write that was applied gets that write's result."""
+
+    SPEC = Spec(level=3, result=Ok)
+    quota: str
+    unit: Literal["bytes", "keys"]
+    limit: Count
+    used: Count
+    added: Count
+
+    def result(self) -> Result:
+        return [OVER_QUOTA, self.quota, self.unit, self.limit, self.used, self.added]
+
+
+@applies(Refuse)
+def _apply_refuse(batch: WriteBatch, op: Refuse) -> Result:
+    return op.result()

@@ -1,0 +1,58 @@
+"""Queries of how much lies under a prefix."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.reserved import ETCD_KEYS
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format.records import Meta
+from kvstore.store.ops import Key, Packed
+from kvstore.store.queries import Query, since_level
+from kvstore.store.quotas.use import NOTHING, Use, page_of
+from kvstore.store.redis.space import database_of, prefix_of
+from kvstore.store.results import Fields
+
+
+@since_level(3)
+class QuotaUse(Query, frozen=True, tag="quota_use"):
+    """Answers with a `Use` for each prefix, or None while it is not counted. Only a machine's meters know."""
+
+    prefixes: list[bytes]
+
+    def answer(self, engine: Engine, meta: Meta) -> list[Any]:
+        return [None] * len(self.prefixes)
+
+
+class SizePage(Fields):
+    groups: list[tuple[bytes, int, int]]
+    """A prefix, its bytes and its keys."""
+    rest: bytes | None
+    """The `start` of the next page."""
+
+
+@since_level(3)
+class Sizes(Query, frozen=True, tag="sizes"):
+    """Adds up a page of the keys under `prefix`, by their part up to the next delimiter. Keys without one
+    count for `prefix` itself. etcd's keys, and each Redis database, are one group among the others."""
+
+    READS_KEYS = True
+    prefix: bytes
+    delimiter: Key
+    start: bytes
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        rows, rest = page_of(engine, self.prefix, self.start)
+        sums: dict[bytes, Use] = {}
+        for key, use in rows:
+            group = self._group_of(key)
+            sums[group] = sums.get(group, NOTHING) + use
+        return SizePage([(group, use.bytes, use.keys) for group, use in sums.items() if use], rest).as_list()
+
+    def _group_of(self, key: bytes) -> bytes:
+        if (database := database_of(key)) is not None:
+            return prefix_of(database)
+        if key.startswith(ETCD_KEYS) and not self.prefix.startswith(ETCD_KEYS):
+            return ETCD_KEYS
+        at = key.find(self.delimiter, len(self.prefix))
+        return self.prefix if at < 0 else key[: at + len(self.delimiter)]

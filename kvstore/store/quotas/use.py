@@ -1,0 +1,101 @@
+"""What counts against a quota: the name and the value of each present key. History does not count."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from kvstore.reserved import REDIS, prefix_end
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import HEAD_BYTES
+from kvstore.store.redis import space
+
+PAGE_RECORDS_MAX: Final = 1000
+PAGE_BYTES_MAX: Final = 1 << 20
+"""A page of `page_of` takes a few milliseconds."""
+LOOKED_UP_BYTES_MAX: Final = 8 << 20
+"""After it has read this much, `growth_of` takes the remaining keys for new ones."""
+
+
+class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Bytes and keys, or a change of them."""
+
+    bytes: int = 0
+    keys: int = 0
+
+    def __add__(self, other: Use) -> Use:
+        return Use(self.bytes + other.bytes, self.keys + other.keys)
+
+    def __sub__(self, other: Use) -> Use:
+        return Use(self.bytes - other.bytes, self.keys - other.keys)
+
+    def __bool__(self) -> bool:
+        return bool(self.bytes or self.keys)
+
+    def gain(self) -> Use:
+        return Use(max(0, self.bytes), max(0, self.keys))
+
+
+NOTHING: Final = Use()
+
+
+def use_of(key: bytes, value_bytes: int | None) -> Use:
+    """None is an absent key. The members of Redis' collections count as bytes only, and a database's
+    bookkeeping not at all."""
+    if value_bytes is None:
+        return NOTHING
+    if key.startswith(REDIS) and not space.is_named_key(key):
+        return Use(len(key) + value_bytes, 0) if space.is_member(key) else NOTHING
+    return Use(len(key) + value_bytes, 1)
+
+
+def use_of_head(key: bytes, head: bytes | None) -> Use:
+    if head is None:
+        return NOTHING
+    attribute_bytes = 2 + int.from_bytes(head[HEAD_BYTES : HEAD_BYTES + 2]) if head[0] else 0
+    return use_of(key, len(head) - HEAD_BYTES - attribute_bytes)
+
+
+def growth_of(
+    puts: Iterable[tuple[bytes, int]], prefixes: tuple[bytes, ...], head: Callable[[bytes], bytes | None]
+) -> dict[bytes, Use]:
+    """The most that these `BaseOp.puts` add under each prefix. `head` looks up a record key."""
+    sizes: dict[bytes, int] = {}
+    for key, value_bytes in puts:
+        if key.startswith(prefixes):
+            sizes[key] = max(value_bytes, sizes.get(key, 0))
+    changes, read_bytes = [], 0
+    for key, value_bytes in sizes.items():
+        old = head(keys.HEAD + key) if read_bytes < LOOKED_UP_BYTES_MAX else None
+        read_bytes += len(old or b"")
+        changes.append((key, (use_of(key, value_bytes) - use_of_head(key, old)).gain()))
+    return gains_of(changes, prefixes)
+
+
+def gains_of(changes: Iterable[tuple[bytes, Use]], prefixes: tuple[bytes, ...]) -> dict[bytes, Use]:
+    """Adds up the changes of keys under each prefix, and returns the sums that grow."""
+    sums: dict[bytes, Use] = {}
+    for key, change in changes:
+        for prefix in filter(key.startswith, prefixes):
+            sums[prefix] = sums.get(prefix, NOTHING) + change
+    return {prefix: gain for prefix, total in sums.items() if (gain := total.gain())}
+
+
+def page_of(engine: Engine, prefix: bytes, start: bytes) -> tuple[list[tuple[bytes, Use]], bytes | None]:
+    """The use of the first keys from `start` on that have the prefix, and the start of the next page."""
+    rows: list[tuple[bytes, Use]] = []
+    byte_count = 0
+    for key, head in _heads(engine, prefix, start):
+        if len(rows) >= PAGE_RECORDS_MAX or byte_count >= PAGE_BYTES_MAX:
+            return rows, key
+        rows.append((key, use_of_head(key, head)))
+        byte_count += len(head)
+    return rows, None
+
+
+def _heads(engine: Engine, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    end = prefix_end(keys.HEAD + prefix) or keys.HEAD_END
+    return ((key[1:], head) for key, head in engine.scan(keys.HEAD + max(prefix, start), end))

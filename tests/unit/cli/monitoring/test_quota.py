@@ -1,0 +1,70 @@
+"""kvctl quota."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.store.quotas import use
+from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
+from tests.unit.cli.conftest import Run
+
+
+@pytest.fixture(autouse=True)
+def _no_wait():
+    with patch("kvstore.node.meta.access.IN_FORCE_S", 0.06):
+        yield
+
+
+def test_usage_shows_the_largest_prefixes_as_text(run: Run, cluster: LiveCluster) -> None:
+    cluster.fill({b"logs/a/%d" % each: b"v" * 92 for each in range(10)} | {b"\x1b/1": b"v", b"top": b""})
+    with patch.object(use, "PAGE_RECORDS_MAX", 2):
+        lines = [line.split() for line in run("quota", "usage").stdout.splitlines()]
+    assert lines[1:4] == [
+        ["logs/", "1000", "B", "10"],
+        [r"\x1b/", "4", "B", "1"],
+        ["(no", "prefix)", "3", "B", "1"],
+    ]
+    [group] = json.loads(run("quota", "usage", "logs/", "-o", "json").stdout)["groups"]
+    assert group == {"space": "keys", "prefix": "logs/a/", "bytes": 1000, "keys": 10}
+
+
+def test_a_quota_is_set_refuses_and_is_removed(run: Run) -> None:
+    done = run("quota", "set", "logs", "--prefix", "logs/", "--bytes", "1KiB")
+    assert done.stdout.splitlines()[1].split() == ["logs", "prefix", "logs/", "0", "B", "1", "KiB", "0", "-"]
+    refused = run("put", "logs/1", "v" * 1024)
+    assert (refused.exit_code, "quota logs allows 1024 bytes" in refused.output) == (1, True)
+    assert "covers these keys already" in run("quota", "set", "b", "--prefix", "logs/", "--keys", "1").output
+    assert run("quota", "rm", "logs").exit_code == 0
+    assert "there is no quota" in run("quota", "rm", "logs").output
+    assert json.loads(run("quota", "ls", "-o", "json").stdout) == {"quotas": []}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        ("q --prefix a", "--bytes, --keys or both"),
+        ("q --prefix a --redis 1 --keys 1", "give one of"),
+        ("q --prefix a --bytes much", "expected a size"),
+        ("q --prefix _ --keys 1", "must not overlap the reserved"),
+        ("a/b --prefix a --keys 1", "a quota's name"),
+    ],
+)
+def test_a_bad_quota_is_refused(run: Run, arguments: str, problem: str) -> None:
+    done = run("quota", "set", *arguments.split())
+    assert (done.exit_code != 0, problem in done.output) == (True, True), done.output
+
+
+def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_path: Path) -> None:
+    run("put", "logs/1", "v")
+    run("quota", "set", "logs", "--prefix", "logs/", "--keys", "0")
+    assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
+    with LiveCluster() as other:
+        done = run_kvctl("--endpoints", other.endpoints[0], "backup", "restore", str(tmp_path / "b"))
+        assert done.exit_code == 0, done.output
+        [row] = other.ask("GET", "/v1/quotas")["quotas"]
+        assert (row["name"], row["max_keys"], list(other.keys)) == ("logs", 0, [b"logs/1"])
