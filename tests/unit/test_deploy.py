@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 import yaml
+from prometheus_client import ProcessCollector
 
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.reading import parse
 from kvstore.node.telemetry.metrics import NodeMetrics
+from tests.reference.metrics import families
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 
@@ -21,14 +23,14 @@ needs_promtool = pytest.mark.skipif(
 
 
 def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:
-    families = {family.name: family for family in NodeMetrics().families}
+    known = {family.name: family for family in NodeMetrics().families}
     document = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     rules = [rule for group in document["groups"] for rule in group["rules"]]
     named = {name.removesuffix("_bucket") for rule in rules for name in re.findall(r"\bkv_\w+", rule["expr"])}
-    assert named - set(families) == set()
+    assert named - set(known) == set()
     for rule in rules:
         used = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"]))
-        of = [families[name].label_names for name in families if name in rule["expr"]]
+        of = [known[name].label_names for name in known if name in rule["expr"]]
         assert used - {"instance", "job"} <= {label for names in of for label in names}, rule["alert"]
 
 
@@ -68,9 +70,40 @@ def test_alerts_fire_alike_with_the_target_labels_of_kubernetes(tmp_path: Path) 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def dashboard_expressions() -> list[str]:
-    document = json.loads((DEPLOY / "gateway_dashboard.json").read_text())
-    return [target["expr"] for panel in document["panels"] for target in panel["targets"]]
+def dashboard_targets(name: str) -> list[dict[str, str]]:
+    document = json.loads((DEPLOY / f"{name}_dashboard.json").read_text())
+    return [target for panel in document["panels"] for target in panel.get("targets", ())]
+
+
+def dashboard_expressions(name: str = "gateway") -> list[str]:
+    return [target["expr"] for target in dashboard_targets(name)]
+
+
+def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports() -> None:
+    series = {
+        each.name: set(each.labels)
+        for metric in ProcessCollector(registry=None).collect()
+        for each in metric.samples
+    }
+    for family in families():
+        if family.kind == "histogram":
+            series |= {f"{family.name}_bucket": {"le", *family.label_names}}
+            series |= {f"{family.name}_count": set(family.label_names)}
+        else:
+            series[family.name] = set(family.label_names)
+    for target in dashboard_targets("store"):
+        expression = target["expr"]
+        selectors = re.findall(r"(\w+)\{([^}]*)\}", expression)
+        assert [name for name, _ in selectors] == re.findall(r"\b(?:kv|process)_\w+", expression) != []
+        groups = [set(group.split(", ")) for group in re.findall(r"by \(([^)]*)\)", expression)]
+        legend = set(re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]))
+        assert all(legend <= group for group in groups), expression
+        for name, matchers in selectors:
+            used = legend.union(re.findall(r'(\w+)(?:=|!=|=~|!~)"', matchers), *groups)
+            assert "job" in used, expression
+            assert used <= {"job", "instance", *series[name]}, expression
+            is_cumulative = name.endswith(("_total", "_bucket", "_count"))
+            assert is_cumulative == (f"rate({name}{{" in expression), expression
 
 
 def test_the_dashboard_shows_only_what_a_gateway_reports() -> None:
@@ -88,10 +121,11 @@ def test_the_dashboard_shows_only_what_a_gateway_reports() -> None:
 
 
 @needs_promtool
-def test_promtool_understands_the_dashboard(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["gateway", "store"])
+def test_promtool_understands_the_dashboard(tmp_path: Path, name: str) -> None:
     rules = [
         {"record": f"r{number}", "expr": expression.replace("$__rate_interval", "1m")}
-        for number, expression in enumerate(dashboard_expressions())
+        for number, expression in enumerate(dashboard_expressions(name))
     ]
     file = tmp_path / "rules.yaml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
