@@ -29,6 +29,7 @@ from tests.sim import (
     mutations_split_watches,
     mutations_split_writes,
     mutations_storage,
+    mutations_stream,
     mutations_time,
     mutations_txn,
 )
@@ -60,6 +61,7 @@ __all__ = [
     "mutations_split_watches",
     "mutations_split_writes",
     "mutations_storage",
+    "mutations_stream",
     "mutations_time",
     "mutations_txn",
 ]

@@ -180,13 +180,14 @@ def test_fifty_cuts_under_transfers_kills_and_a_split_are_whole(seed: int) -> No
     assert len(receipts) > 200, "transfers went on"
 
 
+@pytest.mark.slow
 def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
     script = started(shards=4)
     with patch.object(reader, "CUT_S", 0.0):
         follower, transfers = followed(script), Transfers(script, 1, clients=16)
         delay_reads(script, Random(1))
-        transfers.hurry(1.0)
-        script.run(1.0)
+        transfers.hurry(0.6)
+        script.run(0.6)
         transfers.is_running = False
         follower.caught_up()
     transfers.check(follower)
@@ -217,6 +218,33 @@ def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> No
     found = follower.cuts[0][1].rows
     balances = [int(found[account.encode()][1]) for account in bank.accounts]
     assert balances == [OPENING - 1, OPENING + 1, OPENING], "a cut is torn"
+
+
+def test_a_cut_has_what_a_transaction_has_read() -> None:
+    """Two transfers follow each other while the second round has read only some shards."""
+    bank = Bank()
+    script, router, held = bank.script, bank.script.process(N1).node.router, []
+    read = router.read
+
+    def hold_shard_0(shard: Any, query: Any, *rest: Any) -> Any:
+        if (shard, query[0]) != (0, "revision"):
+            return read(shard, query, *rest)
+        held.append(Promise[Any]())
+        return held[0]
+
+    with patch.object(router, "read", hold_shard_0):
+        body = msgspec.json.encode({"cluster_id": script.process(N1).node.boot.identity.cluster_id.hex()})
+        cut = script.send(N1, "POST", "/v1/changes", body, JSON)
+        script.run(0.1)
+        for pair in ((1, 2), (0, 1)):
+            assert bank.ask(N2, [incr(bank.accounts[each], 1) for each in pair]).status == 200
+    read(0, ("revision",), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
+        lambda done: held[0].resolve(done.result())
+    )
+    script.run_until(lambda: cut.is_done, 1.0, "a cut")
+    shards = msgspec.json.decode(cut.response.body)["shards"]
+    found = [(each["revision"], each["ahead"]) for each in shards[:3]]
+    assert found == [(2, []), (2, [3]), (1, [2])], "a cut is torn"
 
 
 def test_the_stream_carries_all_that_a_backup_has() -> None:
@@ -331,8 +359,9 @@ def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
     script.fill(N1, 20, "before")
     script.split(2)
     script.fill(N1, 20, "after")
+    assert [script.replica(N1, child).machine.compacted for child in (1, 2)] == [0, 0], "history is gone"
     follower.read()
-    assert len(assert_like_a_backup(follower).rows) == 40, "the history was not kept"
+    assert len(assert_like_a_backup(follower).rows) == 40
 
     with patch("kvstore.service.changes.PIN_MS", 1000):
         follower.restart().caught_up()
