@@ -204,6 +204,10 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
         if member_count >= (wanted or 0):
             step = "they are added automatically: kvctl cluster status shows the progress"
         return Finding("copies", WARNING, found, step)
+    holders = {each["node"] for shard in _all_shards(now) for each in shard.get("replicas") or []}
+    if away := sorted(holders.intersection(_down(now))):
+        found = f"fewer than the configured {wanted} replicas are running, without {_first_few(away)}"
+        return Finding("copies", WARNING, found, "start these nodes")
     return Finding("copies", OK, "every shard has all of its replicas")
 
 

@@ -142,6 +142,12 @@ def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None
     assert findings(grown, grown)["copies"].next == "kvctl cluster set --replication 3"
 
 
+def test_replicas_on_a_node_that_is_down_are_not_counted_as_copies() -> None:
+    now = survey(nodes={"n2": {"up": False}})
+    found = findings(now, now)["copies"]
+    assert (found.state, found.found.endswith("without n2")) == (WARNING, True)
+
+
 def test_a_healthy_cluster_has_nothing_to_do() -> None:
     found = findings(survey(), survey())
     assert {each.state for each in found.values()} == {OK}
