@@ -7,6 +7,7 @@ import logging
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakSet
 
 from kvstore import forks
 from kvstore.client.base.client import Commands
@@ -34,16 +35,45 @@ class WatchCallbacks(NamedTuple):
     """Called when a watch has started. No later change is missed, but earlier changes may have been."""
 
 
+followers: WeakSet[_BaseWatch] = WeakSet()
+"""The background watches of this process, for the tests that wait until a change is in force."""
+
+
 class _BaseWatch(forks.PerProcess):
+    _kv: Client | AsyncClient
+
     def __init__(self, copy: WatchCallbacks, watch: dict[str, Any]) -> None:
         super().__init__()
         self._copy = copy
         self._options = watch
         self._is_refused = False
+        self._restart_count = 0
+        self._current_count = 0
+        """The `_restart_count` at which the watch began that has brought the copy up to date."""
+        followers.add(self)
 
-    def _on_start(self) -> None:
+    @property
+    def is_behind(self) -> bool:
+        """Whether the copy may still lack changes from before the last `restart`."""
+        return self._current_count < self._restart_count and self._is_running and not self._kv.is_closed
+
+    @property
+    def _is_running(self) -> bool:
+        raise NotImplementedError
+
+    def restart(self) -> None:
+        """Begin a new watch, which brings the copy up to date. Any thread may call this."""
+        raise NotImplementedError
+
+    def _on_start(self, restart_count: int) -> None:
         self._is_refused = False
         self._copy.on_start()
+        if not self._options.get("snapshot"):
+            self._current_count = restart_count
+
+    def _on_change(self, change: Change, restart_count: int) -> None:
+        self._copy.on_change(change)
+        self._current_count = restart_count
 
     def _on_error(self, error: KvError) -> None:
         if is_refusal(error) and not self._is_refused:
@@ -56,6 +86,8 @@ class _BaseWatch(forks.PerProcess):
 class BackgroundWatch(_BaseWatch):
     """Passes the changes of `kv.watch(**watch)` to a copy, until this object or the client is closed. Call
     `start` before each use of the copy, so that a forked child starts its own watch."""
+
+    _kv: Client
 
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
@@ -94,27 +126,40 @@ class BackgroundWatch(_BaseWatch):
         if self._watch is not None:
             self._watch.close()
 
+    @property
+    def _is_running(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def restart(self) -> None:
+        self._restart_count += 1
+        if self._watch is not None:
+            self._watch.close()
+
     def _run(self, process: int) -> None:
         # Check the process, because under gevent this thread is a greenlet and survives a fork.
         while process == forks.process() and not (self._end.is_set() or self._kv.is_closed):
+            count = self._restart_count
             try:
                 self._watch = watch = self._kv.watch(**self._options)
-                if self._end.is_set():  # `close` ran before `_watch` was set
-                    return
+                if self._end.is_set() or count != self._restart_count:  # that came before `_watch` was set
+                    continue
                 with watch:
                     forks.check_call(process)
-                    self._on_start()
+                    self._on_start(count)
                     for change in watch:
                         forks.check_call(process)
-                        self._copy.on_change(change)
+                        self._on_change(change, count)
             except KvError as error:
-                if process == forks.process() and not self._kv.is_closed:
+                was_restarted = count != self._restart_count  # which has closed the watch
+                if process == forks.process() and not (self._kv.is_closed or was_restarted):
                     self._on_error(error)
                     self._end.wait(PAUSE_S)
 
 
 class AsyncBackgroundWatch(_BaseWatch):
     """`BackgroundWatch` for an AsyncClient, in a task."""
+
+    _kv: AsyncClient
 
     def __init__(self, kv: AsyncClient, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=False)
@@ -153,19 +198,38 @@ class AsyncBackgroundWatch(_BaseWatch):
         if self._task is not None:
             self._task.cancel()
 
+    @property
+    def _is_running(self) -> bool:
+        return self._task is not None and not self._task.done() and self._task.get_loop().is_running()
+
+    def restart(self) -> None:
+        def replace_task() -> None:
+            if self._task is not None and not self._is_closed:
+                self._task.cancel()
+                self._task = None
+                self.start()
+
+        if self._task is None or not self._is_running:
+            return
+        if self._task.get_loop() is asyncio._get_running_loop():
+            raise RuntimeError("this would block the event loop: await asyncio.to_thread(cluster.settle)")
+        self._restart_count += 1
+        self._task.get_loop().call_soon_threadsafe(replace_task)
+
     async def wait_closed(self) -> None:
         if self._task is not None and not self._task.done():
             await asyncio.wait([self._task])
 
     async def _run(self, process: int) -> None:
         while process == forks.process() and not self._kv.is_closed:
+            count = self._restart_count
             try:
                 async with self._kv.watch(**self._options) as changes:
                     forks.check_call(process)
-                    self._on_start()
+                    self._on_start(count)
                     async for change in changes:
                         forks.check_call(process)
-                        self._copy.on_change(change)
+                        self._on_change(change, count)
             except KvError as error:
                 if process == forks.process() and not self._kv.is_closed:
                     self._on_error(error)

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -76,6 +77,28 @@ class Cluster:
             self._pids[node] = self._server.start(arguments, self.log_of(node))
         self._wait_until_ready()
 
+    def settle(self) -> None:
+        """Wait until all earlier changes of policies, caches, flags and experiments are in force: on the
+        running nodes, and in the limiters, experiments and near caches of this process. In an async test,
+        write `await asyncio.to_thread(cluster.settle)`."""
+        from kvstore.client.following import followers
+
+        if len(self._pids) > 1:  # the node that takes a change applies it before it answers
+            for node in self._pids:
+                _drain_feeds(self._addresses[node])
+        ours = [
+            each
+            for each in list(followers)
+            if not set(self.endpoints).isdisjoint(each._kv._root._driver.core.routes.addresses)
+        ]
+        for each in ours:
+            each.restart()
+        deadline = now_s() + READY_S_MAX
+        while any(each.is_behind for each in ours):
+            if now_s() > deadline:
+                raise RuntimeError(f"the changes are not in force after {READY_S_MAX:g} s")
+            time.sleep(POLL_S)
+
     def log_of(self, node: str) -> Path:
         """The node's log file, which stays in pytest's temporary directory after the test."""
         return self._config.with_name(f"{node}.log")
@@ -139,6 +162,24 @@ class Cluster:
         with Client(address, direct=False, timeout=1) as kv:
             cluster = kv.fetch("GET", "/v1/cluster")
         return bool(cluster["feature_level"] == SUPPORTED and not cluster["shards_without_leader"])
+
+
+def _drain_feeds(address: str) -> None:
+    """Wait until a node has passed on the earlier changes of every shard. Its copies of the documents follow
+    the same feeds as its watches, so it is enough that a watch there sees a new change in each shard."""
+    with Client(address, direct=False, timeout=READY_S_MAX) as kv:
+        shard_count = len(kv.fetch("GET", "/v1/routes")["shards"])
+        markers: dict[int, str] = {}
+        for key in map("_settle/{}".format, count()):
+            markers.setdefault(kv.explain(key)["shard"], key)
+            if len(markers) == shard_count:
+                break
+        with kv.watch(keys=markers.values()) as changes:
+            for key in markers.values():
+                kv.put(key, "")
+                kv.delete(key)
+            if not all(changes.next(READY_S_MAX) for _ in range(2 * shard_count)):
+                raise RuntimeError(f"{address} has not caught up after {READY_S_MAX:g} s")
 
 
 def _free_address(cleanup: ExitStack) -> str:

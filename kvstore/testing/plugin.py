@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,13 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.testing.cluster import Cluster
     from kvstore.testing.fork_server import ForkServer
+
+_CREDENTIALS = (
+    *("KVCTL_TOKEN", "KVCTL_CA", "KVCTL_CERT", "KVCTL_KEY", "KVGATEWAY_STORE_TOKEN", "KVGATEWAY_STORE_TLS"),
+    *("KVGATEWAY_STORE_TLS_CA", "KVGATEWAY_STORE_TLS_CERTIFICATE", "KVGATEWAY_STORE_TLS_KEY"),
+)
+_ranks: dict[str, int] = {}
+"""The rank of each running cluster, by its endpoints."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -27,21 +35,33 @@ def kv(kv_node: Cluster) -> Client:
 @pytest.fixture
 def kv_node(_kv_fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """The node behind `kv`, as a cluster of one. KVCTL_ENDPOINTS has its address."""
-    from kvstore.testing.cluster import Cluster
-
-    with Cluster(_kv_fork_server, 1) as cluster:
-        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
-        monkeypatch.setenv("KVCTL_CONTEXT", "")
-        yield cluster
+    yield from _run(_kv_fork_server, 1, monkeypatch, rank=3)
 
 
 @pytest.fixture
-def kv_cluster(_kv_fork_server: ForkServer) -> Iterator[Cluster]:
-    """Three new kvstore nodes, which the test can kill and restart."""
-    from kvstore.testing.cluster import Cluster
+def kv_cluster(_kv_fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Three new kvstore nodes, which the test can kill and restart. KVCTL_ENDPOINTS has their addresses."""
+    yield from _run(_kv_fork_server, 3, monkeypatch, rank=2)
 
-    with Cluster(_kv_fork_server, 3) as cluster:
-        yield cluster
+
+@pytest.fixture(scope="module")
+def kv_module(kv_module_node: Cluster) -> Client:
+    """Like `kv`, but the tests of a module share the node and its data."""
+    return kv_module_node.client()
+
+
+@pytest.fixture(scope="module")
+def kv_module_node(_kv_fork_server: ForkServer) -> Iterator[Cluster]:
+    """The node behind `kv_module`, as a cluster of one."""
+    with pytest.MonkeyPatch.context() as patch:
+        yield from _run(_kv_fork_server, 1, patch, rank=1)
+
+
+@pytest.fixture(scope="module")
+def kv_module_cluster(_kv_fork_server: ForkServer) -> Iterator[Cluster]:
+    """Like `kv_cluster`, but the tests of a module share the nodes and their data."""
+    with pytest.MonkeyPatch.context() as patch:
+        yield from _run(_kv_fork_server, 3, patch, rank=0)
 
 
 @pytest.fixture
@@ -64,3 +84,24 @@ def _kv_fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkSe
     server = ForkServer(tmp_path_factory.mktemp("kvstore"))
     yield server
     server.close()
+
+
+def _run(server: ForkServer, node_count: int, patch: pytest.MonkeyPatch, *, rank: int) -> Iterator[Cluster]:
+    """Run a cluster, and point the environment at it and away from the developer's. Of several clusters, the
+    one with the highest rank gets the environment, in whichever order they start."""
+    from kvstore.testing.cluster import Cluster
+
+    with Cluster(server, node_count) as cluster:
+        endpoints = ",".join(cluster.endpoints)
+        if rank >= _ranks.get(os.environ.get("KVCTL_ENDPOINTS", ""), rank):
+            patch.setenv("KVCTL_ENDPOINTS", endpoints)
+            patch.setenv("KVCTL_CONTEXT", "")
+            if "KVGATEWAY_STORE" in os.environ:
+                patch.setenv("KVGATEWAY_STORE", endpoints)
+            for name in _CREDENTIALS:
+                patch.delenv(name, raising=False)
+        _ranks[endpoints] = rank
+        try:
+            yield cluster
+        finally:
+            del _ranks[endpoints]

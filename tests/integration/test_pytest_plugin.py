@@ -74,12 +74,63 @@ def test_each_test_has_an_empty_node(tmp_path):
     assert " 3 passed in " in output, output
 
 
+ENVIRONMENT = """
+import asyncio, os, pytest
+from kvstore import AsyncClient, Client
+from kvstore.apps import AsyncExperiments, Limiter
+
+def named():
+    assert not any(map(os.environ.get, ("KVCTL_TOKEN", "KVCTL_CONTEXT")))
+    assert os.environ["KVGATEWAY_STORE"] == os.environ["KVCTL_ENDPOINTS"]
+    return os.environ["KVCTL_ENDPOINTS"].split(",")
+
+def test_a_cluster(kv_cluster):
+    assert named() == kv_cluster.endpoints
+    kv = kv_cluster.client(timeout=60)
+    limiter = Limiter(kv)
+    assert limiter.check(user="ann").allowed
+    kv.fetch("PUT", "/v1/limits/policies/api", {"by": "user", "rate": "1/hour"})
+    kv_cluster.settle()
+    assert [limiter.check(user="ann").allowed for _ in range(2)] == [True, False]
+    assert kv.count(prefix="_settle/") == 0
+
+def test_all_is_restored():
+    assert (os.environ["KVCTL_ENDPOINTS"], os.environ["KVCTL_TOKEN"]) == ("127.0.0.1:1", "secret")
+
+def test_the_node_wins(kv_module_node, kv_node, kv_cluster):
+    assert named() == kv_node.endpoints
+
+def test_a_module(kv_module_node):
+    async def run():
+        async with AsyncClient.from_env() as kv, AsyncExperiments(kv) as flags:
+            for is_on in (True, False):
+                await kv.fetch("PUT", "/v1/experiments/a", {"enabled": is_on})
+                await asyncio.to_thread(kv_module_node.settle)
+                assert flags.is_enabled("a") == is_on
+            with pytest.raises(RuntimeError, match="to_thread"):
+                kv_module_node.settle()
+
+    assert named() == kv_module_node.endpoints
+    asyncio.run(run())
+"""
+
+
+@pytest.mark.slow
+def test_the_environment_names_the_nodes_of_the_test_and_changes_settle(tmp_path, monkeypatch):
+    for name in ("KVCTL_ENDPOINTS", "KVGATEWAY_STORE"):
+        monkeypatch.setenv(name, "127.0.0.1:1")
+    monkeypatch.setenv("KVCTL_TOKEN", "secret")
+    monkeypatch.setenv("KVCTL_CONTEXT", "production")
+    output, _ = start_pytest(tmp_path, ENVIRONMENT).communicate()
+    assert " 4 passed in " in output, output
+
+
 @pytest.mark.slow
 def test_the_example_of_the_page_passes(tmp_path):
     (example,) = blocks_of((ROOT / "docs/guides/pytest.md").read_text())
     options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
     output, _ = start_pytest(tmp_path, example.text, *options, "-W", "error").communicate()
-    assert " 7 passed in " in output, output
+    assert " 9 passed in " in output, output
 
 
 @pytest.mark.slow
