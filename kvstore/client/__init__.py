@@ -25,6 +25,8 @@ The modules:
     coalesce, sharing        combine concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks
     typed, live, following   values as objects, and copies that a background watch keeps up to date
+    namespace, environment   views of a client with a prefix, and `from_env`
+    telemetry                debug logs and OpenTelemetry spans
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 

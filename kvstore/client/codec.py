@@ -23,6 +23,7 @@ OCTETS = "application/octet-stream"
 """The media type that a read reports for a value that was stored without one."""
 KEY_ABSENT = ("key-not-found",)
 """The error codes of a 404 that means "the key does not exist"."""
+USE_CLIENT_PORT = "use a node's `client` address, by default port 7401"
 _USUAL = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~/:"
 
 
@@ -161,7 +162,7 @@ def header_integer(headers: Mapping[str, str], name: str) -> int:
     return int(found)
 
 
-def problem(reply: Reply, *, is_write: bool) -> KvError:
+def problem(reply: Reply, *, is_write: bool, address: str = "the endpoint") -> KvError:
     """Build the exception for an error response from its code.
 
     An unknown code is classified by the status: after a 5xx, a write may have happened."""
@@ -170,11 +171,33 @@ def problem(reply: Reply, *, is_write: bool) -> KvError:
     except Garbled:
         fields = {}
     error = from_fields(fields, reply.status, is_write=is_write)
+    if 400 <= reply.status < 429 and (found := _stranger(reply, fields)):
+        error = type(error)(f"{address} {found}: {USE_CLIENT_PORT}", **error.fields)
     error.request_id = reply.headers.get("kv-request-id") or fields.get("request_id")
     retry_after_s = seconds_of(reply.headers.get("retry-after"))
     if retry_after_s is not None:
         error.fields.setdefault("retry_after", retry_after_s)
     return error
+
+
+def _stranger(reply: Reply, fields: Mapping[str, Any]) -> str | None:
+    """Say what has refused a request, unless that was the HTTP API of a node."""
+    if "kv-request-id" in reply.headers:
+        return None
+    code = fields.get("code")
+    if reply.headers.get("server") == "kvstore-redis":
+        return "is a Redis port"
+    if "x-request-id" in reply.headers:
+        return f"is a gateway or proxy that answers HTTP {reply.status} itself"
+    if isinstance(code, int) and "message" in fields:
+        return "is an etcd port"
+    if code == "not-found" and "admin port" in str(fields.get("detail")):
+        return "is the admin port of a gateway"
+    if code is None and reply.status in (404, 405):
+        return f"answers HTTP {reply.status} as a node's peer port does, or another program"
+    if code is None:
+        return f"answers HTTP {reply.status}, but not as kvstore does"
+    return None
 
 
 def from_fields(fields: Mapping[str, Any], status: int, *, is_write: bool) -> KvError:

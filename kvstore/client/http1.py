@@ -51,6 +51,8 @@ class Response:
         while not self.status:
             head, end, data = (self._rest + data).partition(b"\r\n\r\n")
             if not end:
+                if not head.startswith(b"HTTP/"[: len(head)]):
+                    raise ValueError("this is no HTTP/1.1")
                 if len(head) > HEAD_BYTES_MAX:
                     raise ValueError("the head of the answer has no end")
                 self._rest = head

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import Callable
-from dataclasses import is_dataclass, replace
+from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -112,7 +112,7 @@ class Namespace:
             return type(result)(map(self.shown, result))
         if hasattr(result, "_namespace"):
             result._namespace = self
-        elif is_dataclass(result) and not isinstance(result, type):
+        elif hasattr(result, "__dataclass_fields__"):
             changed: dict[str, Any] = {}
             for name in result.__dataclass_fields__:
                 value = getattr(result, name)
@@ -148,8 +148,8 @@ class _Pending(Pending[T]):
 def view_of(client: C, prefix: str | bytes) -> C:
     outer = b"" if client._namespace is None else client._namespace.prefix
     root = client._root
-    kind: Any = _view_type(type(root))
-    view: C = object.__new__(kind)
+    kind: type = type(root)
+    view: C = object.__new__(_view_type(kind))
     vars(view).update(
         vars(root), _root=root, _namespace=Namespace(outer + arguments.octets(prefix, "prefix"))
     )

@@ -24,7 +24,7 @@ from collections.abc import Callable, Generator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
-from kvstore.client import arguments, codec
+from kvstore.client import arguments, codec, telemetry
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.routes import Routes
@@ -270,7 +270,7 @@ class _Execution(Generic[T]):
         """The leader's epoch from the last response; see `ApiCall.uses_leader_epoch`."""
 
     def run(self) -> Plan[T]:
-        call = self.call
+        call, failed_at = self.call, None
         if self.timeout_s <= 0:
             raise Unavailable("there was no time left to send it")
         try:
@@ -283,6 +283,8 @@ class _Execution(Generic[T]):
                 address = self.next_address()
                 is_direct = self.shard is not None and address == self.routes.leader_of(self.shard)
                 attempt_s = self.attempt_s()
+                if failed_at is not None:
+                    self.log_retry(failed_at, address)
                 event = yield Send(address, self.request(is_direct, attempt_s), attempt_s)
                 if event.reply is not None or event.now - self.now > CONTACT_S_MIN:
                     self.contact_at = event.now
@@ -290,7 +292,7 @@ class _Execution(Generic[T]):
                 try:
                     return self.settle(address, event)
                 except _Again as again:
-                    wait_s = again.wait_s
+                    wait_s, failed_at = again.wait_s, address
                 yield from self.prepare_next(wait_s)
                 if self.partial is not None and self.is_over():
                     assert call.parts is not None
@@ -309,6 +311,13 @@ class _Execution(Generic[T]):
         self.now, self.rng = fetched.event.now, fetched.event.rng
         for address, what in fetched.tried.items():
             self.tried.setdefault(address, what)
+
+    def log_retry(self, failed_at: str, address: str) -> None:
+        # The rest of the path has keys and tokens, and the rest of a reason may quote a response.
+        route = "/".join(self.call.target.partition("?")[0].split("/")[:3])
+        why = self.tried.get(failed_at, "session-unknown").partition(":")[0]
+        step = "retrying there" if address == failed_at else f"failing over to {address}"
+        telemetry.debug("%s %s failed at %s (%s): %s", self.call.method, route, failed_at, why, step)
 
     def begin_identity(self) -> None:
         self.ticket, self.attempt = self.core.sessions.begin(), 0
@@ -390,12 +399,14 @@ class _Execution(Generic[T]):
         if self.ticket is not None and self.has_new_clock and reply.status < 500:
             self.ticket.note_answer(address, int(reply.headers["kv-shard"]))
         if reply.status >= 400 and not self.is_absence(reply):
-            error = codec.problem(reply, is_write=self.call.kind is Kind.WRITE)
+            error = codec.problem(reply, is_write=self.call.kind is Kind.WRITE, address=address)
             return self.on_error(address, error)
         try:
             result = self.call.decode(reply)
         except Garbled as garbled:
-            self.note_failure(address, Failure(Fault.GARBLED, str(garbled)))
+            is_node = "kv-request-id" in reply.headers
+            detail = str(garbled) if is_node else f"another program answers; {codec.USE_CLIENT_PORT}"
+            self.note_failure(address, Failure(Fault.GARBLED, detail))
             raise _Again(None) from garbled
         return self.on_result(address, result)
 
@@ -500,7 +511,7 @@ class _Execution(Generic[T]):
             self.routes.learn_clock(int(shard), int(clock), self.now)
 
     def note_failure(self, address: str, failure: Failure) -> None:
-        self.tried[address] = describe_failure(failure)
+        self.tried[address] = describe_failure(failure) + suspicion(self.routes, failure)
         self.avoid.add(address)
         if failure.fault is Fault.NOT_SENT:
             self.refusal_count += 1
@@ -597,6 +608,13 @@ class _Again(Exception):
     def __init__(self, wait_s: float | None) -> None:
         super().__init__()
         self.wait_s = wait_s
+
+
+def suspicion(routes: Routes, failure: Failure) -> str:
+    """Advice to append to a failure, if no endpoint has ever answered and this one hangs up or is no HTTP."""
+    if routes.has_answer or failure.fault not in (Fault.LOST, Fault.GARBLED):
+        return ""
+    return f"; a Redis port does that, and a peer port with TLS: {codec.USE_CLIENT_PORT}"
 
 
 def describe_failure(failure: Failure) -> str:

@@ -102,6 +102,8 @@ class Routes:
         self._fetched_at: float | None = None
         self._asked_at: float | None = None
         self._is_stale = False
+        self.has_answer = False
+        """Whether any endpoint has ever answered in HTTP."""
         self._turn = -1
         """The round-robin counter. The first request goes to the first endpoint."""
 
@@ -188,6 +190,7 @@ class Routes:
         self._is_stale = True
 
     def note_answer(self, address: str) -> None:
+        self.has_answer = True
         self._suspects.pop(address, None)
 
     def learn_clock(self, shard: int, clock_ms: int, now: float) -> None:

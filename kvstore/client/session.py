@@ -10,10 +10,22 @@ This module does no I/O and draws no random numbers: the caller supplies the ses
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from kvstore.client import codec
+from kvstore.client.exchange import Request, Send
+
+if TYPE_CHECKING:
+    from kvstore.client.plan import ClientCore, Plan
 
 WINDOW = 1024
 """The size of the window of open sequence numbers that the store supports (see `/v1/info`)."""
+SESSION_END_S = 0.5
+"""How long closing a client waits for this request."""
+BACKGROUND_S_MAX = 2.0
+"""How long closing a client waits for background work, like the release of locks."""
 
 
 class Session:
@@ -99,3 +111,23 @@ class Sessions:
         if self._current is None or self._current.is_full:
             self._current = Session(self._mint())
         return self._current.begin()
+
+
+def end_session(core: ClientCore) -> Plan[None]:
+    """Acknowledge the finished writes of the current session, at the node that last answered one of them.
+
+    Each write acknowledges only earlier writes, so the last result would otherwise be kept until the session
+    expires. This last request of a client only saves the store space, so its failure is ignored."""
+    session = core.sessions.current
+    if session is None or session.answered_by is None or not session.shards:
+        return
+    headers = {
+        "Content-Type": "application/json",
+        "KV-Timeout": codec.milliseconds(SESSION_END_S),
+        "KV-Session": session.name,
+        "KV-Sequence": str(session.next_sequence),
+        "KV-Acked-Below": str(session.acked_below),
+    }
+    body = json.dumps({"ops": [], "shards": sorted(session.shards)}).encode()
+    session.shards.clear()
+    yield Send(session.answered_by, Request("POST", "/v1/batch", headers, body), SESSION_END_S)

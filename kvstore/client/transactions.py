@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client import api_calls, arguments, codec, op
+from kvstore.client import api_calls, arguments, codec, op, telemetry
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Reply
 from kvstore.client.item import Item
@@ -304,4 +304,5 @@ class Runs:
         pause_s = rng * min(RERUN_S_MAX, RERUN_S_MIN * (1 << min(self._count, 10)))
         if now + pause_s + (now - self._begun_at) >= self.deadline:
             raise conflict
+        telemetry.debug("a transaction met a conflict in run %d: running it again", self._count)
         return pause_s

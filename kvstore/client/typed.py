@@ -61,7 +61,7 @@ class BaseTyped(Generic[T]):
         self, key: str | bytes, change: Callable[[T], T], default: T | None, timeout: Duration | None
     ) -> Steps[T]:
         _check_plain(change, "change")
-        limit_s = self._kv._driver.limit(timeout)
+        limit_s = self._kv._root._driver.limit(timeout)
         deadline = now_s() + limit_s
         while True:
             item = yield self._kv.get(key, timeout=limit_s)

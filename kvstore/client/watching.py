@@ -16,7 +16,7 @@ from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from kvstore.client import api_calls, arguments, codec, op
+from kvstore.client import api_calls, arguments, codec, op, telemetry
 from kvstore.client.batch import ItemWithoutTtl, ShardBatch
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 from kvstore.client.codec import Garbled
@@ -32,6 +32,7 @@ from kvstore.client.plan import (
     describe_failure,
     execute,
     prepare,
+    suspicion,
 )
 from kvstore.errors import Compacted, InvalidArgument, KvError, OutcomeUnknown, Unavailable
 
@@ -145,6 +146,8 @@ class _Follower:
         self.contact_at = start.now
         """The time at which a node last delivered a listing, a change or a Progress."""
         self.opened_at = start.now
+        self.address: str | None = None
+        """The node of the latest stream."""
         self.round_count = 0
         self.avoid: set[str] = set()
         self.tried: dict[str, str] = {}
@@ -240,15 +243,20 @@ class _Follower:
             self.must_learn = False
             yield from self.forward(prepare(self.core, OPEN_S_MAX, Event(self.now, self.rng)))
         address = self.next_address()
+        if (last := self.address) is not None:
+            why = self.tried.get(last, "resync").partition(":")[0]
+            telemetry.debug("a watch failed at %s (%s): resuming at %s", last, why, address)
+        self.address = address
         limit_s = max(0.01, min(OPEN_S_MAX, self.left_s()))
         event = self.step((yield Open(address, self.request(limit_s), limit_s)))
         if event.failure is not None:
-            yield from self.on_silence(address, describe_failure(event.failure))
+            what = describe_failure(event.failure) + suspicion(self.routes, event.failure)
+            yield from self.on_silence(address, what)
             return
         assert event.reply is not None
         self.routes.note_answer(address)
         if event.reply.status != 200:
-            yield from self.on_rejection(address, codec.problem(event.reply, is_write=False))
+            yield from self.on_rejection(address, codec.problem(event.reply, is_write=False, address=address))
             return
         self.opened_at = self.now
         yield from self.read(address)

@@ -6,7 +6,7 @@ import socket
 import ssl
 from typing import Any
 
-from kvstore.tls.failures import describe_tls_error
+from kvstore.tls.failures import describe_tls_error, speaks_plain
 
 
 class ClientTls:
@@ -30,7 +30,8 @@ class ClientTls:
     def readable(error: Exception) -> OSError:
         """Convert `error` to an OSError with a readable message."""
         if isinstance(error, ssl.SSLError):
-            return OSError(describe_tls_error(error))
+            advice = ": leave out https://" if speaks_plain(error) else ""
+            return OSError(describe_tls_error(error) + advice)
         return error if isinstance(error, OSError) else OSError(str(error))
 
     @staticmethod

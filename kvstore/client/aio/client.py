@@ -22,6 +22,7 @@ from kvstore.client.batch import Batch, send
 from kvstore.client.coordination import ClaimOptions, ClaimQueue
 from kvstore.client.item import Item
 from kvstore.client.plan import prepare
+from kvstore.client.telemetry import with_spans
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+@with_spans(object, _fetch="scan")
 class Scan(BaseScan, AsyncIterator[Item]):
     """Items in key order, fetched page by page."""
 
@@ -42,10 +44,15 @@ class Scan(BaseScan, AsyncIterator[Item]):
         while not self._pages.ready:
             if not self._pages.next_count:
                 raise StopAsyncIteration
-            self._pages.take(await self._driver.call_within(self._next_page(), self._timeout_s))
+            await self._fetch()
         return self._pop_item()
 
+    async def _fetch(self) -> None:
+        with self._reader:
+            self._pages.take(await self._driver.call_within(self._next_page(), self._timeout_s))
 
+
+@with_spans(Commands, transact="transact", _send="batch")
 class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     """An asyncio client of a cluster. It belongs to the event loop of its first call.
 

@@ -19,7 +19,7 @@ from kvstore.client.aio.http import Connections, Stream
 from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import ApiCall, Plan, execute
-from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
+from kvstore.client.session import BACKGROUND_S_MAX, end_session
 from kvstore.client.sharing import SharedPlan
 from kvstore.errors import KvError, Unavailable
 

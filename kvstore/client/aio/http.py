@@ -69,17 +69,17 @@ class Connections:
     async def _ask(self, effect: Send | Open, until: float, what: _Until) -> _Connection | Failure:
         """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
-        if self.is_closed:
-            return CLOSED
         connection = self._take(effect.address)
         if connection is None:
+            if self.is_closed:
+                return CLOSED
             try:
                 connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE)
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
-            if self.is_closed:
-                connection.close()
-                return CLOSED
+        if self.is_closed:
+            connection.close()
+            return CLOSED
         connection.ask(encoded)
         return await connection.wait(what, until) or connection
 

@@ -93,7 +93,11 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         if self._driver.connections.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        happened = None if self._effect is None else await self._perform(self._effect)
+        with self._reader:
+            happened = None if self._effect is None else await self._perform(self._effect)
+        if self._is_over:  # another task has closed the watch meanwhile
+            self._close_stream()
+            return
         try:
             self._step(happened)
         except BaseException:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from kvstore.client import api_calls, arguments, codec, op
-from kvstore.client.base.driver import BaseDriver
+from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.item import Item
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ class BaseScan:
     ) -> None:
         self._driver, self._keys, self._timeout_s = driver, keys, timeout_s
         self._pages = api_calls.Pages(limit)
+        self._reader = OneReader()
 
     @property
     def pos(self) -> str | None:

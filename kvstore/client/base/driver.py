@@ -122,6 +122,21 @@ class BaseDriver(forks.PerProcess):
         raise NotImplementedError
 
 
+class OneReader:
+    """Refuses a second thread or task in a scan or watch, where both would get the same data."""
+
+    _process: int | None = None
+
+    def __enter__(self) -> None:
+        process = forks.process()  # a reader in the parent process does not exist in a forked child
+        if self._process == process:
+            raise RuntimeError("another thread or task is reading this scan or watch: give each its own")
+        self._process = process
+
+    def __exit__(self, *exception: object) -> None:
+        self._process = None
+
+
 def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:
     """End a plan that outlasts its closed client by retrying after every error. A single call pauses at most
     once more before it meets `CLOSED`, so the second pause raises. Returns the new `has_paused`."""

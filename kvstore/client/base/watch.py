@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from kvstore.client.base.driver import BaseDriver
+from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.changes import Change, Progress
 from kvstore.client.exchange import Event, Open, Receive, Send, Sleep
 from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
@@ -52,6 +52,7 @@ class BaseWatch(Generic[Stream]):
         """The time at which that effect times out, if it is a Receive or a Sleep."""
         self._ready: deque[Change] = deque()
         self._is_begun = False
+        self._reader = OneReader()
         self.pos: str | None = terms.from_pos
         """The position of the last change that was yielded. Pass it as `from_` to resume in another watch.
         None until the watch has started, unless `from_` was given."""

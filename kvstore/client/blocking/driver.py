@@ -16,7 +16,7 @@ from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import Plan
-from kvstore.client.session_end import BACKGROUND_S_MAX, end_session
+from kvstore.client.session import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 from kvstore.forks import now_s
 

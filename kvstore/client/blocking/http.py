@@ -99,17 +99,17 @@ class Pool:
     def _ask(self, effect: Send | Open, deadline: float) -> _Connection | Failure:
         """Send a request, and wait for the head of its response."""
         encoded = encode(effect.request, effect.address, self._token)
-        if self.is_closed:
-            return CLOSED
         connection = self._take(effect.address)
         if connection is None:
+            if self.is_closed:
+                return CLOSED
             try:
                 connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s))
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
-            if self.is_closed:
-                connection.close()
-                return CLOSED
+        if self.is_closed:
+            connection.close()
+            return CLOSED
         try:
             connection.ask(encoded, deadline)
             while not connection.answer.status:

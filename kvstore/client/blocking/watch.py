@@ -105,13 +105,14 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        happened = None if self._effect is None else self._perform(self._effect, deadline)
-        try:
-            with self._driver.lock:
-                self._step(happened)
-        except BaseException:
-            self.close()
-            raise
+        with self._reader:
+            happened = None if self._effect is None else self._perform(self._effect, deadline)
+            try:
+                with self._driver.lock:
+                    self._step(happened)
+            except BaseException:
+                self.close()
+                raise
 
     def _perform(self, effect: Effect, deadline: float) -> Event:
         match effect:

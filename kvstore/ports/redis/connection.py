@@ -42,6 +42,10 @@ before they read, and a close can be seen only behind all input, so reading must
 FLUSH_BYTES: Final = 64 << 10
 COMMANDS_IN_A_TURN_MAX: Final = 100
 """Many connections may bring long pipelines in the same turn of the loop."""
+_NO_HTTP: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
+    b"This is the Redis port.\n"
+)
 _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser send commands as the body of a request. These words come before it."""
 _WITHOUT_WAITING: Final = frozenset({"multi", "exec", "discard", "unwatch"})
@@ -340,6 +344,7 @@ class Connection:
             name = words[0].lower()
             if name in _OF_HTTP:
                 log.warning("closed a connection of %s that sent HTTP to the Redis port", self.peer[0])
+                self.socket.write(_NO_HTTP)
                 self.drop()
             else:
                 self.reply(self.transaction.on_refused(name, error))

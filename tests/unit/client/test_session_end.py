@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, api_calls, op
 from kvstore.client.exchange import Event, Failure, Fault, Send
 from kvstore.client.plan import ClientCore
-from kvstore.client.session_end import SESSION_END_S, end_session
+from kvstore.client.session import SESSION_END_S, end_session
 from kvstore.errors import Conflict
 from tests.support.client_script import ENDPOINTS, Script, known_core
 from tests.support.live_cluster import Answer, LiveCluster, Seen

@@ -1,0 +1,84 @@
+"""Debug logs of retries, and OpenTelemetry spans of calls. Neither has keys, values or tokens.
+
+This module imports neither library first. A program that has not imported one cannot have configured it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache, wraps
+from sys import modules
+from typing import Any, TypeVar
+
+T = TypeVar("T", bound=type)
+
+_TRACING = "opentelemetry.trace"
+
+
+def debug(message: str, *values: object) -> None:
+    if "logging" in modules:
+        import logging
+
+        logging.getLogger("kvstore.client").debug(message, *values)
+
+
+def with_spans(commands: type, **others: str) -> Callable[[T], T]:
+    """A class decorator that makes a span for each call of the public methods that `commands` defines.
+    `others` maps the names of further methods to the names of their spans."""
+
+    def decorate(kind: T) -> T:
+        names = {name: name for name in vars(commands) if not name.startswith("_")}
+        for name, operation in (names | others).items():
+            if inspect.isfunction(method := getattr(kind, name, None)):
+                setattr(kind, name, _traced(method, operation))
+        return kind
+
+    return decorate
+
+
+def _traced(method: Callable[..., Any], operation: str) -> Callable[..., Any]:
+    command = getattr(method, "__wrapped__", method)  # takes the place of `awaited`, to save a coroutine
+
+    def blocking(*args: Any, **keywords: Any) -> Any:
+        if _TRACING not in modules:
+            return method(*args, **keywords)
+        with _span(operation):
+            return method(*args, **keywords)
+
+    async def awaiting(*args: Any, **keywords: Any) -> Any:
+        if _TRACING not in modules:
+            return await command(*args, **keywords)
+        with _span(operation):
+            return await command(*args, **keywords)
+
+    return wraps(method)(awaiting if inspect.iscoroutinefunction(method) else blocking)
+
+
+@lru_cache(1)
+def _tracer_of(provider: Any) -> Any:
+    return provider.get_tracer("kvstore.client")
+
+
+@contextmanager
+def _span(operation: str) -> Iterator[None]:
+    trace = __import__(_TRACING, fromlist=["*"])  # waits if another thread is still importing it
+    provider = trace.get_tracer_provider()
+    if isinstance(provider, trace.ProxyTracerProvider):  # none is configured
+        yield
+        return
+    with _tracer_of(provider).start_as_current_span(
+        f"kvstore {operation}",
+        kind=trace.SpanKind.CLIENT,
+        attributes={"db.system.name": "kvstore", "db.operation.name": operation},
+        # The text of an error may quote a key or a value.
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
+        try:
+            yield
+        except Exception as error:
+            span.set_attribute("error.type", type(error).__name__)
+            span.set_status(trace.StatusCode.ERROR)
+            raise
