@@ -10,8 +10,9 @@ from typing import Self
 
 from kvstore.backup.changes import Cut, Item, Position
 from kvstore.backup.reader import Reader, Request, Steps, Wait
-from kvstore.client import api_calls
+from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
+from kvstore.client.exchange import Reply
 from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import KvError, NotFound, Unsupported
 
@@ -103,7 +104,7 @@ class ChangeStream:
             Kind.REPEATABLE if request.method == "PUT" else Kind.READ,
             request.method,
             request.target,
-            lambda reply: bytes(reply.body),
+            _packed_body,
             body=request.body,
             headers=(api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK),
         )
@@ -111,3 +112,10 @@ class ChangeStream:
             return self._driver.call(call, None)
         except KvError as error:
             return error
+
+
+def _packed_body(reply: Reply) -> bytes:
+    """A proxy in front of a node may answer with a page of its own. The driver then tries another node."""
+    if not reply.headers.get("content-type", "").startswith(codec.MSGPACK):
+        raise codec.Garbled(f"{reply.status}: expected MessagePack")
+    return bytes(reply.body)
