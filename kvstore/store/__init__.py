@@ -33,7 +33,7 @@ for _module in (
     *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
-    *("stream.queries", "stream.rows"),
+    *("stream.ops", "stream.queries", "stream.rows"),
     *("quotas.ops", "quotas.queries"),
 ):
     import_module(f"{__name__}.{_module}")

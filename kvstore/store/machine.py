@@ -40,6 +40,7 @@ from kvstore.store.engine.interface import Engine, Engines
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta, SealRecord
+from kvstore.store.journal import Journal
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
@@ -50,7 +51,6 @@ from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
-from kvstore.store.stream.journal import Journal
 from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch

@@ -34,8 +34,8 @@ from kvstore.store.format.records import (
     Meta,
     SealRecord,
 )
+from kvstore.store.journal import Event
 from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, SLICE_WORK, Steps
-from kvstore.store.stream.journal import Event
 from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.

@@ -146,6 +146,7 @@ store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
 store.expiry: EXPIRED_MAX
 store.format.keys: REVISION_MAX
 store.format.records: INLINE_BYTES_MAX
+store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX
 store.kv.changes: LIMIT_MAX BYTES_MAX
 store.kv.compaction: PINS_MAX
@@ -163,7 +164,6 @@ store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
-store.stream.journal: COMMITS_MAX LEASES_MAX
 store.txn.apply: GROUP_MAX
 store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from kvstore.backup import reader
 from kvstore.node.backup import running_cut
 from kvstore.store.format import keys
+from kvstore.store.journal import Journal
 from kvstore.store.kv import history
 from kvstore.store.machine import Machine
 from kvstore.store.splits import halves
-from kvstore.store.stream.journal import Journal
 from tests.sim.plant import planted
 
 TESTS = "tests/sim/test_change_stream.py::"

@@ -15,9 +15,9 @@ from kvstore.config.settings import History
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.runtime.promises import Promise
-from kvstore.store import commands
+from kvstore.store import commands, journal
 from kvstore.store.format import keys
-from kvstore.store.stream import journal, queries, rows
+from kvstore.store.stream import queries, rows
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
 from kvstore.wire import peer

@@ -26,7 +26,7 @@ from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
 from kvstore.runtime.promises import gather, sleep
 from kvstore.runtime.protocols import Runtime
-from kvstore.store.stream.journal import Commit
+from kvstore.store.journal import Commit
 from kvstore.store.stream.queries import CommitsAnswer
 from kvstore.types import ShardId
 

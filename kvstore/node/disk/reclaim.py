@@ -6,6 +6,7 @@ tablets and to shorten its log. A node finishes that work even if the operator h
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -13,7 +14,6 @@ from kvstore.errors import Fatal, KvError, ShardSealed, Unsupported
 from kvstore.files import Files, join
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.rewrites import Rewrites
-from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
@@ -58,9 +58,9 @@ class Reclaim:
         wal: Wal,
         files: Files,
         data: str,
-        cluster_map: ClusterMap,
+        has_followers: Callable[[], bool],
     ) -> None:
-        self._map = cluster_map
+        self._has_followers = has_followers
         self._host = host
         self._runtime = host.runtime
         self._router = router
@@ -112,7 +112,7 @@ class Reclaim:
         result, through = await one_slice(0), 0
         if not keeps_history:
             through = result.revision
-            await sleep(self._runtime, FOLLOWERS_S if self._map.followers else WATCHES_S)
+            await sleep(self._runtime, FOLLOWERS_S if self._has_followers() else WATCHES_S)
             result = await one_slice(through)
         while result.has_more:
             result = await one_slice(through)

@@ -40,7 +40,6 @@ from kvstore.store.format.records import (
 from kvstore.store.kv.ops import CompactHistory, CompactResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
-from kvstore.store.stream.ops import PinFollower
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
@@ -253,11 +252,10 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
     batch.writes[keys.NAMED_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
 
 
-@applies(PinFollower)
-def _apply_pin_follower(batch: WriteBatch, op: PinFollower) -> Result:
-    pins = _named_pins(batch.get, batch.clock_ms, keys.FOLLOWER_PINS) if op.name else {}
-    pins.pop(op.name, None)
-    if op.name and op.length_ms and len(pins) < PINS_MAX:
-        pins[op.name] = op.revision, batch.clock_ms + op.length_ms
+def pin_follower(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
+    """See `PinFollower`."""
+    pins = _named_pins(batch.get, batch.clock_ms, keys.FOLLOWER_PINS) if name else {}
+    pins.pop(name, None)
+    if name and length_ms and len(pins) < PINS_MAX:
+        pins[name] = revision, batch.clock_ms + length_ms
     batch.writes[keys.FOLLOWER_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
-    return [OK]

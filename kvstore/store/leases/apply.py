@@ -31,6 +31,7 @@ import msgspec
 from kvstore.store import deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
+from kvstore.store.journal import LeaseChanged
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases.ops import (
     Attach,
@@ -47,7 +48,6 @@ from kvstore.store.leases.ops import (
 )
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
-from kvstore.store.stream.journal import LeaseChanged
 from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1

@@ -1,1 +1,1 @@
-"""What a shard gives to the change stream: its changed rows, its latest events, and pins of its history."""
+"""A shard's part of the change stream: changed rows, queries of its journal, and pins of its history."""

@@ -1,4 +1,4 @@
-"""The op by which a follower of the change stream keeps history. `kv/compaction.py` applies it."""
+"""The op by which a follower of the change stream keeps history."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from kvstore.store.ops import BaseOp, Count, Runs, Spec
-from kvstore.store.results import Ok
+from kvstore.store.kv import compaction
+from kvstore.store.ops import BaseOp, Count, Runs, Spec, applies
+from kvstore.store.results import OK, Ok, Result
+from kvstore.store.write_batch import WriteBatch
 
 PIN_FOLLOWER: Final = 80
 
@@ -21,3 +23,9 @@ class PinFollower(BaseOp, frozen=True, tag=PIN_FOLLOWER):
     revision: Count
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
     """0 releases the pin."""
+
+
+@applies(PinFollower)
+def _apply_pin(batch: WriteBatch, op: PinFollower) -> Result:
+    compaction.pin_follower(batch, op.name, op.revision, op.length_ms)
+    return [OK]

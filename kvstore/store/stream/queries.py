@@ -8,11 +8,11 @@ from typing import Any, Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
+from kvstore.store.journal import Journal
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields
-from kvstore.store.stream.journal import Journal
 from kvstore.store.txn.intents import Intents
 
 PAGE_LEASES: Final = 500

@@ -21,6 +21,7 @@ import msgspec
 
 from kvstore.store import deadlines
 from kvstore.store.format import records
+from kvstore.store.journal import Aborted, Applied, Voted
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Item, Put
 from kvstore.store.ops import Packed, applies, apply_op
@@ -38,7 +39,6 @@ from kvstore.store.results import (
 )
 from kvstore.store.sessions import EarlierResults
 from kvstore.store.slices import Steps
-from kvstore.store.stream.journal import Aborted, Applied, Voted
 from kvstore.store.txn import compares
 from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
 from kvstore.store.txn.ops import (
