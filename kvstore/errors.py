@@ -12,6 +12,7 @@
     │   ├── NotFound            404 not-found             no such route, node, shard
     │   ├── LeaseNotFound       404 lease-not-found
     │   ├── LockLost            404 lock-lost             no such claim: released, or its time ran out
+    │   ├── ItemLost            404 item-lost             the token no longer holds its item of a queue
     │   ├── MethodNotAllowed    405 method-not-allowed
     │   ├── RequestTimeout      408 request-timeout       the caller was too slow to send
     │   ├── TxnConflict         409 conflict              retryable: a transaction holds the key
@@ -112,6 +113,12 @@ class LockLost(NotFound):
     """The caller does not (or no longer) hold a lock, a place in its queue, or a leadership."""
 
     code, title = "lock-lost", "Lock is not held"
+
+
+class ItemLost(NotFound):
+    """The caller no longer holds an item of a queue, which another worker may have by now."""
+
+    code, title = "item-lost", "Item is not held"
 
 
 class MethodNotAllowed(NotApplied):

@@ -12,6 +12,7 @@ EXPERIMENTS: Final = b"_experiments/"
 GATEWAY: Final = b"_gateway/"
 LIMITS: Final = b"_limits/"
 LOCKS: Final = b"_locks/"
+QUEUES: Final = b"_queues/"
 REDIS: Final = b"_redis/"
 
 ETCD_KEYS: Final = ETCD + b"{etcd}/"
@@ -43,6 +44,7 @@ RESERVED: Final = {
     GATEWAY: Reservation("gateway", 1),
     LIMITS: Reservation("limit", 1, "/v1/limits/policies", "describe rate limits"),
     LOCKS: Reservation("lock", 0, "/v1/locks", "show who holds a lock"),
+    QUEUES: Reservation("admin", 3, "/v1/queues", "hold the items of queues"),
     REDIS: Reservation("admin", 2, purpose="are reserved for the Redis protocol"),
 }
 """In byte order. Every prefix begins with an underscore, which the paths of put and get test first."""
@@ -51,6 +53,11 @@ RESERVED: Final = {
 def reserved_at(level: int) -> tuple[bytes, ...]:
     """The prefixes that are reserved in a cluster at this feature level, in byte order."""
     return tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level <= level)
+
+
+def queue_tag(name: bytes) -> bytes:
+    """The hash tag of a work queue's keys: its name in braces, with `%`, `{` and `}` percent-encoded."""
+    return b"{%b}" % name.replace(b"%", b"%25").replace(b"{", b"%7B").replace(b"}", b"%7D")
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

@@ -142,6 +142,20 @@ def etcd_watches_begin_late() -> None:
     replace(Watch, "begin", begin_late)
 
 
+def holds_do_not_exclude() -> None:
+    """An item of a work queue can be taken again while it is held."""
+    from kvstore.store.queues.apply import StoredQueue
+
+    next_item = StoredQueue.next_item
+
+    def held_first(queue: Any) -> Any:
+        held = queue.first_holds(1) if queue.summary.hold_count else []
+        is_early = held and queue.batch.revision % 5 == 0
+        return held[0][::-1] if is_early else next_item(queue)
+
+    replace(StoredQueue, "next_item", held_first)
+
+
 MUTANTS: dict[str, Callable[[], None]] = {
     "reads-without-quorum": reads_without_quorum,
     "reads-anywhere": reads_anywhere,
@@ -151,6 +165,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "acknowledged-before-sync": acknowledged_before_sync,
     "entries-survive-the-term": entries_survive_the_term,
     "etcd-watches-begin-late": etcd_watches_begin_late,
+    "holds-do-not-exclude": holds_do_not_exclude,
     "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,
 }

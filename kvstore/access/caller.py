@@ -62,6 +62,10 @@ class Caller:
         if not self.rights.may_lock(name):
             self.refuse(self, f"lock {printable(name)}")
 
+    def queue(self, name: bytes) -> None:
+        if not self.rights.may_queue(name):
+            self.refuse(self, f"queue {printable(name)}".rstrip())
+
     def cache(self, name: str) -> None:
         if not self.rights.may_cache(name):
             self.refuse(self, f"cache {printable(name.encode())}")

@@ -14,8 +14,9 @@ from kvstore.reserved import ETCD, ETCD_KEYS, RESERVED, prefix_end
 
 ADMIN: Final = "admin"
 OF_ETCD: Final = ("etcd-read", "etcd-write")
-SCOPED: Final = ("read", "write", "lock", "cache", *OF_ETCD)
-"""Kinds of grant that take a scope: a prefix of keys, of lock names or of etcd's keys, or a cache's name."""
+SCOPED: Final = ("read", "write", "lock", "queue", "cache", *OF_ETCD)
+"""Kinds of grant that take a scope: a prefix of keys, of names of locks or queues, or of etcd's keys; or a
+cache's name."""
 REDIS_DATABASES: Final = 16
 PUBSUB: Final = "redis-pubsub"
 OF_REDIS: Final = ("redis", PUBSUB)
@@ -51,7 +52,7 @@ def parse_grant(text: object, at: str = "a grant") -> Grant:
         if kind in PLAIN and not scope.strip():
             return Grant(kind)
     raise InvalidArgument(
-        f"{at} must be one of 'read PREFIX', 'write PREFIX', 'lock PREFIX', 'cache NAME', "
+        f"{at} must be one of 'read PREFIX', 'write PREFIX', 'lock PREFIX', 'queue PREFIX', 'cache NAME', "
         f"'etcd-read PREFIX', 'etcd-write PREFIX', 'redis N' (0 to {REDIS_DATABASES - 1}), "
         f"{', '.join(map(repr, PLAIN))}, got {text!r:.80}"
     )
@@ -67,6 +68,7 @@ class Rights:
         "_documents",
         "_features",
         "_locks",
+        "_queues",
         "_reads",
         "_reserved_reads",
         "_reserved_writes",
@@ -99,6 +101,7 @@ class Rights:
                 *(prefix for prefix, kind in _READABLE_WITH.items() if scopes[kind]),
             )
             self._reserved_writes = (*caches, *etcd_writes, *(_ANSWERS for _ in scopes["gateway"]))
+        self._queues = everything if self.is_admin else tuple(scopes["queue"])
         self._documents = frozenset(b"_caches/%b" % name for name in scopes["cache"])
         """The readable keys that hold the definitions of the granted caches. These are not prefixes."""
         self._features = frozenset(kind for kind in PLAIN if scopes[kind])
@@ -146,6 +149,9 @@ class Rights:
 
     def may_lock(self, name: bytes) -> bool:
         return name.startswith(self._locks)
+
+    def may_queue(self, name: bytes) -> bool:
+        return name.startswith(self._queues)
 
     def may_cache(self, name: str) -> bool:
         return self.is_admin or name.encode() in self._caches

@@ -6,7 +6,7 @@ OK = 0
 FAILURE = 1
 USAGE = 2
 NOT_FOUND = 3
-"""The key or lease does not exist, or an election has no leader."""
+"""The key or lease does not exist, an election has no leader, or a queue has no such item."""
 PRECONDITION_FAILED = 4
 """A condition did not hold, or a lock was not acquired."""
 DENIED = 5
@@ -16,7 +16,7 @@ CHECK_FAILED = 7
 INTERRUPTED = 130
 
 _BY_CLASS: tuple[tuple[tuple[type[errors.KvError], ...], int], ...] = (
-    ((errors.KeyNotFound, errors.LeaseNotFound), NOT_FOUND),
+    ((errors.KeyNotFound, errors.LeaseNotFound, errors.ItemLost), NOT_FOUND),
     ((errors.Conflict, errors.Locked), PRECONDITION_FAILED),
     ((errors.Denied, errors.Unauthenticated), DENIED),
     (

@@ -20,6 +20,7 @@ _COMMANDS = {
     "lease": ("kvstore.cli.keys.lease:lease", "Grant, renew, revoke and list leases."),
     "lock": ("kvstore.cli.keys.lock:lock", "Run a command while holding a lock."),
     "elect": ("kvstore.cli.keys.lock:elect", "Run a command as the elected leader, or show the leader."),
+    "queue": ("kvstore.cli.keys.queue:queue", "Put, take and acknowledge the items of work queues."),
     "limit": ("kvstore.cli.apps.rate_limit:limit", "Manage and check rate limits."),
     "cache": ("kvstore.cli.apps.cache:cache", "Manage shared caches."),
     "experiment": ("kvstore.cli.apps.experiment:experiment", "Manage experiments."),

@@ -27,6 +27,7 @@ The modules:
     typed, live, following   values as objects, and copies that a background watch keeps up to date
     namespace, environment   views of a client with a prefix, and `from_env`
     telemetry                debug logs and OpenTelemetry spans
+    queues                   the requests of work queues, and the plan of a take
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 
@@ -44,6 +45,7 @@ from kvstore.errors import (
     Conflict,
     Denied,
     InvalidArgument,
+    ItemLost,
     KvError,
     LeaseNotFound,
     Locked,
@@ -65,14 +67,18 @@ if TYPE_CHECKING:
     from kvstore.client.aio.client import AsyncClient
     from kvstore.client.aio.coordination import Held as AsyncHeld
     from kvstore.client.aio.coordination import Lease as AsyncLease
+    from kvstore.client.aio.queue import Job as AsyncJob
+    from kvstore.client.aio.queue import Queue as AsyncQueue
     from kvstore.client.aio.txn import Transaction as AsyncTransaction
     from kvstore.client.aio.watch import Watch as AsyncWatch
     from kvstore.client.batch import Batch
     from kvstore.client.blocking.coordination import Held, Lease
+    from kvstore.client.blocking.queue import Job, Queue
     from kvstore.client.blocking.txn import Transaction
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
     from kvstore.client.live import AsyncLive, Live
+    from kvstore.client.queues import QueueInfo
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
     from kvstore.client.typed import AsyncTyped, Typed
@@ -81,8 +87,10 @@ if TYPE_CHECKING:
 __all__ = [
     "AsyncClient",
     "AsyncHeld",
+    "AsyncJob",
     "AsyncLease",
     "AsyncLive",
+    "AsyncQueue",
     "AsyncTransaction",
     "AsyncTyped",
     "AsyncWatch",
@@ -102,6 +110,8 @@ __all__ = [
     "InvalidArgument",
     "InvalidValue",
     "Item",
+    "ItemLost",
+    "Job",
     "KvError",
     "Leader",
     "Lease",
@@ -120,6 +130,8 @@ __all__ = [
     "Progress",
     "Put",
     "PutResult",
+    "Queue",
+    "QueueInfo",
     "ReadTimeout",
     "Resynced",
     "TooLarge",
@@ -138,14 +150,17 @@ __all__ = [
 _LAZY = {
     "aio.client": ("AsyncClient",),
     "aio.coordination": ("AsyncHeld", "AsyncLease"),
+    "aio.queue": ("AsyncJob", "AsyncQueue"),
     "aio.txn": ("AsyncTransaction",),
     "aio.watch": ("AsyncWatch",),
     "batch": ("Batch",),
     "blocking.coordination": ("Held", "Lease"),
+    "blocking.queue": ("Job", "Queue"),
     "blocking.txn": ("Transaction",),
     "blocking.watch": ("Watch",),
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
     "live": ("AsyncLive", "Live"),
+    "queues": ("QueueInfo",),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "when"),
     "typed": ("AsyncTyped", "Typed"),

@@ -32,6 +32,7 @@ from kvstore.client.session import Sessions, Ticket
 from kvstore.errors import (
     Conflict,
     InvalidArgument,
+    ItemLost,
     KvError,
     Locked,
     LockLost,
@@ -77,7 +78,7 @@ WRONG_ROUTES_MAX = 3
 header, a node forwards the request to the leader instead of rejecting it."""
 RESTARTS_MAX = 2
 
-_IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost)
+_IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost, ItemLost)
 """Errors that the store records as a write's result. They are final even if an earlier attempt's outcome is
 unknown."""
 _IS_TIMEOUT = (ReadTimeout, OutcomeUnknown)

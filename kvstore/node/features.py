@@ -169,6 +169,7 @@ LEVELS: Final = (
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
         meta_keys=(FOLLOWERS_KEY, QUOTAS_KEY),
+        reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 3),
         settings=("browser_hosts",),
     ),
 )

@@ -12,10 +12,11 @@ from kvstore.config import Limits
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
-from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
+from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, prefix_end
 from kvstore.service.context import Context
 from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
+from kvstore.store.queues.layout import is_queue_key
 from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 
 LEASE_ID_CHARS_MAX: Final = 64
@@ -175,8 +176,11 @@ class Guard:
     def check_restorable(self, key: bytes) -> None:
         """Refuse a key from a backup if its prefix is reserved and no route can write it. A user may have
         written such a key at an earlier feature level, and could never change or delete it here."""
+        if key[0] == UNDERSCORE and is_queue_key(key):
+            self.check_reserved(QUEUES, "the backup's queues")
+            return
         for prefix in self._protected() if key[0] == UNDERSCORE else ():
-            if key.startswith(prefix) and not RESERVED[prefix].routes:
+            if key.startswith(prefix) and (prefix == QUEUES or not RESERVED[prefix].routes):
                 raise InvalidArgument(
                     f"the backup has the key {printable(key)}, and feature level {RESERVED[prefix].level} "
                     f"reserves the keys that begin with {prefix.decode()}: restore it into a cluster of the "

@@ -18,6 +18,8 @@ from kvstore.service.leases import Leasing
 from kvstore.service.locks import Locks
 from kvstore.service.monitoring import Monitoring
 from kvstore.service.overview import Overviews
+from kvstore.service.queue_takes import Lines
+from kvstore.service.queues import Queues
 from kvstore.service.quotas import Quotas
 from kvstore.service.ranges import Ranges
 from kvstore.service.restore import Restores
@@ -42,6 +44,8 @@ class Service:
         self.watches = Watching(backend)
         self.leases = Leasing(backend)
         self.locks = Locks(backend)
+        self.queues = Queues(backend)
+        self.queue_lines = Lines(backend)
         self.backups = Backups(backend)
         self.changes = Changes(backend)
         self.restores = Restores(backend)

@@ -35,6 +35,7 @@ for _module in (
     *("redis.apply", "redis.restore"),
     *("stream.ops", "stream.queries", "stream.rows"),
     *("quotas.ops", "quotas.queries"),
+    "queues.apply",
 ):
     import_module(f"{__name__}.{_module}")
 

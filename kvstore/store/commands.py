@@ -38,6 +38,7 @@ from kvstore.store.kv.ops import (
     SetLimits,
 )
 from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
+from kvstore.store.queues.ops import ACKNOWLEDGE, PURGE
 from kvstore.store.redis.ops import WRITE_SHRINK
 from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
@@ -46,6 +47,8 @@ from kvstore.store.txn.ops import GET, Get, transaction_of
 # Re-exported, so that code which only builds commands needs no other import.
 __all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PRINCIPAL_BYTES_MAX", "PUT"]
 __all__ += ["Op", "Packed", "RequestIdentity"]
+
+_DELETING = (DELETE, DELETE_RANGE, ETCD_SHRINK, ETCD_LARGE_SHRINK, WRITE_SHRINK, ACKNOWLEDGE, PURGE)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -134,7 +137,7 @@ def copies(ops: Iterable[Packed]) -> bool:
 def deletes(command: bytes) -> bool:
     """Whether the command deletes keys at a client's request, which copies their values into the history."""
     _identity, ops = decode(command)
-    return any(op[0] in (DELETE, DELETE_RANGE, ETCD_SHRINK, ETCD_LARGE_SHRINK, WRITE_SHRINK) for op in ops)
+    return any(op[0] in _DELETING for op in ops)
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:

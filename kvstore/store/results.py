@@ -18,6 +18,7 @@ from kvstore.errors import (
     Conflict,
     IdempotencyMismatch,
     InvalidArgument,
+    ItemLost,
     KeyNotFound,
     KvError,
     LeaseNotFound,
@@ -74,6 +75,7 @@ OTHER_PERMITS: Final = 62
 """Followed by the number of permits that the lock's queue has, and the number that the op names."""
 OVER_QUOTA: Final = 40
 """Followed by the fields of the op `Refuse`."""
+ITEM_LOST: Final = 30
 
 Result = list[Any]
 
@@ -155,6 +157,9 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     LOCKED: lambda: TxnConflict("a transaction holds a key of this request"),
     LEASE_NOT_FOUND: lambda: LeaseNotFound("there is no such lease; it may have expired"),
     LOCK_LOST: lambda: LockLost("this token no longer holds the lock or waits for it"),
+    ITEM_LOST: lambda: ItemLost(
+        "this token no longer holds the item: its time ran out, or it was acknowledged, given back or deleted"
+    ),
     TXN_FAILED: _txn_error,
     OVER_QUOTA: _quota_error,
     READS_TOO_LARGE: lambda size: TooLarge(

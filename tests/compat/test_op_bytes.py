@@ -30,6 +30,7 @@ from kvstore.store.kv.ops import CompactHistory, DeleteRange, ExpiringIncr, PutO
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
+from kvstore.store.queues import ops as queue_ops
 from kvstore.store.quotas.ops import Refuse
 from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
@@ -42,6 +43,7 @@ from tests.support.tablets import VOTERS, Tablet
 
 GOLDEN = Path(__file__).with_name("op_bytes.txt")
 CLAIM, OTHER = b"c" * 16, b"d" * 16
+SECRET, ITEM_ID = b"s" * 12, 3015
 LIMIT = 6_000
 ELSEWHERE = {"lease": b"far", "lease_generation": 9, "lease_until_ms": LIMIT}
 ANN = (b"p", b"user:ann", Limit(Algorithm.SLIDING_LOG, 4, 60_000, 0, 7).packed)
@@ -212,6 +214,15 @@ OPS = {
     "pin-follower": PinFollower(b"offsite", 3000, 300_000),
     "pin-followers-released": PinFollower(b"", 0, 0),
     "refuse": Refuse("logs", "bytes", 1_000, 990, 50),
+    **{f"queue-put-{number}": queue_ops.Enqueue(b"{q}", b"%d" % number) for number in (1, 2)},
+    "queue-take": queue_ops.Take(b"{q}", SECRET, 1_000),
+    "queue-extend": queue_ops.Extend(b"{q}", ITEM_ID, SECRET),
+    "queue-give-back": queue_ops.GiveBack(b"{q}", ITEM_ID, SECRET, 5, False),
+    "queue-lost": queue_ops.Acknowledge(b"{q}", ITEM_ID, SECRET),
+    "queue-take-again": queue_ops.Take(b"{q}", SECRET, 1_000),
+    "queue-acknowledge": queue_ops.Acknowledge(b"{q}", ITEM_ID, SECRET),
+    "queue-purge": queue_ops.Purge(b"{q}"),
+    "queue-take-empty": queue_ops.Take(b"{q}", SECRET, 1_000),
 }
 
 

@@ -15,6 +15,7 @@ or text like `750ms` or `5m`."""
 GROUPS = {
     "Keys": "put get del ls incr touch txn watch export import",
     "Leases, locks and elections": "lease lock elect",
+    "Work queues": "queue",
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",
     "Running a cluster": "init cluster node shard explain backup",

@@ -41,6 +41,7 @@ cli.monitoring.stored_patterns: NAMED_MAX
 cli.output: CELL_WIDTH_MAX
 cli.processes.process_group: KILLED_S_MAX
 cli.shell.suggestions: PAGES_MAX
+client.base.queue: DELAY_S_MAX
 client.aio.http: CONNECT_S_MAX IDLE_S_MAX UNREAD_BYTES_MAX
 client.arguments: INT64_MAX INT64_MIN
 client.blocking.client: THREADS_MAX
@@ -158,6 +159,7 @@ store.leases.ops: OWNER_BYTES_MAX
 store.leases.queries: LIST_MAX SEEKS_MAX
 store.locks.ops: CLAIM_BYTES_MIN CLAIM_BYTES_MAX
 store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
+store.queues.apply: PURGED_MAX
 store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX

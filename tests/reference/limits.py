@@ -114,6 +114,20 @@ GROUPS = {
         ("the value of a lock or election", "store.locks.ops:VALUE_BYTES_MAX", TOO_LARGE),
         ("characters of a lease's id", "service.guard:LEASE_ID_CHARS_MAX", INVALID),
     ),
+    "Work queues": (
+        ("the name of a queue", "store.queues.ops:NAME_BYTES_MAX", TOO_LARGE),
+        ("an item; only the disk limits their number", "limits.value_bytes_max", TOO_LARGE),
+        ("the time to live of a hold", "store.queues.ops:TTL_MS_MIN store.queues.ops:TTL_MS_MAX", INVALID),
+        ("the delay of an item that is given back", "store.queues.ops:DELAY_MS_MAX", INVALID),
+        ("one request's wait for an item", "service.queue_takes:WAIT_MS_MAX", INVALID),
+        ("takes that wait at a node", "limits.waiting_reads_max", OVERLOADED),
+        ("queues in a page of their list", "service.queues:LISTED_MAX", "the next page has more"),
+        (
+            "items that have come back, in the count of those that wait",
+            "service.queues:RETURNED_COUNTED_MAX",
+            "the rest count as held",
+        ),
+    ),
     "Nodes and clusters": (
         ("connections of a node, on all client ports", "limits.connections_max", CROWDED),
         ("connections from one address", "limits.connections_per_address_max", CROWDED),

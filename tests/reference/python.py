@@ -33,6 +33,7 @@ GROUPS = {
     "Typed values": (client, "Typed AsyncTyped Live AsyncLive InvalidValue"),
     "Watches": (client, "Watch AsyncWatch Change Put Delete Expire Progress Resynced"),
     "Leases, locks and elections": (client, "Lease AsyncLease LeaseInfo Held AsyncHeld Leader"),
+    "Work queues": (client, "Queue AsyncQueue Job AsyncJob QueueInfo"),
     "Rate limiters": (apps, "Limiter BlockingLimiter AsyncLimiter Verdict"),
     "Rate limits in web frameworks": (
         apps,

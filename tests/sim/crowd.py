@@ -24,6 +24,7 @@ from tests.sim.lease_clients import LeaseClient
 from tests.sim.limit_clients import LimitClient
 from tests.sim.lock_clients import LockClient
 from tests.sim.probers import Prober
+from tests.sim.queue_clients import QueueClient
 from tests.sim.tally_clients import TallyClient
 from tests.sim.txn_clients import Accounts, TxnClient
 from tests.sim.watch_clients import Truth, WatchClient
@@ -38,6 +39,8 @@ class Stage(NamedTuple):
     splits: bool = False
     """Whether shards split in this run."""
     has_all_kinds: bool = False
+    has_queues: bool = False
+    """A run that is aimed at a planted bug has clients of queues only if it names them."""
 
     def omits(self, rng: Random, share: float) -> bool:
         """Whether this run is among the `share` of all runs that lack a kind of client."""
@@ -116,6 +119,20 @@ def locks(stage: Stage) -> Sequence[Caller]:
     clients[0].crowd = clients
     for client in clients:
         client.late_share = 0.1
+    return clients
+
+
+def queues(stage: Stage) -> Sequence[Caller]:
+    """Producers and workers of the same few work queues."""
+    rng = stage.rng_of("queues")
+    if not stage.has_queues or stage.omits(rng, 0.6):
+        return ()
+    names = [f"jobs{number}" for number in range(rng.choice((1, 2)))]
+    clients = [
+        QueueClient(stage.cluster, number, stage.rng_of(f"queue/{number}"), names)
+        for number in range(130, 134)
+    ]
+    clients[0].crowd = clients
     return clients
 
 
@@ -236,6 +253,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     users,
     caches,
     tallies,
+    queues,
 )
 
 

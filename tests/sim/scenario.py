@@ -187,7 +187,11 @@ class Scenario:
 
     def _make_stage(self) -> Stage:
         return Stage(
-            self.cluster, self.history, splits=self._splits, has_all_kinds=self.aim.clients is not None
+            self.cluster,
+            self.history,
+            splits=self._splits,
+            has_all_kinds=self.aim.clients is not None,
+            has_queues=self.aim == ANYTHING or self.aim.clients is not None,
         )
 
     def _make_clients(self, stage: Stage) -> list[Caller]:

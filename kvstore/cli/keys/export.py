@@ -22,7 +22,7 @@ from kvstore.cli.progress import Progress
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
 from kvstore.client.item import Item
 from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
-from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, RESERVED, prefix_end
+from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, QUEUES, RESERVED, prefix_end
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
@@ -45,8 +45,8 @@ experiments, rate limit policies), which cannot be written with an ordinary put.
 def export(settings: Settings, prefix: str) -> None:
     """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
     are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
-    time to live. A key attached to a lease also has lease and lease_ttl_ms. Locks and elections are not
-    exported, and the keys of the etcd port only if PREFIX begins with _etcd/.
+    time to live. A key attached to a lease also has lease and lease_ttl_ms. Locks, elections and queues are
+    not exported, and the keys of the etcd port only if PREFIX begins with _etcd/.
 
     Different shards may be read at different times. The export is complete only if the exit code is 0.
 
@@ -85,7 +85,7 @@ def export(settings: Settings, prefix: str) -> None:
 
 
 def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) -> Iterator[Item]:
-    """Yields the keys with this prefix, except those of locks and elections.
+    """Yields the keys with this prefix, except those of locks, elections and queues.
 
     If the scan's revision is compacted meanwhile, the scan resumes after the last key at a newer revision."""
     start, last = prefix, None
@@ -95,7 +95,7 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
         try:
             for item in client.scan(start=start, end=end, with_ttl=True, timeout=timeout_s):
                 last = item.key
-                if not last.startswith((LOCKS, ELECTIONS)):
+                if not last.startswith((LOCKS, ELECTIONS, QUEUES)):
                     yield item
             return
         except Compacted:

@@ -41,6 +41,7 @@ _ROLE_HELP = """Manage roles. A role is a list of grants:
 \b
   read PREFIX, write PREFIX      keys with this prefix; without PREFIX, all but the reserved keys
   lock PREFIX                    locks and elections whose names have this prefix
+  queue PREFIX                   queues whose names have this prefix
   cache NAME                     the shared cache of that name
   etcd-read PREFIX               keys of the etcd port with this prefix; without PREFIX, all of them
   etcd-write PREFIX              the same, for puts and deletes

@@ -25,6 +25,7 @@ from kvstore.client.plan import prepare
 from kvstore.client.telemetry import with_spans
 
 if TYPE_CHECKING:
+    from kvstore.client.aio.queue import Queue
     from kvstore.client.arguments import Duration
     from kvstore.client.typed import AsyncTyped
 
@@ -83,6 +84,7 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     keep_alive = awaited(Commands.keep_alive)
     revoke = awaited(Commands.revoke)
     leader = awaited(Commands.leader)
+    queues = awaited(Commands.queues)
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
         self._call = Coalescer(self._driver).call  # type: ignore[method-assign, assignment]
@@ -165,6 +167,18 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
         from kvstore.client.typed import AsyncTyped
 
         return AsyncTyped(self, kind)
+
+    def queue(self, name: str, *, ttl: Duration = 30.0, retry_after: Duration = 1.0) -> Queue:
+        """Return the work queue of this name, which is first in, first out. Nothing is sent yet.
+
+        Args:
+            ttl: an item comes back this long after its last renewal, for example if this program dies. The
+                client renews it every third of that time.
+            retry_after: an item whose block has raised an exception comes back after this time.
+        """
+        from kvstore.client.aio.queue import Queue
+
+        return Queue(self._root._driver, self._prefix, name, ttl, retry_after)
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield the leader of an election, now and after every change; None while it has no leader."""

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
     from kvstore.client.plan import ApiCall
+    from kvstore.client.queues import QueueInfo
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare
     from kvstore.client.trust import Trust
@@ -120,6 +121,10 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
     def _root(self) -> Self:
         """The client that has the driver: this one, unless it is a namespace."""
         return self
+
+    @property
+    def _prefix(self) -> bytes:
+        return b"" if self._namespace is None else self._namespace.prefix
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
         """Replace `_call` with a version that combines concurrent calls into shared requests."""
@@ -463,6 +468,15 @@ class Commands(BaseClient[Scan, Watch, HoldingBlock]):
         from kvstore.client.coordination import revoke
 
         return self._driver.call(revoke(id), timeout)
+
+    def queues(self, prefix: str = "", *, timeout: Duration | None = None) -> list[QueueInfo]:
+        """Return the queues that have items, and whose names begin with `prefix`."""
+        from kvstore.client.queues import all_queues
+
+        driver, start = self._root._driver, arguments.octets(prefix, "prefix")
+        return driver.drive(
+            all_queues(driver.core, self._prefix, start, driver.limit(timeout), driver.event())
+        )
 
     def leader(self, name: str | bytes, *, timeout: Duration | None = None) -> Leader | None:
         """Return the current leader of an election, or None if it has no leader."""

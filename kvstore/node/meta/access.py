@@ -24,7 +24,7 @@ from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
-from kvstore.reserved import ETCD, reserved_at
+from kvstore.reserved import ETCD, QUEUES, REDIS, reserved_at
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Runtime
 from kvstore.store.kv.ops import Item
@@ -274,12 +274,13 @@ class Access:
     def _check_grants(self, directory: Directory) -> None:
         """Raises: Unsupported, if a role has a grant that a node of an older release could not parse."""
         level = self._features.level
-        for role, grants in directory.roles.items() if ETCD not in reserved_at(level) else ():
-            for kinds in (OF_ETCD, OF_REDIS):
-                if any(grant.startswith(kinds) for grant in grants):
+        for role, grants in directory.roles.items():
+            for prefix, kinds in ((ETCD, OF_ETCD), (REDIS, OF_REDIS), (QUEUES, ("queue",))):
+                if prefix not in reserved_at(level) and any(grant.startswith(kinds) for grant in grants):
                     raise Unsupported(
-                        f"role {role}: {' and '.join(kinds)} need a later feature level than the cluster's, "
-                        f"{level}: once all nodes are upgraded, run `kvctl cluster upgrade`"
+                        f"role {role}: {' and '.join(kinds)} {'need' if kinds[1:] else 'needs'} a later "
+                        f"feature level than the cluster's, {level}: "
+                        "once all nodes are upgraded, run `kvctl cluster upgrade`"
                     )
 
     async def until_in_force(self) -> None:

@@ -19,6 +19,7 @@ from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
 from kvstore.limiter import policy
 from kvstore.service import leases, watch
 from kvstore.store.locks import ops as locks
+from kvstore.store.queues.ops import NAME_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces
 from tests.support.api_node import ApiNode
 
@@ -393,6 +394,22 @@ def imports(http):
 
 
 # ---- locks and applications
+
+
+@CASES.add(
+    *(f"queue_{each}" for each in ("put", "take", "keepalive", "release", "ack", "info", "list")),
+    "queue_delete",
+)
+def queues(http):
+    name = "%" * NAME_BYTES_MAX
+    for _ in range(http.nodes.size.other_values):
+        http("queue_put", name, body=ESCAPED)
+    for end in ("queue_release", "queue_ack"):
+        token = http("queue_take", name, ttl="1h", headers=JSON)["token"]
+        http("queue_keepalive", name, token)
+        http(end, name, token)
+    assert http("queue_info", name) in http("queue_list")["queues"]
+    http("queue_delete", name, headers={"KV-Timeout": f"{WAIT_S}s"})
 
 
 @CASES.add(

@@ -155,6 +155,8 @@ CASES: dict[str, Case] = {
     "leases.page": Case("admin", lambda s, c: s.leases.page(c)),
     "locks.lock": Case("lock app", lambda s, c: s.locks.lock(c, b"app").take(TERMS).run()),
     "locks.election": Case("lock app", lambda s, c: s.locks.election(c, b"app").holder()),
+    "queues.open": Case("queue app", lambda s, c: s.queues.open(c, b"app").put(b"v")),
+    "queues.page": Case("queue app", lambda s, c: s.queues.page(c, b"app", b"")),
     "backups.begin": Case("admin", lambda s, c: s.backups.begin(c)),
     "backups.keep_alive": Case("admin", lambda s, c: s.backups.keep_alive(c, SHARD, 0)),
     "backups.release": Case("admin", lambda s, c: s.backups.release(c, SHARD, b"backup")),
@@ -289,7 +291,7 @@ def test_each_step_of_a_redis_batch_needs_its_grant(step: Any, grant: str) -> No
 @pytest.mark.parametrize("name", CASES)
 def test_an_operation_needs_its_grant(name: str) -> None:
     grant, call = CASES[name]
-    node = secured(ann=grant, bob=["read other/", "write other/", "lock other"])
+    node = secured(ann=grant, bob=["read other/", "write other/", "lock other", "queue other"])
     assert isinstance(called(node, None, call), Unauthenticated)
     assert not wrote(node)
     if grant != ANY_USER:

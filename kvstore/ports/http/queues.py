@@ -1,0 +1,197 @@
+"""The routes of work queues. A `token` names one delivery of an item, and only its worker knows it."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NotRequired, TypedDict
+
+from kvstore import units
+from kvstore.errors import InvalidArgument
+from kvstore.http.messages import Response
+from kvstore.ports.http.exchange import REPLAYED, Exchange
+from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
+from kvstore.service.queue_takes import WAIT_MS_MAX, Taking
+from kvstore.service.queues import Counts, Queue, Token
+from kvstore.store.queues.ops import DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
+from kvstore.wire import api
+from kvstore.wire.bodies import named_bytes
+
+
+class Enqueued(TypedDict):
+    id: int
+
+
+class Job(TypedDict):
+    id: int
+    token: str
+    deliveries: int
+    ttl_ms: int
+    value: NotRequired[str]
+    value_b64: NotRequired[str]
+
+
+class JobKept(TypedDict):
+    ttl_ms: int
+
+
+class JobEnded(TypedDict):
+    id: int
+
+
+class QueueCounts(TypedDict):
+    name: str
+    waiting: int
+    held: int
+
+
+class QueuePage(TypedDict):
+    queues: list[QueueCounts]
+    next: str | None
+
+
+class QueueDeleted(TypedDict):
+    deleted: int
+
+
+TTL_DEFAULT: Final = "30s"
+_READ: Final = {"grant": "queue", "errors": (413, 421, 501, 503, 504)}
+_WRITE: Final = {"grant": "queue", "headers": IDENTITY, "errors": (413, 421, 422, 429, 501, 503, 504)}
+_HOLD: Final = _WRITE | {"errors": (404, 413, 421, 422, 429, 501, 503, 504)}
+
+routes = Routes()
+
+
+@routes.add(
+    "POST",
+    "/v1/queues/{name}/items",
+    body=VALUE,
+    body_limit="value_bytes_max",
+    answers={201: ("Appended.", Enqueued)},
+    **_WRITE | {"errors": (413, 421, 422, 429, 501, 503, 504, 507)},
+)
+async def queue_put(exchange: Exchange, name: str) -> None:
+    """Append the body to a queue, as one item."""
+    queue = _queue(exchange, name)
+    _reply(exchange, queue, Enqueued(id=await queue.put(exchange.request.body)), 201)
+
+
+@routes.add(
+    "POST",
+    "/v1/queues/{name}/take",
+    parameters=(
+        Parameter("wait", "duration", "How long to wait for an item. By default, not at all."),
+        Parameter("ttl", "duration", f"The item comes back after this time. By default {TTL_DEFAULT}."),
+    ),
+    answers={200: ("The item is held.", Job), 204: ("No item came in time.", None)},
+    **_HOLD,
+)
+async def queue_take(exchange: Exchange, name: str) -> None:
+    """Take the first item of a queue, or wait for one. No other take gets it while it is held."""
+    queue, request = _queue(exchange, name), exchange.request
+    _refuse_body(exchange)
+    ttl_ms = _duration_ms(exchange, "ttl", TTL_DEFAULT, TTL_MS_MIN, TTL_MS_MAX)
+    wait_ms = _duration_ms(exchange, "wait", "0", 0, WAIT_MS_MAX)
+    taking = Taking(exchange.service.queue_lines, queue, ttl_ms, wait_ms)
+    request.on_gone = request.on_end_of_input = taking.abandon
+    try:
+        delivery = await taking.run()
+    finally:
+        request.on_gone = request.on_end_of_input = None
+    if delivery is None:
+        exchange.respond(Response(204, exchange.head()))
+        return
+    token, value, deliveries = delivery
+    job: dict[str, Any] = {"id": token.item_id, "token": str(token), "deliveries": deliveries}
+    job["ttl_ms"] = ttl_ms
+    if exchange.wants_msgpack:
+        job["value"] = value
+    else:
+        named_bytes("value", value, job)
+    _reply(exchange, queue, job)
+
+
+@routes.add("POST", "/v1/queues/{name}/{token}/ack", answers={200: ("Deleted.", JobEnded)}, **_HOLD)
+async def queue_ack(exchange: Exchange, name: str, token: str) -> None:
+    """Acknowledge an item that is held, which deletes it."""
+    queue, held = _queue(exchange, name), Token.parsed(token)
+    await queue.acknowledge(held)
+    _reply(exchange, queue, JobEnded(id=held.item_id))
+
+
+@routes.add(
+    "POST",
+    "/v1/queues/{name}/{token}/release",
+    parameters=(Parameter("delay", "duration", "No take gets the item for this long."),),
+    answers={200: ("Given back.", JobEnded)},
+    **_HOLD,
+)
+async def queue_release(exchange: Exchange, name: str, token: str) -> None:
+    """Give an item back to its queue."""
+    queue, held = _queue(exchange, name), Token.parsed(token)
+    _refuse_body(exchange)
+    await queue.give_back(held, _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX))
+    _reply(exchange, queue, JobEnded(id=held.item_id))
+
+
+@routes.add(
+    "PUT",
+    "/v1/queues/{name}/{token}/keepalive",
+    answers={200: ("Renewed.", JobKept)},
+    **_HOLD | {"headers": ()},
+)
+async def queue_keepalive(exchange: Exchange, name: str, token: str) -> None:
+    """Hold an item for another TTL."""
+    queue = _queue(exchange, name)
+    _reply(exchange, queue, JobKept(ttl_ms=await queue.extend(Token.parsed(token), exchange.deadline)))
+
+
+@routes.add("GET", "/v1/queues/{name}", answers={200: ("The counts.", QueueCounts)}, **_READ)
+async def queue_info(exchange: Exchange, name: str) -> None:
+    """Count the items of a queue that are waiting, and those that are held."""
+    exchange.reply(_shown(await _queue(exchange, name).counts()))
+
+
+@routes.add("DELETE", "/v1/queues/{name}", answers={200: ("The number of items.", QueueDeleted)}, **_WRITE)
+async def queue_delete(exchange: Exchange, name: str) -> None:
+    """Delete all items of a queue, also those that are held."""
+    queue = _queue(exchange, name)
+    _reply(exchange, queue, QueueDeleted(deleted=await queue.delete()))
+
+
+@routes.add(
+    "GET",
+    "/v1/queues",
+    parameters=(
+        Parameter("prefix", "string", "Queues whose names begin with this."),
+        Parameter("cursor", "string", "Continue at the `next` of an earlier answer."),
+    ),
+    answers={200: ("A page.", QueuePage)},
+    **_READ,
+)
+async def queue_list(exchange: Exchange) -> None:
+    """List the queues that have items."""
+    prefix, cursor = (exchange.query.get(name) or b"" for name in ("prefix", "cursor"))
+    found, has_more = await exchange.service.queues.page(exchange, prefix, cursor)
+    exchange.reply(QueuePage(queues=list(map(_shown, found)), next=found[-1].name if has_more else None))
+
+
+def _queue(exchange: Exchange, name: str) -> Queue:
+    return exchange.service.queues.open(exchange, api.percent_decoded(name, "the name"))
+
+
+def _refuse_body(exchange: Exchange) -> None:
+    if exchange.request.body:
+        raise InvalidArgument("this route takes no body: send its options as query parameters")
+
+
+def _duration_ms(exchange: Exchange, name: str, default: str, low_ms: int, high_ms: int) -> int:
+    text = api.text_of(exchange.query, name)
+    return units.duration_ms(default if text is None else text, f"query parameter {name!r}", low_ms, high_ms)
+
+
+def _shown(counts: Counts) -> QueueCounts:
+    return QueueCounts(name=counts.name, waiting=counts.waiting, held=counts.held)
+
+
+def _reply(exchange: Exchange, queue: Queue, content: Any, status: int = 200) -> None:
+    assert queue.last is not None, "nothing was written"
+    exchange.reply(content, status, REPLAYED if queue.last.result.replayed else b"", queue.last.clock_ms)

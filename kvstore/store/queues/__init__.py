@@ -1,0 +1,1 @@
+"""Work queues, whose whole state is ordinary keys."""

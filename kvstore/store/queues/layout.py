@@ -1,0 +1,93 @@
+"""The keys of a work queue. They are ordinary versioned keys without a TTL, so snapshots, splits, backups and
+the change log carry them like any others. The hash tag keeps those of one queue in one shard.
+
+| key | value |
+|---|---|
+| `_queues/q/{NAME}` | the `Summary`. It exists while the queue has items |
+| `_queues/i/{NAME}/ID` | an item's value, which is written once |
+| `_queues/h/{NAME}/ID` | the `Hold` of an item that has been taken at least once |
+| `_queues/d/{NAME}/DUE/ID` | empty; orders the holds by their deadlines |
+
+Numbers have 16 hexadecimal digits, so that they sort.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, TypeVar
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+
+from kvstore.reserved import QUEUES, queue_tag
+from kvstore.store.ops import Count
+
+SUMMARIES: Final = QUEUES + b"q/{"
+_KEY: Final = re.compile(QUEUES + rb"(q/\{[^{}]+\}|([ih]/\{[^{}]+\}|d/\{[^{}]+\}/[0-9a-f]{16})/[0-9a-f]{16})")
+
+_Record = TypeVar("_Record", bound=msgspec.Struct)
+
+
+class Summary(msgspec.Struct, array_like=True):
+    first_id: Count
+    next_id: Count
+    """The items from `first_id` to below `next_id` have never been taken."""
+    hold_count: Count = 0
+    floor_ms: Count = 0
+    """No hold has an earlier deadline. A search for one begins here, and so skips the deleted keys."""
+
+    @property
+    def fresh_count(self) -> int:
+        return self.next_id - self.first_id
+
+    def may_have_due(self, clock_ms: int) -> bool:
+        return self.hold_count > 0 and self.floor_ms <= clock_ms
+
+
+class Hold(msgspec.Struct, array_like=True):
+    secret: bytes
+    """The unguessable part of the worker's token. Empty once the item has been given back."""
+    deliveries: Count
+    ttl_ms: Count
+    due_ms: Count
+    """From this time of the shard clock on, the token is void and the item can be taken again."""
+    is_confirmed: bool = False
+    """The hold has been renewed, so a worker knows of it."""
+
+
+class Layout:
+    """Builds the keys of one queue."""
+
+    def __init__(self, name: bytes) -> None:
+        self.tag = queue_tag(name)
+        self.summary = SUMMARIES + self.tag[1:]
+
+    def item(self, item_id: int) -> bytes:
+        return b"%bi/%b/%016x" % (QUEUES, self.tag, item_id)
+
+    def hold(self, item_id: int) -> bytes:
+        return b"%bh/%b/%016x" % (QUEUES, self.tag, item_id)
+
+    def due(self, due_ms: int, item_id: int = 0) -> bytes:
+        return b"%bd/%b/%016x/%016x" % (QUEUES, self.tag, due_ms, item_id)
+
+
+def name_in(summary_key: bytes) -> bytes:
+    return unquote_to_bytes(summary_key[len(SUMMARIES) : -1])
+
+
+def due_parts(due_key: bytes) -> tuple[int, int]:
+    """Returns the deadline and the item's id."""
+    return int(due_key[-33:-17], 16), int(due_key[-16:], 16)
+
+
+def is_queue_key(key: bytes) -> bool:
+    return _KEY.fullmatch(key) is not None
+
+
+def decoded(value: bytes | None, kind: type[_Record]) -> _Record | None:
+    """None for a value that no queue has written. A restore may bring one, and it must not halt a replica."""
+    try:
+        return None if value is None else msgspec.msgpack.decode(value, type=kind)
+    except msgspec.DecodeError:
+        return None

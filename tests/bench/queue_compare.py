@@ -1,0 +1,175 @@
+"""Runs jobs that do nothing through `kv.queue`, RQ and Dramatiq, in turns; prints the rates and their ratios.
+
+    python -m tests.bench.queue_compare
+    python -m tests.bench.queue_compare --rounds 1 --jobs 20 --workers 1
+
+Needs redis-server, and the extra `bench`. Redis is one process without a replica, with `appendfsync always`.
+The store is three nodes with default settings. Each library is used as its manual shows: RQ's `rq worker`,
+which forks for each job, and its `SimpleWorker`, which does not; Dramatiq's `dramatiq` with its eight threads
+in each process; and `for job in queue` in one thread.
+
+The workers are started, and warmed by some jobs. Then one producer puts the jobs one by one, while the
+workers run. `puts/s` is its rate, and `jobs/s` counts until the last job has run. A job appends one byte to a
+file, by which it is counted.
+"""
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+from chaos.targets.local import LocalCluster
+from kvstore.client import Client
+from tests.bench.etcd_compare import filesystem_of, machine
+from tests.programs.redis.servers import real_redis
+
+VALUE = "v" * 64
+RUN_S_MAX = 120
+WORK = """
+import os
+
+def work(value):
+    with open(os.environ["DONE"], "ab") as done:
+        done.write(b".")
+"""
+OUR_WORKER = """
+import sys
+from kvstore.client import Client
+from jobs import work
+
+for job in Client(*sys.argv[1:]).queue("default"):
+    with job:
+        work(job.value)
+"""
+ACTORS = """
+import os
+import dramatiq
+from dramatiq.brokers.redis import RedisBroker
+import jobs
+
+dramatiq.set_broker(RedisBroker(url=os.environ["REDIS_URL"]))
+work = dramatiq.actor(jobs.work)
+"""
+
+Put = Callable[[], object]
+
+
+@contextmanager
+def running(directory: Path, count: int, *arguments: str, **variables: str) -> Iterator[None]:
+    environment = os.environ | variables | {"DONE": str(directory / "done")}
+    with ExitStack() as stack:
+        log = stack.enter_context((directory / "workers.log").open("w"))
+        for _ in range(count):
+            command = [sys.executable, *arguments]
+            worker = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+            stack.enter_context(worker)
+            stack.callback(worker.terminate)
+        yield
+
+
+@contextmanager
+def synced_redis(directory: Path) -> Iterator[str]:
+    with real_redis(directory, "--appendonly", "yes", "--appendfsync", "always") as server:
+        yield f"redis://{server.address}/0"
+
+
+@contextmanager
+def ours(directory: Path, workers: int) -> Iterator[Put]:
+    with LocalCluster(directory) as cluster:
+        cluster.start()
+        cluster.wait_until_served(60)
+        endpoints = list(cluster.client.values())
+        with Client(*endpoints) as kv:
+            cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 3, 60, "level 3")
+            with running(directory, workers, "-c", OUR_WORKER, *endpoints):
+                yield partial(kv.queue("default").put, VALUE)
+
+
+@contextmanager
+def by_rq(kind: str, directory: Path, workers: int) -> Iterator[Put]:
+    import redis
+    import rq
+
+    with (
+        synced_redis(directory) as url,
+        running(directory, workers, "-m", "rq.cli", "worker", "--url", url, "--quiet", "-w", kind),
+    ):
+        yield partial(rq.Queue(connection=redis.Redis.from_url(url)).enqueue, "jobs.work", VALUE)
+
+
+@contextmanager
+def by_dramatiq(directory: Path, workers: int) -> Iterator[Put]:
+    import dramatiq
+    from dramatiq.brokers.redis import RedisBroker
+
+    (directory / "actors.py").write_text(ACTORS)
+    with (
+        synced_redis(directory) as url,
+        running(directory, 1, "-m", "dramatiq", "actors", "--processes", str(workers), REDIS_URL=url),
+    ):
+        actor = dramatiq.actor(lambda value: None, actor_name="work", broker=RedisBroker(url=url))
+        yield partial(actor.send, VALUE)
+
+
+SYSTEMS = {
+    "kv.queue": ours,
+    "RQ": partial(by_rq, "rq.worker.Worker"),
+    "RQ, SimpleWorker": partial(by_rq, "rq.worker.SimpleWorker"),
+    "Dramatiq": by_dramatiq,
+}
+
+
+def run(put: Put, count: int, done: Path) -> tuple[float, float]:
+    """Returns the rates of the puts and of the jobs."""
+    wanted, began = done.stat().st_size + count, time.monotonic()
+    for _ in range(count):
+        put()
+    put_s = time.monotonic() - began
+    while done.stat().st_size < wanted:
+        if time.monotonic() - began > RUN_S_MAX:
+            raise SystemExit(f"the jobs did not run:\n{done.with_name('workers.log').read_text()[-2000:]}")
+        time.sleep(0.005)
+    return count / put_s, count / (time.monotonic() - began)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--jobs", type=int, default=1000)
+    parser.add_argument("--workers", type=int, default=4, help="processes")
+    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
+    options = parser.parse_args()
+    if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
+        raise SystemExit(f"{options.directory} is in memory; name a directory on a disk")
+    print(machine(options.directory))
+    samples: dict[str, list[tuple[float, float]]] = {name: [] for name in SYSTEMS}
+    for number in range(options.rounds):
+        for name in SYSTEMS if number % 2 == 0 else reversed(SYSTEMS):
+            with tempfile.TemporaryDirectory(dir=options.directory) as place:
+                done = Path(place, "done")
+                done.touch()
+                done.with_name("jobs.py").write_text(WORK)
+                with SYSTEMS[name](Path(place), options.workers) as put:
+                    run(put, max(1, options.jobs // 10), done)
+                    samples[name].append(run(put, options.jobs, done))
+            print(f"round {number + 1}: {name}: {samples[name][-1][1]:,.0f} jobs/s", flush=True)
+    rates = {
+        name: [statistics.median(each) for each in zip(*found, strict=True)]
+        for name, found in samples.items()
+    }
+    print("\n| queue | puts/s | jobs/s | `kv.queue` is times that |\n|---|---|---|---|")
+    for name, (puts, jobs) in rates.items():
+        print(f"| {name} | {puts:,.0f} | {jobs:,.0f} | {rates['kv.queue'][1] / jobs:.2f} |")
+
+
+if __name__ == "__main__":
+    main()

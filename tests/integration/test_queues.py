@@ -1,0 +1,91 @@
+"""Work queues on real nodes, with workers in processes of their own."""
+
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+
+from chaos.targets.local import LocalCluster
+from kvstore.client import Client, QueueInfo
+from kvstore.reserved import queue_tag
+from tests.support.processes import until
+
+pytestmark = pytest.mark.slow
+
+JOBS, WORKERS = 1000, 8
+WORKER = """
+import sys, threading
+from kvstore.client import Client, ItemLost
+
+path, last, *endpoints = sys.argv[1:]
+with Client(*endpoints, timeout=60) as kv, open(path, "a", buffering=1) as log:
+    for count, job in enumerate(kv.queue("jobs", ttl=4)):
+        if count == int(last):
+            log.write(f"stuck {job.value.decode()}\\n")
+            threading.Event().wait()
+        try:
+            job.ack()
+            log.write(f"acked {job.value.decode()}\\n")
+        except ItemLost:
+            pass
+"""
+
+
+def started(stack, directory, **options):
+    directory.mkdir()
+    cluster = stack.enter_context(LocalCluster(directory, **options))
+    cluster.start()
+    cluster.wait_until_served(60)
+    kv = stack.enter_context(Client(*cluster.client.values(), timeout=60))
+    cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 3, 60, "the feature level")
+    return cluster, kv
+
+
+def test_each_job_is_acknowledged_once_although_two_workers_and_the_leader_are_killed(tmp_path):
+    log = tmp_path / "log"
+    log.touch()
+
+    def logged(word):
+        return Counter(line.split()[1] for line in log.read_text().split("\n")[:-1] if line.startswith(word))
+
+    with ExitStack() as stack:
+        cluster, kv = started(stack, tmp_path / "cluster", shards=2)
+        queue, workers = kv.queue("jobs"), []
+        for number in range(WORKERS):
+            arguments = [log, "3" if number < 2 else "-1", *cluster.client.values()]
+            workers.append(stack.enter_context(subprocess.Popen([sys.executable, "-c", WORKER, *arguments])))
+            stack.callback(workers[-1].kill)
+        for number in range(JOBS):
+            queue.put(str(number))
+            if number == JOBS // 2:
+                cluster.kill(cluster.leader_of_key(queue_tag(b"jobs").decode()))
+        until(lambda: logged("stuck").total() == 2)
+        for worker in workers[:2]:
+            worker.kill()
+        until(lambda: queue.length() == 0 and logged("acked").total() >= JOBS)
+        assert logged("acked") == Counter(map(str, range(JOBS)))
+        assert [worker.poll() for worker in workers[2:]] == [None] * (WORKERS - 2)
+
+
+def test_a_restore_into_other_shards_has_all_items_and_those_that_were_held_come_back(tmp_path):
+    def kvctl(cluster, *words):
+        endpoints = ",".join(cluster.client.values())
+        subprocess.run([sys.executable, "-m", "kvstore.cli", "--endpoints", endpoints, *words], check=True)
+
+    with ExitStack() as stack:
+        old, kv = started(stack, tmp_path / "old", nodes=1, shards=1)
+        queue = kv.queue("jobs", ttl=60)
+        ids = [queue.put(value) for value in "abc"]
+        queue.take().ack()
+        held = queue.take()
+        kvctl(old, "backup", "create", str(tmp_path / "backup"))
+        new, restored = started(stack, tmp_path / "new", nodes=1, shards=4)
+        kvctl(new, "backup", "restore", str(tmp_path / "backup"))
+        queue = restored.queue("jobs")
+        ids.append(queue.put("d"))
+        assert (restored.queues(), sorted(set(ids))) == ([QueueInfo("jobs", 3, 0)], ids)
+        jobs = [queue.take() for _ in range(3)]
+        assert [(job.value, job.deliveries) for job in jobs] == [(b"b", 2), (b"c", 1), (b"d", 1)]
+        assert jobs[0].id == held.id
