@@ -12,7 +12,7 @@ Every call has a timeout, not a number of retries. After `NotApplied`, the call 
 `OutcomeUnknown`, a write may have happened. A retried write is applied once, because it carries a session and
 sequence number that the shards remember.
 
-`Client` returns `Transaction`, `Held`, `Lease` and `Watch`; the counterparts of `AsyncClient` begin with
+`Client` returns `Transaction`, `Lock`, `Held`, `Lease` and `Watch`; those of `AsyncClient` begin with
 `Async`. These names are imported on first use, so a blocking program never loads asyncio.
 
 The modules:
@@ -67,12 +67,14 @@ if TYPE_CHECKING:
     from kvstore.client.aio.client import AsyncClient
     from kvstore.client.aio.coordination import Held as AsyncHeld
     from kvstore.client.aio.coordination import Lease as AsyncLease
+    from kvstore.client.aio.lock import Lock as AsyncLock
     from kvstore.client.aio.queue import Job as AsyncJob
     from kvstore.client.aio.queue import Queue as AsyncQueue
     from kvstore.client.aio.txn import Transaction as AsyncTransaction
     from kvstore.client.aio.watch import Watch as AsyncWatch
     from kvstore.client.batch import Batch
     from kvstore.client.blocking.coordination import Held, Lease
+    from kvstore.client.blocking.lock import Lock
     from kvstore.client.blocking.queue import Job, Queue
     from kvstore.client.blocking.txn import Transaction
     from kvstore.client.blocking.watch import Watch
@@ -90,6 +92,7 @@ __all__ = [
     "AsyncJob",
     "AsyncLease",
     "AsyncLive",
+    "AsyncLock",
     "AsyncQueue",
     "AsyncTransaction",
     "AsyncTyped",
@@ -118,6 +121,7 @@ __all__ = [
     "LeaseInfo",
     "LeaseNotFound",
     "Live",
+    "Lock",
     "LockLost",
     "Locked",
     "NoLeader",
@@ -150,11 +154,13 @@ __all__ = [
 _LAZY = {
     "aio.client": ("AsyncClient",),
     "aio.coordination": ("AsyncHeld", "AsyncLease"),
+    "aio.lock": ("AsyncLock",),
     "aio.queue": ("AsyncJob", "AsyncQueue"),
     "aio.txn": ("AsyncTransaction",),
     "aio.watch": ("AsyncWatch",),
     "batch": ("Batch",),
     "blocking.coordination": ("Held", "Lease"),
+    "blocking.lock": ("Lock",),
     "blocking.queue": ("Job", "Queue"),
     "blocking.txn": ("Transaction",),
     "blocking.watch": ("Watch",),

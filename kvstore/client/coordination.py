@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import json
 import math
+import os
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -139,7 +141,7 @@ def revoke(lease: str) -> ApiCall[bool]:
     )
 
 
-# Locks and elections. An election is a lock that is held with a value.
+# Locks and elections. An election is a lock under another path, and a semaphore one with several permits.
 
 
 class Claimed(NamedTuple):
@@ -154,14 +156,18 @@ class ClaimQueue(NamedTuple):
     key: bytes
     """The key that shows the holder. Its shard keeps the queue."""
     value: bytes | None
-    """The value that the leader of an election publishes; None for a lock."""
+    """What others see of the holder. For None, a lock object sends the host and the process id."""
     what: str
-    """The words before the name in the message of LockLost: either "lock" or "leadership of"."""
+    """The words before the name in the message of LockLost: "lock", "semaphore" or "leadership of"."""
+    permits: int = 1
 
     @classmethod
-    def lock(cls, name: str | bytes) -> ClaimQueue:
+    def lock(cls, name: str | bytes, value: str | bytes | None = None, permits: int = 1) -> ClaimQueue:
         path = f"/v1/locks/{_segment(name, 'the name of a lock')}"
-        return cls(path, LOCKS + codec.value_bytes(name), None, "lock")
+        permits = arguments.integer(permits, "the number of permits", 1)
+        what = "lock" if permits == 1 else "semaphore"
+        shown = None if value is None else codec.value_bytes(value)
+        return cls(path, LOCKS + codec.value_bytes(name), shown, what, permits)
 
     @classmethod
     def election(cls, name: str | bytes, value: str | bytes = b"") -> ClaimQueue:
@@ -175,6 +181,8 @@ class ClaimQueue(NamedTuple):
         fields: dict[str, Any] = {"ttl": codec.milliseconds(ttl)}
         if self.value is not None:
             fields |= _json_bytes("value", self.value)
+        if self.permits > 1:
+            fields["permits"] = self.permits
 
         def waiting(left_s: float) -> tuple[str, bytes]:
             wait = codec.milliseconds(left_s) if left_s > 0 else "0ms"
@@ -218,6 +226,11 @@ class ClaimQueue(NamedTuple):
 
     def leader(self) -> ApiCall[Leader | None]:
         return ApiCall(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
+
+
+def holder_name() -> bytes:
+    """Return the default value of a lock or a leadership."""
+    return os.fsencode(f"{socket.gethostname()}:{os.getpid()}")
 
 
 def _json_bytes(name: str, value: bytes) -> dict[str, str]:

@@ -28,10 +28,10 @@ C = TypeVar("C", bound="BaseClient[Any, Any, Any]")
 
 FORWARDED = frozenset(
     {
-        *("put", "get", "delete", "incr", "wait_for", "explain", "get_all", "commit"),
+        *("put", "get", "delete", "incr", "touch", "wait_for", "explain", "get_all", "commit"),
         *("scan", "count", "delete_range", "watch", "txn", "transact"),
         *("grant", "lease_info", "leases", "keep_alive", "revoke"),
-        *("lock", "elect", "leader", "observe", "close"),
+        *("lock", "semaphore", "elect", "leader", "observe", "close"),
     }
 )
 """`Namespace.move` finds their keys and names by the names of their parameters."""
@@ -184,4 +184,5 @@ def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     async def awaiting(view: Any, /, *args: Any, **keywords: Any) -> Any:
         return view._namespace.shown(await call(view, *args, **keywords))
 
-    return wraps(method)(awaiting if inspect.iscoroutinefunction(method) else blocking)
+    # The result of `grant` is also a context manager, which an `async def` around it would hide.
+    return wraps(method)(awaiting if inspect.iscoroutinefunction(method) and name != "grant" else blocking)

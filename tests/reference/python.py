@@ -32,7 +32,10 @@ GROUPS = {
     ),
     "Typed values": (client, "Typed AsyncTyped Live AsyncLive InvalidValue"),
     "Watches": (client, "Watch AsyncWatch Change Put Delete Expire Progress Resynced"),
-    "Leases, locks and elections": (client, "Lease AsyncLease LeaseInfo Held AsyncHeld Leader"),
+    "Leases, locks and elections": (
+        client,
+        "Lease AsyncLease LeaseInfo Lock AsyncLock Held AsyncHeld Leader",
+    ),
     "Work queues": (client, "Queue AsyncQueue Job AsyncJob QueueInfo"),
     "Rate limiters": (apps, "Limiter BlockingLimiter AsyncLimiter Verdict"),
     "Rate limits in web frameworks": (
@@ -54,7 +57,6 @@ RETURNED = {
 }
 """Classes that are not exported, but that callers meet."""
 PLAINER = {
-    "HoldingBlock": "ContextManager[Held]",
     "Observed": "Iterator[Leader | None]",
     "_Block": "ContextManager[None]",
     "verdict.Verdict": "Verdict",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import signal
 import threading
@@ -18,12 +19,16 @@ from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
 from kvstore.cli.processes.child import graceful_termination, run_while_held
 from kvstore.cli.waiting import INTERVAL_S, show_status
+from kvstore.client import codec
 from kvstore.client.coordination import ClaimQueue
 from kvstore.errors import KvError, NotFound
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
     from kvstore.client.blocking.coordination import Held
+
+# kvctl reports a lost lock in its own words.
+logging.getLogger("kvstore.client.locks").addHandler(logging.NullHandler())
 
 _TTL = click.option(
     "--ttl",
@@ -48,12 +53,29 @@ _GRACE = click.option(
 @click.command(cls=Command)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- CMD...]")
+@click.option(
+    "--permits",
+    type=click.IntRange(1),
+    default=1,
+    metavar="N",
+    help="A semaphore: N callers may hold it at once. All must give the same N.  [default 1]",
+)
+@click.option("--value", metavar="TEXT", help="The holder's name.  [default: HOST:PID]")
+@click.option("--show", is_flag=True, help="Print the holders of NAME instead of acquiring it.")
 @_TTL
 @_WAIT
 @_GRACE
 @pass_settings
 def lock(
-    settings: Settings, name: str, command: tuple[str, ...], ttl: float, wait: float, grace: float
+    settings: Settings,
+    name: str,
+    command: tuple[str, ...],
+    permits: int,
+    value: str | None,
+    show: bool,
+    ttl: float,
+    wait: float,
+    grace: float,
 ) -> None:
     """Acquire the lock NAME, run CMD, and release the lock. Waiters acquire it in the order of their arrival.
 
@@ -68,17 +90,28 @@ def lock(
     Without CMD, kvctl prints the fence and holds the lock until it is interrupted.
 
     \b
-    Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost.
+    Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost; 3 if --show finds it free.
 
     \b
     Examples:
       kvctl lock backup -- sh -c 'echo "my fence is $KVCTL_FENCE"'
       kvctl lock nightly --wait 0 -- echo "nobody else does it"
       kvctl lock deploy --ttl 30s --wait 1m -- true
+      kvctl lock exports --permits 3 -- echo "one of at most three"
+      kvctl lock deploy --show || echo "it is free"
     """
+    if show:
+        if command:
+            raise click.UsageError("--show takes no CMD")
+        warn_unused("with --show", "permits", "value", "ttl", "wait", "grace")
+        _show_holders(settings, name)
+        return
+    holder = None if value is None else key_of(value)
     with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
         with _showing_queue(settings, client, ClaimQueue.lock(_as_utf8(name)), name):
-            held = holding.enter_context(client.lock(_as_utf8(name), ttl=ttl, wait=wait))
+            held = holding.enter_context(
+                client.semaphore(_as_utf8(name), permits, ttl=ttl, wait=wait, value=holder)
+            )
         settings.hint(f"lock {name} is held, fence {held.fence}")
         code = _hold(settings, held, command, grace, f"lock {name}", {"KVCTL_LOCK": name})
     raise Quiet(code)
@@ -145,6 +178,8 @@ def _showing_queue(
         try:
             found = client.fetch("GET", queue.path, timeout=INTERVAL_S)
             why = f"held with fence {found['fence']}, {found['waiting']} in the queue"
+            if holder := _holder_of(found):
+                why += f"; the holder is {holder}"
         except NotFound:
             why = "free"
         except KvError as error:
@@ -152,6 +187,28 @@ def _showing_queue(
         return f"waiting for {queue.what} {name}: {why}"
 
     return show_status(status, is_quiet=settings.is_quiet)
+
+
+def _show_holders(settings: Settings, name: str) -> None:
+    with settings.client() as client:
+        try:
+            found = client.fetch("GET", ClaimQueue.lock(_as_utf8(name)).path)
+        except NotFound:
+            raise Failure(f"lock {name} is free", exit_codes.NOT_FOUND) from None
+    holders, form = found.get("holders", [found]), settings.form()
+    if form == "table":
+        rows = ([_holder_of(each), str(each["fence"]), f"{each['ttl_ms'] / 1000:.1f}s"] for each in holders)
+        output.table(["holder", "fence", "expires in"], rows)
+        settings.hint(f"{len(holders)} of {found.get('permits', 1)} held, {found['waiting']} in the queue")
+    elif form == "raw":
+        for each in holders:
+            output.bare(codec.octets(each, "value"), settings.output, is_line=True)
+    else:
+        settings.show(found)
+
+
+def _holder_of(fields: dict[str, Any]) -> str:
+    return output.printable(codec.octets(fields, "value"))
 
 
 def _hold(

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import sys
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from types import CoroutineType
@@ -9,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 # mypy types the result of an `async def` as Coroutine, and pyright as CoroutineType. Each checker needs its
 # own type here, or it would reject a user's subclass or Protocol. Only mypy treats `MYPY` as true.
@@ -31,3 +35,11 @@ else:
             return await command(*args, **keywords)
 
         return method
+
+
+def returns_coroutine(function: F) -> F:
+    """Mark a plain function that returns a coroutine, so that mocks treat it as an `async def`."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function

@@ -6,20 +6,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import _AsyncGeneratorContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from itertools import chain
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.client.aio import coordination, txn
-from kvstore.client.aio.awaited import awaited
+from kvstore.client.aio.awaited import awaited, returns_coroutine
 from kvstore.client.aio.coalesce import Coalescer
-from kvstore.client.aio.coordination import Held, Lease
+from kvstore.client.aio.coordination import Granting, Held
 from kvstore.client.aio.driver import Driver, event
+from kvstore.client.aio.lock import Lock
 from kvstore.client.aio.txn import Transaction
 from kvstore.client.aio.watch import Observed, Watch
-from kvstore.client.base.client import BaseClient, BaseScan, Commands
+from kvstore.client.base.client import TTL_S_DEFAULT, BaseClient, BaseScan, Commands
 from kvstore.client.batch import Batch, send
-from kvstore.client.coordination import ClaimOptions, ClaimQueue
+from kvstore.client.coordination import ClaimQueue, holder_name
 from kvstore.client.item import Item
 from kvstore.client.plan import prepare
 from kvstore.client.telemetry import with_spans
@@ -54,7 +55,7 @@ class Scan(BaseScan, AsyncIterator[Item]):
 
 
 @with_spans(Commands, transact="transact", _send="batch")
-class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
+class AsyncClient(BaseClient[Scan, Watch, Lock]):
     """An asyncio client of a cluster. It belongs to the event loop of its first call.
 
     Every call ends within its `timeout`: with a result, with a `NotApplied` error, or with `OutcomeUnknown`
@@ -66,6 +67,7 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     _driver_type = Driver
     _scan_type = Scan
     _watch_type = Watch
+    _lock_type = Lock
 
     put = awaited(Commands.put)
     get = awaited(Commands.get)
@@ -157,9 +159,11 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
         """
         return await txn.transact(self._driver, body, self._driver.limit(timeout))
 
-    async def grant(self, ttl: Duration, id: str | None = None, *, timeout: Duration | None = None) -> Lease:
-        """Create a lease that expires after `ttl` seconds unless it is renewed."""
-        return await coordination.grant(self._driver, ttl, id, timeout)
+    @returns_coroutine
+    def grant(self, ttl: Duration, id: str | None = None, *, timeout: Duration | None = None) -> Granting:
+        """Create a lease that expires after `ttl` seconds unless it is renewed. Await the result, or use it
+        in `async with`."""
+        return Granting(coordination.grant(self._driver, ttl, id, timeout))
 
     def typed(self, kind: type[T]) -> AsyncTyped[T]:
         """Read and write keys as objects of this type, stored as JSON: a dataclass, a msgspec struct, a
@@ -167,6 +171,20 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
         from kvstore.client.typed import AsyncTyped
 
         return AsyncTyped(self, kind)
+
+    async def lead(
+        self,
+        name: str | bytes,
+        job: Callable[[Held], Awaitable[T]],
+        *,
+        value: str | bytes | None = None,
+        ttl: Duration = TTL_S_DEFAULT,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Await `job(held)` whenever this process leads the election `name`. If the leadership is lost, the
+        job is cancelled. The rest is as in `Client.lead`."""
+        value = holder_name() if value is None else value
+        return await self.elect(name, value, ttl=ttl, timeout=timeout)._lead(job)
 
     def queue(self, name: str, *, ttl: Duration = 30.0, retry_after: Duration = 1.0) -> Queue:
         """Return the work queue of this name, which is first in, first out. Nothing is sent yet.
@@ -183,8 +201,3 @@ class AsyncClient(BaseClient[Scan, Watch, _AsyncGeneratorContextManager[Held]]):
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield the leader of an election, now and after every change; None while it has no leader."""
         return Observed(self.watch(key=ClaimQueue.election(name).key, snapshot=True, timeout=timeout))
-
-    @asynccontextmanager
-    async def _hold(self, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> AsyncIterator[Held]:
-        async with await coordination.acquire(self._driver, queue, options, name) as held:
-            yield held

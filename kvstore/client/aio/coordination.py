@@ -6,7 +6,8 @@ A claim is a lease, lock or leadership that the client holds, and that expires u
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine, Generator
+from typing import TYPE_CHECKING, Any
 
 from kvstore.client import coordination as claim_plans
 from kvstore.client.aio.awaited import awaited
@@ -42,7 +43,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
         except KvError as error:
             self._claim.end(error)
         if self._claim.why_lost is not None:
-            self._lost.set()
+            self._report_loss()
 
     async def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now. The release
@@ -66,14 +67,14 @@ class Renewer(BaseRenewer[asyncio.Event]):
         """Mark the claim as lost and release it, because a closed client cannot renew it."""
         if not self.claim.is_over:
             self._claim.end(LockLost("its client was closed"))
-            self._lost.set()
+            self._report_loss()
             self._start_release()
 
 
 class Lease(BaseLease[asyncio.Event]):
     """A lease, created by `kv.grant(ttl)`. Keys that are put with `lease=lease.id` are deleted when it ends.
 
-        async with await kv.grant(10) as lease:
+        async with kv.grant(10) as lease:
             await kv.put("workers/7", "here", lease=lease.id)
 
     A block of `async with` renews it, and revokes it at the end. If it was lost, the end of the block raises
@@ -91,23 +92,55 @@ class Lease(BaseLease[asyncio.Event]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not await self._renewer.leave() and error is None:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
+
+
+class Granting(Coroutine[Any, Any, Lease]):
+    """The result of `AsyncClient.grant`: a coroutine that `async with` also takes directly."""
+
+    def __init__(self, granting: Coroutine[Any, Any, Lease]) -> None:
+        self._granting = granting
+
+    def __await__(self) -> Generator[Any, None, Lease]:
+        return self._granting.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        return self._granting.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._granting.throw(*error)
+
+    def close(self) -> None:
+        self._granting.close()
+
+    async def __aenter__(self) -> Lease:
+        self._lease = await self._granting
+        return await self._lease.__aenter__()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._lease.__aexit__(kind, error, trace)
 
 
 class Held(BaseHeld[asyncio.Event]):
-    """A lock that is held, or the leadership of an election: the value of `async with kv.lock(...)` and
-    `kv.elect(...)`."""
+    """A lock or a permit that is held, or the leadership of an election: what an `AsyncLock` gives to its
+    `async with` block, and returns from `acquire`."""
 
     _renewer: Renewer
     _renewer_type = Renewer
 
+    async def release(self) -> None:
+        """Like `Held.release`."""
+        self._check_unreleased()
+        await self.__aexit__(None, None, None)
+
     async def __aenter__(self) -> Held:
-        self._renewer.start()
+        self._check_unreleased()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._is_released = True
         if not await self._renewer.leave() and error is None:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
 
 
 async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
@@ -116,7 +149,9 @@ async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name
         acquisition.acquire(event()), lambda: acquisition.give_up(event()) if acquisition.is_open else None
     )
     acquisition.hand_over()
-    return Held(driver, queue, claimed, claim, name)
+    held = Held(driver, queue, claimed, claim, name)
+    held._renewer.start()
+    return held
 
 
 async def grant(driver: Driver, ttl: Duration, lease: str | None, timeout: Duration | None) -> Lease:  # noqa: ASYNC109 - like every call of a client

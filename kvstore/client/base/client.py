@@ -17,8 +17,8 @@ from kvstore.client.item import Item
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.base.lock import BaseLock
     from kvstore.client.base.watch import BaseWatch
-    from kvstore.client.coordination import ClaimOptions, ClaimQueue
     from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
     from kvstore.client.plan import ApiCall
@@ -30,8 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Scan = TypeVar("Scan", bound="BaseScan")
 Watch = TypeVar("Watch", bound="BaseWatch[Any]")
-HoldingBlock = TypeVar("HoldingBlock")
-"""The context manager that `lock` and `elect` return."""
+Lock = TypeVar("Lock", bound="BaseLock[Any]")
 
 TTL_S_DEFAULT = 10.0
 """The default TTL of a lock or an election."""
@@ -64,7 +63,7 @@ class BaseScan:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
 
-class BaseClient(Generic[Scan, Watch, HoldingBlock]):
+class BaseClient(Generic[Scan, Watch, Lock]):
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
     _namespace: Namespace | None = None
@@ -212,9 +211,10 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
         *,
         ttl: Duration = TTL_S_DEFAULT,
         wait: Duration | None = None,
+        value: str | bytes | None = None,
         timeout: Duration | None = None,
-    ) -> HoldingBlock:
-        """Hold a lock while a block runs. Waiters get the lock in the order in which they arrived.
+    ) -> Lock:
+        """Return a lock, which a `with` block or `acquire` then takes. Waiters get it in order of arrival.
 
             with kv.lock("jobs", ttl=10) as held:        # `async with` for an AsyncClient
                 store(result, fence=held.fence)          # must reject a fence lower than one it has seen
@@ -224,16 +224,35 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
             ttl: the lock is freed this many seconds after its last renewal, for example if this program
                 dies. The client renews it every third of that time.
             wait: how many seconds to wait for the lock; by default `timeout`. 0 does not wait.
+            value: the holder's name, which kvctl and the console show. By default "HOST:PID".
 
         Raises:
             Locked: the lock was not acquired within `wait`.
             LockLost: at the end of the block, if the lock was not held throughout.
         """
+        return self.semaphore(name, 1, ttl=ttl, wait=wait, value=value, timeout=timeout)
+
+    def semaphore(
+        self,
+        name: str | bytes,
+        n: int,
+        *,
+        ttl: Duration = TTL_S_DEFAULT,
+        wait: Duration | None = None,
+        value: str | bytes | None = None,
+        timeout: Duration | None = None,
+    ) -> Lock:
+        """Return a lock with `n` permits, which that many callers may hold at once. The other arguments and
+        the errors are those of `lock`, whose names it shares: a lock is a semaphore with one permit.
+
+        Raises:
+            InvalidArgument: on acquiring, if the present holders of this name gave another `n`.
+        """
         from kvstore.client.coordination import ClaimOptions, ClaimQueue
 
         limit_s = self._driver.limit(timeout)
         options = ClaimOptions.of(ttl, wait, limit_s, default_wait_s=limit_s)
-        return self._hold(ClaimQueue.lock(name), options, name)
+        return self._lock_type(self._driver, ClaimQueue.lock(name, value, n), options, name)
 
     def elect(
         self,
@@ -243,7 +262,7 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
         ttl: Duration = TTL_S_DEFAULT,
         wait: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> HoldingBlock:
+    ) -> Lock:
         """Campaign in an election, and be its leader while a block runs. Other clients see `value` through
         `leader` and `observe`.
 
@@ -252,13 +271,14 @@ class BaseClient(Generic[Scan, Watch, HoldingBlock]):
         from kvstore.client.coordination import ClaimOptions, ClaimQueue
 
         options = ClaimOptions.of(ttl, wait, self._driver.limit(timeout), default_wait_s=math.inf)
-        return self._hold(ClaimQueue.election(name, value), options, name)
+        return self._lock_type(self._driver, ClaimQueue.election(name, value), options, name)
 
-    def _hold(self, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> HoldingBlock:
+    @property
+    def _lock_type(self) -> type[Lock]:
         raise NotImplementedError
 
 
-class Commands(BaseClient[Scan, Watch, HoldingBlock]):
+class Commands(BaseClient[Scan, Watch, Lock]):
     """The methods that wait for one result. Each must end by returning the result of a single driver call,
     which `AsyncClient` then awaits (see `base/__init__.py`)."""
 

@@ -6,6 +6,7 @@ leadership that the client holds, and that expires unless it is renewed.
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from kvstore import forks
@@ -17,9 +18,12 @@ from kvstore.errors import KvError
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
+log = logging.getLogger("kvstore.client.locks")
+
 
 class _Flag(Protocol):
     def set(self) -> None: ...
+    def is_set(self) -> bool: ...
 
 
 Flag = TypeVar("Flag", bound=_Flag)
@@ -27,13 +31,16 @@ Flag = TypeVar("Flag", bound=_Flag)
 
 
 class BaseRenewer(forks.PerProcess, Generic[Flag]):
-    """Renews one claim in the background while a `with` block runs, and releases it afterwards."""
+    """Renews one claim in the background, and releases it in the end."""
 
     _flag_type: type[Flag]
 
-    def __init__(self, driver: BaseDriver, claim: Claim, release: Release) -> None:
+    def __init__(
+        self, driver: BaseDriver, claim: Claim, release: Release, name: str | bytes, what: str
+    ) -> None:
         super().__init__()
         self._driver, self._claim, self._release = driver, claim, release
+        self._name, self._what = name, what
         self._lost = self._flag_type()
         self._is_inherited = False
 
@@ -47,11 +54,19 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self._notice_fork()
         return self._lost
 
+    def lost_error(self) -> KvError:
+        return coordination.lost(self.claim, self._name, self._what)
+
+    def _report_loss(self) -> None:
+        if not self._lost.is_set():
+            self._lost.set()
+            log.warning("%s", self.lost_error().detail)
+
     def _end_claim(self) -> bool:
         """Stop renewing at the end of the block. Returns whether the claim was held until now."""
         is_lost = self.claim.is_lost
         if is_lost:
-            self._lost.set()
+            self._report_loss()
         self._claim.end(self._claim.why_lost)
         return not is_lost
 
@@ -73,7 +88,7 @@ class BaseLease(Generic[Flag]):
         self.ttl = granted.ttl_s
         """The seconds for which each renewal extends the lease."""
         self._driver = driver
-        self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id))
+        self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id), self.id, "lease")
 
     @property
     def lost(self) -> Flag:
@@ -85,16 +100,13 @@ class BaseLease(Generic[Flag]):
         """The seconds for which the lease is certain to last, by this machine's clock."""
         return self._renewer.claim.remaining_s
 
-    def _lost_error(self) -> KvError:
-        return coordination.lost(self._renewer.claim, self.id, "lease")
-
 
 class LeaseCommands(BaseLease[Flag]):
     def keep_alive(self, *, timeout: Duration | None = None) -> float:
         """Renew the lease and return the new `remaining`. Raises LeaseNotFound."""
         driver, claim = self._driver, self._renewer.claim
         if claim.why_lost is not None:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
         return driver.drive(claim.renew(driver.core, driver.limit(timeout), driver.event()))
 
     def revoke(self, *, timeout: Duration | None = None) -> bool:
@@ -118,8 +130,8 @@ class BaseHeld(Generic[Flag]):
         """A number greater than that of every earlier holder. The protected resource should reject a fence
         lower than one it has seen."""
         self.token = claimed.token
-        self._queue, self._name = queue, name
-        self._renewer = self._renewer_type(driver, claim, queue.release(self.token))
+        self._is_released = False
+        self._renewer = self._renewer_type(driver, claim, queue.release(self.token), name, queue.what)
 
     @property
     def lost(self) -> Flag:
@@ -141,7 +153,8 @@ class BaseHeld(Generic[Flag]):
     def check(self) -> None:
         """Raise LockLost unless the lock is certainly held now."""
         if not self.is_held:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
 
-    def _lost_error(self) -> KvError:
-        return coordination.lost(self._renewer.claim, self._name, self._queue.what)
+    def _check_unreleased(self) -> None:
+        if self._is_released:
+            raise RuntimeError("the lock has been released already")

@@ -47,7 +47,7 @@ class _Renewer(Protocol[Lost]):
 
 
 class BaseJob(Generic[Flag]):
-    _renewer_type: Callable[[Any, Claim, Release], _Renewer[Flag]]
+    _renewer_type: Callable[[Any, Claim, Release, str, str], _Renewer[Flag]]
 
     def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: Claim) -> None:
         self.id = taken.id
@@ -61,7 +61,9 @@ class BaseJob(Generic[Flag]):
         """Whether the worker has tried to acknowledge the item or to give it back."""
         self._outcome = ""
         release = queue._calls.release(taken.token, queue._retry_after_s)
-        self._renewer = type(self)._renewer_type(queue._driver, claim, release)
+        self._renewer = type(self)._renewer_type(
+            queue._driver, claim, release, queue.name, f"job {self.id} of queue"
+        )
         self._renewer.start()
 
     def __repr__(self) -> str:

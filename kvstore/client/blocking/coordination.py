@@ -30,8 +30,12 @@ class Renewer(BaseRenewer[threading.Event]):
     _driver: Driver
     _flag_type = threading.Event
 
-    def __init__(self, driver: Driver, claim: Claim, release: claim_plans.Release) -> None:
-        super().__init__(driver, claim, release)
+    def __init__(
+        self, driver: Driver, claim: Claim, release: claim_plans.Release, name: str | bytes, what: str
+    ) -> None:
+        super().__init__(driver, claim, release, name, what)
+        self.holder: Held | None = None
+        """Set by `Lock.acquire`, whose caller need not keep the result: its finalizer would free the lock."""
         self._end = Latch()
         self._thread: threading.Thread | None = None
 
@@ -48,14 +52,17 @@ class Renewer(BaseRenewer[threading.Event]):
             if not self._end.wait(0):
                 claim.end(error)
         if claim.why_lost is not None:
-            self._lost.set()
+            self._report_loss()
+        self.holder = None
         self._end.wait()
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
         if self._is_inherited:
             return
         if not claim.is_over:
-            claim.end(LockLost("its client was closed"))
-            self._lost.set()
+            claim.end(
+                LockLost("its client was closed" if self._driver.is_closing else "its block was abandoned")
+            )
+            self._report_loss()
         with suppress(KvError):
             driver = self._driver
             driver.drive(claim.release(driver.core, self._release, driver.timeout_s, event()))
@@ -98,12 +105,12 @@ class Lease(LeaseCommands[threading.Event]):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._renewer.leave() and error is None:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
 
 
 class Held(BaseHeld[threading.Event]):
-    """A lock that is held, or the leadership of an election: the value of `with kv.lock(...)` and
-    `kv.elect(...)`."""
+    """A lock or a permit that is held, or the leadership of an election: what a `Lock` gives to its `with`
+    block, and returns from `acquire`."""
 
     _renewer: Renewer
     _renewer_type = Renewer
@@ -111,12 +118,19 @@ class Held(BaseHeld[threading.Event]):
     def __del__(self) -> None:
         self._renewer.stop()
 
+    def release(self) -> None:
+        """Release the lock, from any thread or task. Raises LockLost if it was not held throughout."""
+        self._check_unreleased()
+        self.__exit__(None, None, None)
+
     def __enter__(self) -> Held:
+        self._check_unreleased()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._is_released = True
         if not self._renewer.leave() and error is None:
-            raise self._lost_error()
+            raise self._renewer.lost_error()
 
 
 def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:

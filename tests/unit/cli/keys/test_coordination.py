@@ -301,6 +301,36 @@ def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(clus
     assert b"_locks/jobs" not in cluster.keys
 
 
+def test_the_holders_of_a_semaphore_are_shown_as_text(run: Run, cluster: LiveCluster) -> None:
+    assert run("lock", "pool", "--show").exit_code == 3
+    with Client(*cluster.endpoints) as kv, kv.semaphore("pool", 2, value="ann\x1b[2J"):
+        holder = start(cluster, "lock", "pool", "--permits", "2", "--value", "bob")
+        try:
+            assert holder.stdout is not None
+            fence = holder.stdout.readline().strip().decode()
+            shown = run("lock", "pool", "--show").stdout
+            assert run("lock", "pool", "--permits", "2", "--wait", "0").exit_code == 4
+        finally:
+            holder.terminate()
+            holder.communicate()
+    assert [line.split()[0] for line in shown.splitlines()[1:3]] == ["ann\\x1b[2J", "bob"]
+    assert shown.splitlines()[2].split()[1] == fence
+
+
+def test_times_to_live_are_set_by_incr_and_changed_by_touch(run: Run) -> None:
+    def ttl_ms(key: str) -> int | None:
+        return json.loads(run("get", key, "-o", "json").stdout).get("ttl_ms")
+
+    assert run("touch", "a", "--ttl", "1m").exit_code == 3
+    run("incr", "a", "--ttl", "1h")
+    assert run("txn", "--then", "incr b 5 --ttl 1h").stdout == "5\n"
+    assert min(ttl_ms("a"), ttl_ms("b")) > 600_000
+    assert run("touch", "a").exit_code == 2
+    run("touch", "a", "--ttl", "10m")
+    run("touch", "b", "--no-ttl")
+    assert (ttl_ms("a") <= 600_000, ttl_ms("b")) == (True, None)
+
+
 def test_a_person_hears_what_is_waited_for(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

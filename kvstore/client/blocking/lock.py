@@ -1,0 +1,127 @@
+"""The lock object of the blocking client, and the loop of a lasting leader."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Generator
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+
+from kvstore.client import arguments
+from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock
+from kvstore.client.blocking.coordination import Held, acquire
+from kvstore.client.blocking.driver import Driver
+from kvstore.client.coordination import ClaimOptions
+from kvstore.errors import KvError, Locked
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Lock(BaseLock[Held]):
+    """A lock, a semaphore or an election: the result of `kv.lock`, `kv.semaphore` and `kv.elect`. Use it in a
+    `with` block, as a decorator, or by `acquire` and `release`, any number of times.
+
+    Threads may share it, and then wait for each other. It is not reentrant. As a decorator it guards each
+    call of a function, or a generator from its first item to its end. It refuses an `async def`."""
+
+    _driver: Driver
+    _caller = staticmethod(threading.current_thread)
+
+    @staticmethod
+    def _has_ended(owner: threading.Thread) -> bool:
+        return not owner.is_alive()
+
+    @overload
+    def acquire(self, blocking: Literal[True] = True, *, wait: Duration | None = None) -> Held: ...
+    @overload
+    def acquire(self, blocking: bool) -> Held | None: ...
+    def acquire(self, blocking: bool = True, *, wait: Duration | None = None) -> Held | None:
+        """Wait for the lock. It is then renewed until it is released or the client is closed.
+
+        Args:
+            blocking: with False, do not wait, and return None if the lock is taken.
+            wait: replaces the lock's own `wait` for this call.
+
+        Raises:
+            Locked: the lock was not acquired within `wait`.
+        """
+        try:
+            held = self._acquire(self._before_acquire(blocking, wait))
+        except Locked:
+            if blocking:
+                raise
+            return None
+        held._renewer.holder = held
+        return self._remember(held, is_block=False)
+
+    def release(self) -> None:
+        """Release what this thread or task got from `acquire`.
+
+        Raises:
+            LockLost: the lock was not held throughout.
+            RuntimeError: there is nothing to release.
+        """
+        self._forget(is_block=False).release()
+
+    def __enter__(self) -> Held:
+        return self._remember(self._acquire(self._options), is_block=True)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._forget(is_block=True).__exit__(kind, error, trace)
+
+    def __call__(self, function: F) -> F:
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a lock of Client cannot guard an async def: use a lock of AsyncClient")
+
+        @wraps(function)
+        def generator(*args: Any, **keywords: Any) -> Generator[Any, Any, Any]:
+            with self._acquire(self._options):
+                return (yield from function(*args, **keywords))
+
+        @wraps(function)
+        def call(*args: Any, **keywords: Any) -> Any:
+            with self._acquire(self._options):
+                return _finished(function, function(*args, **keywords))
+
+        return cast("F", generator if inspect.isgeneratorfunction(function) else call)
+
+    def _acquire(self, options: ClaimOptions) -> Held:
+        return acquire(self._driver, self._named_queue(), options, self._name)
+
+    def _lead(self, job: Callable[[Held], T]) -> T:
+        if inspect.iscoroutinefunction(job) or not callable(job):
+            raise TypeError("the job must be a plain function; for an async def, use AsyncClient")
+        has_failed = False
+        while True:
+            try:
+                held, has_failed = self._acquire(self._options), False
+            except KvError as error:
+                self._check_campaign(error, is_first=not has_failed)
+                has_failed = True
+                self._driver.pause(CAMPAIGN_PAUSE_S)
+                continue
+            try:
+                with held:
+                    return _finished(job, job(held))
+            except KvError:
+                if not held.lost.is_set():
+                    raise
+
+
+def _finished(function: Callable[..., T], result: T) -> T:
+    """Return the result, unless it shows that the function's body is yet to run, and would run unguarded."""
+    advice = "its body would run without the lock, so take the lock inside the function"
+    inner = inspect.unwrap(function)
+    is_lazy = inspect.isgenerator(result) or any(
+        hasattr(result, each) for each in ("__enter__", "__aenter__")
+    )
+    if inspect.isasyncgen(result) or (
+        is_lazy and (inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner))
+    ):
+        raise TypeError(f"the guarded function returned a generator or a context manager: {advice}")
+    return arguments.synchronous(result, "the guarded function", advice)

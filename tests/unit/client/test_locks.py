@@ -1,0 +1,327 @@
+"""Lock objects, semaphores and lasting leaders of both clients, on real sockets."""
+
+# ruff: noqa: F811 - the fixtures are imported
+
+import asyncio
+import gc
+import os
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from unittest.mock import create_autospec
+
+import pytest
+
+from kvstore.client import (
+    AsyncClient,
+    Client,
+    InvalidArgument,
+    KvError,
+    LeaseNotFound,
+    Locked,
+    LockLost,
+    Unavailable,
+)
+from tests.support.either_client import cluster, kv  # noqa: F401
+from tests.support.live_cluster import problem
+from tests.support.processes import until
+
+
+@pytest.fixture
+def blocking(cluster):
+    with Client(*cluster.endpoints, timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+async def akv(cluster):
+    async with AsyncClient(*cluster.endpoints, timeout=60) as client:
+        yield client
+
+
+def take_away(client, held, path="/v1/locks/jobs"):
+    """Ends a claim behind its holder's back. The holder notices at its next renewal."""
+    return client.fetch("DELETE", f"{path}/{held.token}")
+
+
+def is_taken(client):
+    return client.get("_locks/jobs") is not None
+
+
+def test_one_lock_object_serves_blocks_and_calls_again_and_again(kv):
+    lock, fences = kv.lock("jobs"), []
+    for _ in range(2):
+        with lock as held:
+            fences.append(held.fence)
+        fences.append(lock.acquire().fence)
+        assert kv.lock("jobs").acquire(blocking=False) is None
+        with pytest.raises(Locked):
+            kv.lock("jobs").acquire(wait=0)
+        lock.release()
+        assert not is_taken(kv)
+    assert fences == sorted(set(fences))
+    with pytest.raises(RuntimeError, match="released it already"):
+        lock.release()
+
+
+def test_a_holder_is_named_by_host_and_process_unless_it_gives_a_name(kv):
+    with kv.lock("jobs"), kv.lock("other", value="worker-7"):
+        names = [kv.get(key).text for key in ("_locks/jobs", "_locks/other")]
+    assert names == [f"{socket.gethostname()}:{os.getpid()}", "worker-7"]
+
+
+def test_a_lock_stays_held_although_its_objects_are_dropped(kv):
+    token = kv.lock("jobs", ttl=60).acquire().token
+    gc.collect()
+    with kv.lock("other"):  # A release in the background would have overtaken these requests.
+        pass
+    assert kv.fetch("PUT", f"/v1/locks/jobs/{token}/keepalive")
+
+
+def test_a_loss_is_logged_once_and_raised_by_release(kv, caplog):
+    lock = kv.lock("jobs", ttl=1)
+    held = lock.acquire()
+    take_away(kv, held)
+    until(held.lost.is_set)
+    with pytest.raises(LockLost):
+        lock.release()
+    with lock:
+        pass
+    [record] = [each for each in caplog.records if each.name == "kvstore.client.locks"]
+    assert (record.levelname, record.getMessage()[:20]) == ("WARNING", "lock 'jobs' was lost")
+
+
+def test_a_held_lock_is_released_once(kv):
+    with kv.lock("jobs") as held:
+        held.release()
+        assert not is_taken(kv)
+        with pytest.raises(RuntimeError, match="released already"):
+            held.release()
+
+
+def test_a_semaphore_admits_n_holders_who_agree_on_n(kv):
+    pool = kv.semaphore("pool", 2)
+    with pool, pool:
+        assert pool.acquire(blocking=False) is None
+        for other in (kv.semaphore("pool", 3), kv.lock("pool")):
+            with pytest.raises(InvalidArgument, match="in use with permits=2"):
+                other.acquire()
+    assert kv.get("_locks/pool") is None
+    with pytest.raises(InvalidArgument, match="permits"):
+        kv.semaphore("pool", 0)
+
+
+def test_threads_that_share_a_lock_wait_for_each_other_and_release_only_their_own(blocking):
+    lock = blocking.lock("jobs")
+    first = lock.acquire()
+    with pytest.raises(RuntimeError, match="not reentrant"):
+        lock.acquire()
+    with pytest.raises(TypeError, match="wait="):
+        lock.acquire(5)
+    with ThreadPoolExecutor(1) as other:
+        with pytest.raises(RuntimeError, match="has not acquired"):
+            other.submit(lock.release).result()
+        second = other.submit(lock.__enter__)
+        until(lambda: blocking.fetch("GET", "/v1/locks/jobs")["waiting"])
+        assert first.is_held
+        lock.release()
+        assert second.result().is_held
+        lock.__exit__(None, None, None)  # A framework may leave a block in another thread.
+    assert not is_taken(blocking)
+
+
+def test_a_decorator_guards_functions_and_generators(blocking):
+    @blocking.lock("jobs")
+    def plain():
+        return is_taken(blocking)
+
+    @blocking.lock("jobs")
+    def generator():
+        yield is_taken(blocking)
+        yield is_taken(blocking)
+
+    assert [plain(), plain(), *generator(), is_taken(blocking)] == [True] * 4 + [False]
+
+
+async def coroutine(): ...
+
+
+def generator():
+    yield
+
+
+async def async_generator():
+    yield
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        coroutine,
+        async_generator,
+        lambda: coroutine(),
+        contextmanager(generator),
+        asynccontextmanager(async_generator),
+    ],
+)
+def test_a_decorator_refuses_what_would_run_unguarded(blocking, function):
+    with pytest.raises(TypeError, match="lock"):
+        blocking.lock("jobs")(function)()
+
+
+async def test_an_async_decorator_guards_coroutines_and_refuses_generators(akv):
+    @akv.lock("jobs")
+    async def fence():
+        return (await akv.get("_locks/jobs")).revision
+
+    assert len(set(await asyncio.gather(fence(), fence()))) == 2
+    for function in (generator, async_generator, asynccontextmanager(async_generator)):
+        with pytest.raises(TypeError, match="generator"):
+            akv.lock("jobs")(function)
+
+
+async def test_a_grant_is_a_block_and_a_coroutine(akv):
+    async with akv.grant(60) as lease:
+        await akv.put("alive", "1", lease=lease.id)
+    assert await akv.get("alive") is None
+    assert await (await asyncio.create_task(akv.grant(60))).revoke()
+    await create_autospec(AsyncClient, instance=True).grant(60)
+
+
+def fail_campaigns(cluster, monkeypatch, count):
+    """The next `count` campaigns end with an error that the client's own retries do not hide."""
+    left = iter(range(count))
+
+    def refuse(seen):
+        is_campaign = seen.method == "POST" and seen.target == "/v1/elections/boss"
+        return problem(507, "disk-full") if is_campaign and next(left, None) is not None else None
+
+    cluster.before = refuse
+    for kind in ("blocking", "aio"):
+        monkeypatch.setattr(f"kvstore.client.{kind}.lock.CAMPAIGN_PAUSE_S", 0.01)
+
+
+def test_a_leader_is_signalled_at_a_loss_and_campaigns_again_through_failures(
+    blocking, cluster, monkeypatch, caplog
+):
+    fences = []
+
+    def job(held):
+        fences.append(held.fence)
+        if len(fences) == 1:
+            take_away(blocking, held, "/v1/elections/boss")
+            fail_campaigns(cluster, monkeypatch, 2)
+            assert held.lost.wait(60)
+        return len(fences)
+
+    assert blocking.lead("boss", job, ttl=1) == 2
+    assert fences[0] < fences[1]
+    assert blocking.leader("boss") is None
+    assert (caplog.text.count("'boss' was lost"), caplog.text.count("failed, and goes on")) == (1, 1)
+
+
+async def test_an_async_leader_is_cancelled_at_a_loss_and_campaigns_again(akv, cluster, monkeypatch):
+    events = []
+
+    async def job(held):
+        events.append("began")
+        if len(events) > 1:
+            return events
+        try:
+            await take_away(akv, held, "/v1/elections/boss")
+            fail_campaigns(cluster, monkeypatch, 2)
+            await asyncio.Event().wait()
+        finally:
+            events.append("ended")
+
+    assert await akv.lead("boss", job, ttl=1) == ["began", "ended", "began"]
+    assert await akv.leader("boss") is None
+
+
+@pytest.mark.parametrize("error", [ValueError, TimeoutError, LockLost])
+def test_a_leader_resigns_and_raises_the_error_of_its_job(kv, error):
+    def job(held):
+        raise error
+
+    with pytest.raises(error):
+        kv.lead("boss", job)
+    assert kv.leader("boss") is None
+    with pytest.raises(KvError, match="ttl"):
+        kv.lead("boss", job, ttl=0.1)
+
+
+def test_closing_the_client_ends_a_leader_and_a_standby(blocking, cluster):
+    leads = threading.Event()
+
+    def job(held):
+        leads.set()
+        held.lost.wait()
+
+    with Client(*cluster.endpoints) as closed, ThreadPoolExecutor(2) as threads:
+        calls = [threads.submit(closed.lead, "boss", job, ttl=60) for _ in range(2)]
+        assert leads.wait(60)
+        until(lambda: blocking.fetch("GET", "/v1/elections/boss")["waiting"])
+        closed.close()
+        assert [type(call.exception()) for call in calls] == [Unavailable] * 2
+    until(lambda: blocking.leader("boss") is None)
+
+
+async def test_cancelling_a_leader_cancels_its_job_and_resigns(akv):
+    leads = asyncio.Event()
+
+    async def job(held):
+        leads.set()
+        await asyncio.Event().wait()
+
+    leading = asyncio.create_task(akv.lead("boss", job, ttl=60))
+    await leads.wait()
+    leading.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await leading
+    assert await akv.leader("boss") is None
+
+
+def test_a_namespace_has_its_own_semaphores_leaders_and_keys(kv):
+    shop = kv.namespace("shop/")
+    with shop.semaphore("pool", 2), shop.grant(60) as lease:
+        shop.put("a", "1", lease=lease.id)
+        assert shop.touch("a", 60)
+        assert kv.get("_locks/shop/pool") is not None
+    seen = []
+
+    def job(held):
+        seen.append(held.fence)
+        raise ValueError
+
+    with kv.elect("boss", "other"), pytest.raises(ValueError):  # noqa: PT011
+        shop.lead("boss", job)
+    assert seen
+
+
+# Times to live.
+
+
+def test_touch_and_incr_set_times_to_live(kv):
+    assert not kv.touch("a/b", 60)
+    kv.incr("a/b", ttl="1h")
+    assert kv.get("a/b").ttl_s > 600
+    touched = kv.touch("a/b", "10m")
+    assert touched
+    assert (kv.get("a/b").ttl_s <= 600, kv.get("a/b").revision) == (True, touched.revision)
+    kv.touch("a/b", None)
+    assert (kv.get("a/b").ttl_s, kv.get("a/b").text) == (None, "1")
+
+
+def test_the_puts_of_a_transaction_take_a_lease(kv):
+    def register():
+        with kv.txn() as t:
+            for number in range(8):
+                t.put(f"w/{number}", "here", lease="mine")
+
+    with kv.grant(60, "mine"):
+        register()
+        assert len(kv.lease_info("mine").keys) == 8
+    with pytest.raises(LeaseNotFound):
+        register()
+    assert kv.count(prefix="w/") == 0
