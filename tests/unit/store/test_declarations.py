@@ -19,6 +19,7 @@ from kvstore.store import commands, queries
 from kvstore.store.counters.ops import ChargeResult
 from kvstore.store.ops import KEY_CODES, OPS, BaseOp, KeyOp, Runs, Spec, applies
 from kvstore.store.queries import QUERIES, Query, WaitingQuery
+from kvstore.store.quotas.ops import REFUSE
 from kvstore.store.results import LOCKED, OK, Result, RevisionResult
 from kvstore.store.txn.ops import Get, Prepare
 from kvstore.store.write_batch import WriteBatch
@@ -66,7 +67,7 @@ def test_every_op_answers_with_its_declared_result() -> None:
             seen.add(command[1][0])
             named = ChargeResult.of(result) if declared is ChargeResult else declared(*result)
             msgspec.convert(named.as_list(), declared, builtin_types=(bytes,))
-    assert seen == OPS.keys()
+    assert seen == OPS.keys() - {REFUSE}, "only that op always fails"
 
 
 def test_the_ops_of_released_versions_run_where_they_always_did() -> None:
