@@ -41,6 +41,7 @@ class QuotaRow(TypedDict, total=False):
     prefix: str
     etcd: str
     redis: int
+    queue: str
     max_bytes: Required[int | None]
     max_keys: Required[int | None]
     used_bytes: Required[int | None]

@@ -118,6 +118,16 @@ def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> Non
     ]
 
 
+def test_a_full_queue_refuses_items_until_one_is_acknowledged() -> None:
+    script = RedisScript()
+    _set(script, queue="jobs", max_keys=1)
+    statuses = [_ask(script, "POST", f"/v1/queues/{name}/items", 1)[0] for name in ("jobs", "jobs", "jobs2")]
+    assert statuses == [201, 507, 201]
+    token = _ask(script, "POST", "/v1/queues/jobs/take")[1]["token"]
+    assert _ask(script, "POST", f"/v1/queues/jobs/{token}/ack")[0] == 200
+    assert _ask(script, "POST", "/v1/queues/jobs/items", 1)[0] == 201
+
+
 def test_a_quota_holds_after_a_restart_of_all_nodes_and_a_split() -> None:
     script = RedisScript()
     _set(script, prefix="app/", max_keys=8)

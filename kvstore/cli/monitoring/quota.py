@@ -17,6 +17,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
 
+_SCOPES = ("prefix", "etcd", "redis", "queue")
 USAGE_S = 120.0
 """Default of --timeout for `usage`, which reads every key."""
 
@@ -38,6 +39,7 @@ def _size(context: click.Context, parameter: click.Parameter, text: str | None) 
 @click.option("--prefix", metavar="P", help="Cover the keys with this prefix.")
 @click.option("--etcd", metavar="P", help="Cover etcd's keys with this prefix; '' is all of them.")
 @click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Cover this Redis database.")
+@click.option("--queue", metavar="NAME", help="Cover the items of this work queue.")
 @click.option("--bytes", "max_bytes", callback=_size, metavar="SIZE", help="The most bytes, like 64MiB.")
 @click.option("--keys", "max_keys", type=click.IntRange(0), metavar="N", help="The most keys.")
 @pass_settings
@@ -50,8 +52,10 @@ def set_(settings: Settings, name: str, **fields: Any) -> None:
       kvctl quota set sessions --redis 1 --keys 100000
     """
     body = {field: value for field, value in fields.items() if value is not None}
-    if len(body.keys() & {"prefix", "etcd", "redis"}) != 1 or not body.keys() & {"max_bytes", "max_keys"}:
-        raise click.UsageError("give one of --prefix, --etcd and --redis, and --bytes, --keys or both")
+    if len(body.keys() & _SCOPES) != 1 or not body.keys() & {"max_bytes", "max_keys"}:
+        raise click.UsageError(
+            "give one of --prefix, --etcd, --redis and --queue, and --bytes, --keys or both"
+        )
     with settings.client() as client:
         row = client.fetch("PUT", _route(name), body)
     if settings.form() == "table":
@@ -130,7 +134,7 @@ def _route(name: str) -> str:
 
 def _table(rows: list[dict[str, Any]]) -> None:
     def cells(row: dict[str, Any]) -> list[Any]:
-        scope = next(f"{kind} {row[kind]}" for kind in ("prefix", "etcd", "redis") if kind in row)
+        scope = next(f"{kind} {row[kind]}" for kind in _SCOPES if kind in row)
         sizes = _bytes(row["used_bytes"]), _bytes(row["max_bytes"])
         return [row["name"], scope, *sizes, row["used_keys"], row["max_keys"]]
 

@@ -61,9 +61,10 @@ class Layout:
     def __init__(self, name: bytes) -> None:
         self.tag = queue_tag(name)
         self.summary = SUMMARIES + self.tag[1:]
+        self.items = b"%bi/%b/" % (QUEUES, self.tag)
 
     def item(self, item_id: int) -> bytes:
-        return b"%bi/%b/%016x" % (QUEUES, self.tag, item_id)
+        return b"%b%016x" % (self.items, item_id)
 
     def hold(self, item_id: int) -> bytes:
         return b"%bh/%b/%016x" % (QUEUES, self.tag, item_id)
