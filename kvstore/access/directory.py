@@ -67,8 +67,10 @@ class Directory(msgspec.Struct, frozen=True):
         return sorted(name for name, user in self.users.items() if role in user.roles)
 
     def rights_of(self, user: str, reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> Rights:
-        grants = (text for role in self.users[user].roles for text in self.roles.get(role, ()))
-        return Rights(map(parse_grant, grants), reserved)
+        return Rights(map(parse_grant, self.grants_of_user(user)), reserved)
+
+    def grants_of_user(self, user: str) -> list[str]:
+        return [text for role in self.user(user).roles for text in self.roles.get(role, ())]
 
     def admins(self) -> list[str]:
         """The users that have the grant `admin` and at least one token."""

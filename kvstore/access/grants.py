@@ -20,7 +20,7 @@ cache's name."""
 REDIS_DATABASES: Final = 16
 PUBSUB: Final = "redis-pubsub"
 OF_REDIS: Final = ("redis", PUBSUB)
-"""`redis N` allows all commands in database N. Over HTTP neither grant allows anything."""
+"""`redis N` allows all commands in database N. Over HTTP it allows reading that database."""
 _DATABASE_NAMES: Final = frozenset(str(number) for number in range(REDIS_DATABASES))
 _READABLE_WITH: Final = {prefix: each.grant for prefix, each in RESERVED.items() if each.grant not in SCOPED}
 """Maps reserved key prefixes to the unscoped grant, like `limit`, that allows reading them."""

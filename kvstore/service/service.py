@@ -29,6 +29,7 @@ from kvstore.service.watch import Watching
 from kvstore.wire import peer
 
 if TYPE_CHECKING:
+    from kvstore.service.redis.browsing import Browser
     from kvstore.service.redis.service import Redis
 
 
@@ -66,3 +67,9 @@ class Service:
         from kvstore.service.redis.service import Redis
 
         return Redis(self.backend)
+
+    @cached_property
+    def redis_browser(self) -> Browser:
+        from kvstore.service.redis.browsing import Browser
+
+        return Browser(self.backend, self.redis)

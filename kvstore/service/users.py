@@ -1,4 +1,4 @@
-"""Users, roles and the authentication mode. Every operation needs `admin`, and every change is audited."""
+"""Users, roles and the authentication mode. All but `own_grants` needs `admin`, and changes are audited."""
 
 from __future__ import annotations
 
@@ -40,12 +40,28 @@ class Auth(msgspec.Struct, frozen=True):
     """Whether a change of the mode created the first administrator. Unset in other answers."""
 
 
+class OwnGrants(msgspec.Struct, frozen=True):
+    user: str | None
+    """None if the request is not authenticated."""
+    grants: list[str]
+    is_enforced: bool
+    """Whether a request without its grant is refused, which is so only in the mode `on`."""
+
+
 class Accounts:
     """Manages users and roles. Arguments named `tokens` map each token's id to its SHA-256 hash."""
 
     def __init__(self, backend: Backend) -> None:
         self._access = backend.access
+        self._guard = backend.guard
         self._me = backend.view.me
+
+    def own_grants(self, context: Context) -> OwnGrants:
+        """Return what the caller may do, from the copy by which this node authorizes requests."""
+        self._guard.require_user(context)
+        directory, name = self._access.directory, context.caller.name
+        grants = directory.grants_of_user(name) if name in directory.users else []
+        return OwnGrants(name or None, sorted(set(grants)), directory.mode == ON)
 
     # ---- users -----------------------------------------------------------------------------------
 

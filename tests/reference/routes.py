@@ -19,6 +19,7 @@ GROUPS = (
         "http_cluster.md#backups",
         "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers",
     ),
+    ("Redis' keys", "http.md#redis-keys", "/v1/redis"),
     ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),
     ("Health, metrics and the console", "../operations/monitor.md", "/"),
 )

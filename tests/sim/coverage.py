@@ -69,6 +69,7 @@ FAKES: dict[str, tuple[str, ...]] = {
     ),
     "tests.support.sim_files (disk)": ("kvstore.files.OsFiles",),
     "kvstore.store.engine.memory (tablets; not with --rocksdb)": ("kvstore.store.engine.rocks",),
+    "nothing (it only sends commands that read, for the console)": ("kvstore.service.redis.browsing",),
     "nothing (a tool to look at logs)": ("kvstore.wal.dump",),
     "nothing (the simulated network speaks no TLS)": (
         "kvstore.server.certificates",

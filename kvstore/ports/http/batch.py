@@ -13,12 +13,12 @@ from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
 from kvstore.ports.http.kv import incr_of, ttl_ms_of
-from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
+from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Parameter, Routes
 from kvstore.service.batch import BatchResult
 from kvstore.service.bulk_puts import BulkPuts
 from kvstore.service.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
-from kvstore.wire import bodies
+from kvstore.wire import api, bodies
 from kvstore.wire.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 
 routes = Routes()
@@ -46,6 +46,9 @@ def _has_only_gets(exchange: Exchange) -> bool:
     "POST",
     "/v1/batch",
     grant=PER_OPERATION,
+    parameters=(
+        Parameter("value_bytes", "integer", "Gets return only this much of a value, and its whole `size`."),
+    ),
     headers=IDENTITY,
     body=Batch,
     body_limit="batch_bytes_max",
@@ -59,6 +62,7 @@ def batch(exchange: Exchange) -> None:
     request, service = exchange.request, exchange.service
     if len(request.body) > service.backend.limits.batch_bytes_max:
         service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
+    value_bytes = api.integer_of(exchange.query, "value_bytes", 0, api.INT64_MAX) if exchange.query else None
     puts = bodies.plain_puts(request.headers, request.body)
     if puts and service.batches.try_puts_then(exchange, puts, partial(_on_puts_done, exchange)):
         return
@@ -66,7 +70,7 @@ def batch(exchange: Exchange) -> None:
     if body.shards is None:
         service.batches.check_count(len(body.ops))
         ops = [key_op_of(exchange, op, f"$.ops[{position}]") for position, op in enumerate(body.ops)]
-        service.batches.run_then(exchange, ops, partial(_on_done, exchange, ops))
+        service.batches.run_then(exchange, ops, partial(_on_done, exchange, ops, value_bytes))
     elif body.ops:
         raise InvalidArgument("$.shards is for a batch without operations")
     else:
@@ -121,21 +125,32 @@ def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
 
 
 def _on_done(
-    exchange: Exchange, ops: list[Operation], done: BatchResult | None, error: BaseException | None
+    exchange: Exchange,
+    ops: list[Operation],
+    value_bytes: int | None,
+    done: BatchResult | None,
+    error: BaseException | None,
 ) -> None:
     if done is None:
         exchange.fail(error)
     else:
-        results = partial(_results, exchange.wants_msgpack, ops, done)
+        results = partial(_results, exchange.wants_msgpack, ops, value_bytes, done)
         content, head = {"results": _counted(exchange, ops, results())}, REPLAYED if done.replayed else b""
         send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)
 
 
-def _results(is_msgpack: bool, ops: list[Operation], done: BatchResult) -> Iterator[Any]:
+def _results(
+    is_msgpack: bool, ops: list[Operation], value_bytes: int | None, done: BatchResult
+) -> Iterator[Any]:
     for op, outcome in zip(ops, done.outcomes, strict=True):
         if type(outcome) is Item:
             deadline_ms = outcome.deadline_ms
-            fields: Any = item_fields(outcome, is_msgpack, op.key, {"status": 200})
+            fields: Any = {"status": 200}
+            shown = outcome
+            if value_bytes is not None and outcome.value is not None:
+                fields["size"] = len(outcome.value)
+                shown = msgspec.structs.replace(outcome, value=outcome.value[:value_bytes])
+            item_fields(shown, is_msgpack, op.key, fields)
             fields["ttl_ms"] = deadline_ms and ttl_ms(deadline_ms, done.clocks[op.key])
         else:
             fields = outcome_fields(op.key, outcome, is_msgpack)

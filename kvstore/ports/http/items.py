@@ -64,6 +64,7 @@ class OpResult(ItemFields, total=False):
 
     status: Required[int]
     value: str | int
+    size: int
     revision: int
     created: bool
     deleted: int

@@ -9,8 +9,8 @@ from msgspec import Meta
 
 from kvstore.access.directory import MODES
 from kvstore.ports.http.exchange import Exchange
-from kvstore.ports.http.routes import Parameter, Routes
-from kvstore.service.users import Auth, Role, User
+from kvstore.ports.http.routes import ANY_USER, Parameter, Routes
+from kvstore.service.users import Auth, OwnGrants, Role, User
 from kvstore.wire import api
 
 Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
@@ -81,6 +81,12 @@ async def auth_put(exchange: Exchange) -> None:
     body = exchange.body(SetAuth, 'an object with "mode": "off", "observe" or "on"')
     first_admin = None if body.admin is None else (body.admin.name, body.admin.tokens)
     exchange.reply(await exchange.service.accounts.set_mode(exchange, body.mode, first_admin))
+
+
+@routes.add("GET", "/v1/auth/self", grant=ANY_USER, answers={200: ("", OwnGrants)}, errors=(503,))
+def own_grants(exchange: Exchange) -> None:
+    """Show the caller's own name and grants."""
+    exchange.reply(exchange.service.accounts.own_grants(exchange))
 
 
 @routes.add("GET", "/v1/users", answers={200: ("", Users)}, errors=_ERRORS)

@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 
 import msgpack
 import msgspec
+import redis
 
 from kvstore.access import directory
 from kvstore.config.settings import MIB
@@ -22,12 +23,14 @@ from kvstore.store.locks import ops as locks
 from kvstore.store.queues.ops import NAME_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces
 from tests.support.api_node import ApiNode
+from tests.support.redis_nodes import url_of
 
 LIMITS = DEFAULTS.limits
 ESCAPED = b"\1" * MIB
 """Six times as long in JSON."""
 IN_A_BODY = LIMITS.batch_bytes_max // MIB - 1
 IN_AN_ANSWER = LIMITS.answer_bytes_max // MIB + 8
+IN_A_REDIS_COMMAND = DEFAULTS.redis.write_bytes_max // MIB - 1
 PREFIX = "{a}/"
 """All large values are in one shard."""
 PACKED = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -169,6 +172,7 @@ def batch_of_gets(http):
     revision = http("put", PREFIX, body=b"")["revision"]
     http("batch", body={"ops": ops("get", keys)}, refused="answer_bytes_max")
     http("batch", body={"ops": ops("get", keys, revision=revision)}, refused="answer_bytes_max")
+    http("batch", body={"ops": ops("get", keys)}, value_bytes=1, refused="answer_bytes_max")
     http.get_escaped("batch")
     http("delete", PREFIX)
 
@@ -393,6 +397,19 @@ def imports(http):
         http("etcd_import", body={"items": [[b"%d" % number, value] for number, value in enumerate(values)]})
 
 
+@CASES.add("redis_keys", "redis_value")
+def redis_keys(http):
+    with closing(redis.Redis.from_url(url_of(http.nodes.cluster, http.nodes.asked, 15))) as client:
+        client.set("string", ESCAPED * IN_A_REDIS_COMMAND)
+        client.xadd("stream", {f"{number:x}": "" for number in range(min(http.nodes.size.words, 30_000))})
+        for _ in range(IN_A_REDIS_COMMAND + 2):
+            client.rpush("list", ESCAPED)
+        assert len(http("redis_keys", 15, match="*?" * 3 + "*" * 1000)["items"]) == 3
+        for key in ("string", "stream", "list"):
+            assert http("redis_value", 15, key=key)["type"] == key
+        client.delete("string", "stream", "list")
+
+
 # ---- locks and applications
 
 
@@ -533,6 +550,7 @@ def caches(http):
     "role_delete",
     "auth",
     "auth_put",
+    "own_grants",
     "user_put",
     "user_tokens",
     "user",
@@ -547,7 +565,14 @@ def users_and_roles(http):
     http("user_put", "u", body={"roles": roles})
     http("user_tokens", "u", body={"tokens": {f"u.{number}": f"{number:064}" for number in range(500)}})
     http("auth_put", body={"mode": "off"})
-    for name, *arguments in (("auth",), ("users",), ("user", "u"), ("roles",), ("role", roles[0])):
+    for name, *arguments in (
+        ("auth",),
+        ("own_grants",),
+        ("users",),
+        ("user", "u"),
+        ("roles",),
+        ("role", roles[0]),
+    ):
         http(name, *arguments)
     http("user_delete", "u")
     for role in roles:

@@ -118,6 +118,11 @@ def in_redis(*steps: Any, database: int = 3) -> Call:
     return lambda s, c: redis_error(redis_replies(s, c, *steps, database=database)[0])
 
 
+async def browsed(work: Any) -> Any:
+    with patch("kvstore.service.redis.dispatch.Dispatch.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])):
+        return await work
+
+
 async def subscribe(service: Service, context: Any) -> Any:
     try:
         return await Subscriptions(service.backend).present(context)
@@ -169,6 +174,7 @@ CASES: dict[str, Case] = {
     "changes.followers": Case("admin", lambda s, c: s.changes.followers(c)),
     "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
     "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
+    "accounts.own_grants": Case(ANY_USER, lambda s, c: s.accounts.own_grants(c)),
     "accounts.users": Case("admin", lambda s, c: s.accounts.users(c)),
     "accounts.user": Case("admin", lambda s, c: s.accounts.user(c, "bob")),
     "accounts.put_user": Case("admin", lambda s, c: s.accounts.put_user(c, "bob", ["root"], {})),
@@ -209,6 +215,8 @@ CASES: dict[str, Case] = {
     "monitoring.routes": Case(ANY_USER, lambda s, c: s.monitoring.routes(c)),
     "monitoring.locate": Case("read app/", lambda s, c: s.monitoring.locate(c, KEY)),
     "redis.run": Case("redis 3", in_redis([b"GET", KEY])),
+    "redis_browser.keys": Case("redis 3", lambda s, c: browsed(s.redis_browser.keys(c, 3))),
+    "redis_browser.read": Case("redis 3", lambda s, c: browsed(s.redis_browser.read(c, 3, KEY))),
     "redis.revision": Case("redis 3", in_redis()),
     "redis.subscriptions.present": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),

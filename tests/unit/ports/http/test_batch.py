@@ -474,3 +474,11 @@ def test_form_as_curl_sends_it_is_read_as_json(node: ApiNode) -> None:
         "POST", "/v1/batch", b'{"ops":[]}', {"Content-Type": "application/x-www-form-urlencoded"}
     )
     assert reply.status == 200
+
+
+def test_value_bytes_cuts_the_values_of_gets_and_adds_their_size(node: ApiNode) -> None:
+    batch(node, {"op": "put", "key": "long", "value": "abcdef"}, {"op": "put", "key": "short", "value": "a"})
+    ops = [{"op": "get", "key": key} for key in ("long", "short", "absent")]
+    results = node.ask_json("POST", "/v1/batch?value_bytes=3", {"ops": ops}).content["results"]
+    assert [(each.get("value"), each.get("size")) for each in results] == [("abc", 6), ("a", 1), (None, None)]
+    assert "size" not in batch(node, *ops)[0]

@@ -126,6 +126,8 @@ ROWS: dict[str, Row] = {
     "metrics": Row("/metrics", "metrics", "limit"),
     "txn": Row("/v1/txn", "write app/", "write apq/", {"then": [OP]}),
     "etcd_import": Row("/v1/etcd/import", "etcd-write a", "etcd-write b", {"items": [["YQ==", ""]]}),
+    "redis_keys": Row("/v1/redis/3/keys", "redis 3", "redis 4"),
+    "redis_value": Row("/v1/redis/3/value?key=a", "redis 3", "read"),
     # The operations of these routes are authorized one by one; see the tests below.
     "incr": Row("/v1/kv/app/1?op=incr", ANY_USER),
     "batch": Row("/v1/batch", ANY_USER, None, {"ops": [OP]}),
@@ -143,6 +145,7 @@ ROWS: dict[str, Row] = {
     "lease_keepalive": plain("/v1/leases/x/keepalive", ANY_USER),
     "routes": plain("/v1/routes", ANY_USER),
     "activity": plain("/v1/activity", ANY_USER),
+    "own_grants": plain("/v1/auth/self", ANY_USER),
     "info": plain("/v1/info", ANY_USER),
     "index": plain("/", ANY_USER),
     "openapi": plain("/v1/openapi.json", ANY_USER),
@@ -170,8 +173,12 @@ def test_every_route_has_a_row() -> None:
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_a_route_takes_its_grant_and_no_other(name: str) -> None:
+def test_a_route_takes_its_grant_and_no_other(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     row = ROWS[name]
+    # This node has no replica on which a Redis command could run.
+    monkeypatch.setattr(
+        "kvstore.service.redis.dispatch.Dispatch.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
+    )
     if row.grant == PUBLIC:
         assert ask(secured(), name, None).status == 200
         return

@@ -1,0 +1,120 @@
+"""The routes that list and read the keys of Redis' databases, for the console."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
+
+from kvstore.access.grants import REDIS_DATABASES
+from kvstore.errors import InvalidArgument
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Parameter, Routes
+from kvstore.wire import api
+from kvstore.wire.bodies import named_bytes
+
+if TYPE_CHECKING:
+    from kvstore.service.redis.browsing import Summary
+
+_CURSOR: Final = Parameter("cursor", "string", "Continue at the `next` of an earlier answer.")
+
+routes = Routes()
+
+
+class RedisPart(TypedDict, total=False):
+    """`value` may be only the beginning of the `size` bytes."""
+
+    value: str
+    value_b64: str
+    size: Required[int]
+
+
+class RedisKey(RedisPart, total=False):
+    """Only a string has a `value`. The `size` of a collection is the number of its members."""
+
+    key: str
+    key_b64: str
+    type: Required[str]
+    ttl_ms: Required[int | None]
+
+
+class RedisKeys(TypedDict):
+    items: list[RedisKey]
+    next: str | None
+
+
+class RedisMember(TypedDict):
+    """The parts are: field and value in a hash; member and score in a zset; the id, then fields and values in
+    a stream; and else the member alone. `parts` may be only the first of `part_count`."""
+
+    parts: list[RedisPart]
+    part_count: int
+
+
+class RedisContent(RedisKey):
+    members: list[RedisMember]
+    next: str | None
+
+
+@routes.add(
+    "GET",
+    "/v1/redis/{database}/keys",
+    grant="redis",
+    parameters=(Parameter("match", "bytes", "A pattern, as for SCAN."), _CURSOR),
+    answers={200: ("A page. It may be empty although there is a next one.", RedisKeys)},
+    errors=(413, 501, 503, 504),
+)
+async def redis_keys(exchange: Exchange, database: str) -> None:
+    """List the keys of a Redis database, with their types and sizes."""
+    query = exchange.query
+    found, cursor = await exchange.service.redis_browser.keys(
+        exchange, _number_of(database), query.get("match", b"*"), query.get("cursor", b"")
+    )
+    exchange.reply({"items": [_key_of(exchange, each) for each in found], "next": _text_of(cursor)})
+
+
+@routes.add(
+    "GET",
+    "/v1/redis/{database}/value",
+    grant="redis",
+    parameters=(Parameter("key", "bytes", "The key. It is required."), _CURSOR),
+    answers={200: ("A string, or a page of members.", RedisContent)},
+    errors=(404, 413, 501, 503, 504),
+)
+async def redis_value(exchange: Exchange, database: str) -> None:
+    """Read a key of a Redis database, of any type."""
+    query = exchange.query
+    if "key" not in query:
+        raise InvalidArgument("query parameter 'key' is missing", parameter="key")
+    summary, members, cursor = await exchange.service.redis_browser.read(
+        exchange, _number_of(database), query["key"], query.get("cursor", b"")
+    )
+    rows = [
+        {
+            "parts": [_named(exchange, value=value) | {"size": size} for value, size in parts],
+            "part_count": count,
+        }
+        for parts, count in members
+    ]
+    exchange.reply(_key_of(exchange, summary) | {"members": rows, "next": _text_of(cursor)})
+
+
+def _number_of(database: str) -> int:
+    return api.integer(database, "the database", 0, REDIS_DATABASES - 1)
+
+
+def _key_of(exchange: Exchange, summary: Summary) -> dict[str, Any]:
+    facts = {"type": summary.type, "size": summary.size, "ttl_ms": summary.ttl_ms}
+    return _named(exchange, key=summary.key, value=summary.value) | facts
+
+
+def _named(exchange: Exchange, **given: bytes | None) -> dict[str, Any]:
+    present = {name: content for name, content in given.items() if content is not None}
+    if exchange.wants_msgpack:
+        return present
+    fields: dict[str, Any] = {}
+    for name, content in present.items():
+        named_bytes(name, content, fields)
+    return fields
+
+
+def _text_of(cursor: bytes | None) -> str | None:
+    return None if cursor is None else cursor.decode()
