@@ -18,8 +18,9 @@ from pathlib import Path
 from playwright.sync_api import Browser
 
 from tests.bench.processes import cpu_s
-from tests.support.console import PAGES, Api, chromium, furnish
+from tests.support.console import PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.local_cluster import served_cluster
+from tests.support.redis_nodes import url_of
 
 FOLDERS = ("carts", "orders", "sessions", "users")
 BATCH_KEYS = 500
@@ -40,11 +41,12 @@ def main() -> None:
     options, stop = parser.parse_args(), threading.Event()
     with (
         tempfile.TemporaryDirectory() as folder,
-        served_cluster(Path(folder), shards=options.shards) as cluster,
+        served_cluster(Path(folder), shards=options.shards, redis=True) as cluster,
         chromium() as browser,
     ):
         api, pid = Api(cluster.url("n2")), cluster.pid("n1")
         furnish(api)
+        furnish_redis(url_of(cluster))
         for first in range(0, options.keys, BATCH_KEYS):
             _put(api, range(first, min(first + BATCH_KEYS, options.keys)))
         writer = threading.Thread(target=_write, args=(api, options.writes_per_s, stop), daemon=True)

@@ -14,8 +14,9 @@ import threading
 import time
 from pathlib import Path
 
-from tests.support.console import PAGES, Api, chromium, furnish
+from tests.support.console import PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.local_cluster import served_cluster
+from tests.support.redis_nodes import url_of
 
 LOOKS = {"light": ("light", 1280, 736), "dark": ("dark", 1280, 736), "narrow": ("light", 390, 800)}
 PLOTTED_S = 59
@@ -38,12 +39,13 @@ def main() -> None:
     options, stop = parser.parse_args(), threading.Event()
     with (
         tempfile.TemporaryDirectory() as folder,
-        served_cluster(Path(folder), settings={"cluster": "demo"}) as cluster,
+        served_cluster(Path(folder), redis=True, settings={"cluster": "demo"}) as cluster,
         chromium() as browser,
     ):
         nodes = [Api(cluster.url(name)) for name in cluster.names]
         api = nodes[0]
         furnish(api)
+        furnish_redis(url_of(cluster))
         caller = threading.Thread(target=call, args=(nodes, stop), daemon=True)
         caller.start()
         for look, (scheme, width, height) in LOOKS.items():

@@ -14,9 +14,10 @@ from playwright.sync_api import expect
 
 from kvstore.access import tokens
 from tests.support.balancers import haproxy, nginx
-from tests.support.console import PAGES, Api, chromium, furnish
+from tests.support.console import LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.gateway_process import service
 from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.redis_nodes import url_of, wait_until_answering
 from tests.support.users import token_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")]
@@ -27,8 +28,10 @@ MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with served_cluster(tmp_path_factory.mktemp("console"), shards=4) as running:
+    with served_cluster(tmp_path_factory.mktemp("console"), shards=4, redis=True) as running:
+        wait_until_answering(running.redis["n2"])
         furnish(Api(running.url("n2")))
+        furnish_redis(url_of(running, "n2"))
         yield running
 
 
@@ -169,6 +172,126 @@ def test_pages_of_keys_skip_large_folders_and_miss_nothing(page, api):
     expect(page.get_by_role("link", name="Next page")).to_have_count(0)
     page.get_by_role("link", name="Flat list").click()
     expect(names).to_have_text(sorted(key.removeprefix("many/") for key in keys)[:50])
+
+
+def test_a_search_reads_past_a_page_of_names_and_long_names_stay_reachable(page, api):
+    keys = [f"hay/{number:04}" for number in range(1100)] + [f"hay/z/Nädel{n:02}" for n in range(51)]
+    for some in (keys[:600], keys[600:]):
+        api(
+            "POST",
+            "/v1/batch",
+            {"ops": [{"op": "put", "key": key, "value": "x" + "ä" * 150} for key in some]},
+        )
+    page.goto("#/keys?prefix=hay/")
+    page.get_by_label("Search").fill("nÄdel")
+    press(page, "Show")
+    expect(page.locator("tbody a")).to_have_text([f"z/Nädel{number:02}" for number in range(50)])
+    expect(page.locator("tbody tr").first).to_contain_text(f"x{'ä' * 99}…301 B")
+    page.get_by_role("link", name="Next page").click()
+    expect(page.locator("tbody a")).to_have_text(["z/Nädel50"])
+
+    page.goto("#/keys?find=sales")
+    page.get_by_role("link", name=re.compile("reports")).click()
+    expect(page.locator("h1")).to_have_text(LONG_NAME)
+    expect(page.locator("h1 .folded")).to_have_css("font-size", "0px")
+    page.locator("h1 .name").focus()
+    expect(page.locator("h1 .folded")).not_to_have_css("font-size", "0px")
+
+
+def test_a_folder_is_deleted_only_with_the_count_that_was_shown(page, api):
+    for key in (b"old/a", b"old/deep/b", b"older"):
+        put(api, key, b"")
+    page.goto("#/keys?prefix=old/")
+    press(page, "Delete folder")
+    expect(page.get_by_role("dialog")).to_contain_text("hold 2 keys")
+    put(api, b"old/new", b"")
+    press(page, "Delete 2 keys")
+    expect(page.get_by_role("dialog")).to_contain_text("The number of keys has changed")
+    assert stored(api, b"old/a")
+    press(page, "Delete 3 keys")
+    shows(page, "older")
+    assert [item["key"] for item in api("GET", "/v1/kv?prefix=old")["items"]] == ["older"]
+
+
+def test_an_earlier_or_deleted_value_comes_back_and_broken_json_needs_a_second_look(page, api):
+    api("PUT", "/v1/kv/back", b'{"good": 1.0}')
+    api("PUT", "/v1/kv/back", b"mistake", "text/plain")
+    page.goto("#/key?key=back")
+    press(page, "Earlier versions")
+    page.get_by_role("button", name="Version 1").click()
+    press(page, "Restore this version")
+    expect(page.get_by_role("dialog")).to_contain_text("mistake")
+    revision = put(api, b"back", b"unseen")
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile("Not saved.*unseen"))
+    press(page, f"Replace revision {revision}")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    item = stored(api, b"back")
+    assert (item["value"], item["content_type"]) == (b'{"good": 1.0}', "application/json")
+
+    shows(page, f"Revision{item['revision']}")
+    edit(page, '{"good": 1,}')
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("not valid JSON")
+    assert stored(api, b"back") == item
+    press(page, "Save anyway")
+    expect(page.locator("main pre")).to_have_text('{"good": 1,}')
+
+    api("DELETE", "/v1/kv/back")
+    shows(page, "This key was deleted")
+    press(page, "Restore this version")
+    page.get_by_role("textbox", name="Value").fill("{}")
+    save(page)
+    assert stored(api, b"back")["value"] == b"{}"
+
+
+def test_keys_of_redis_and_etcd_can_be_read(page):
+    page.goto("#/keys")
+    page.get_by_role("link", name="etcd", exact=True).click()
+    page.get_by_role("link", name="registry/").click()
+    page.get_by_role("link", name="web").click()
+    expect(page.locator("pre")).to_have_text('{ "replicas": 3 }')
+    expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+    texts = {"session:ann": '"cart"', "user:ann": "planpro", "online": "Memberann", "scores": "ann12.5"}
+    for key, text in (texts | {"jobs": "49job-49"}).items():
+        page.goto(f"#/redis?find={key[1:].upper()}")
+        page.get_by_role("link", name=key).click()
+        shows(page, text)
+    page.get_by_role("link", name="Next page").click()
+    shows(page, "59job-59")
+
+
+def test_a_switch_changes_nothing_else_of_a_flag(page, api):
+    variants = b'{"2": {"weight": 1, "value": 1.0}, "1": {"weight": 1, "value": {"enabled": true}}}'
+    before = api("PUT", "/v1/experiments/order", b'{"variants": %b}' % variants)
+    page.goto("#/experiments")
+    for verb, is_enabled in (("Switch off", False), ("Switch on", True)):
+        page.get_by_role("row", name="order").get_by_role("button", name=verb).click()
+        page.get_by_role("dialog").get_by_role("button", name=verb).click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        after = api("GET", "/v1/experiments/order")
+        assert after.pop("enabled") is is_enabled
+        assert repr(after) == repr(before)
+
+
+def test_activity_shows_hot_keys_slow_requests_and_quotas_as_text(page):
+    rates = {"shard": 0, "reads_per_s": 120, "writes_per_s": 0}
+    slow = {"node": "n1", "port": "http", "operation": "put", "status": "200", "duration_ms": 130, "age_s": 4}
+    activity = {
+        "slow_ms": 100,
+        "missing": ["n3"],
+        "hot_keys": [{"space": "redis", "database": 0, "key": "scores", **rates}],
+        "slow_requests": [slow | {"space": "keys", "key": MARKUP}],
+    }
+    quota = {"name": "logs", "prefix": "logs/", "max_bytes": 1024, "max_keys": None}
+    page.route("**/v1/activity", lambda route: route.fulfill(json=activity))
+    used = quota | {"used_bytes": 1000, "used_keys": 7}
+    page.route("**/v1/quotas", lambda route: route.fulfill(json={"quotas": [used]}))
+    page.goto("#/activity")
+    for text in ("did not answer: n3", "nearly full", "1,000 B of 1 KiB", MARKUP, "130 ms"):
+        shows(page, text)
+    page.get_by_role("link", name="scores").click()
+    shows(page, "12.5")
 
 
 def test_a_lost_race_is_shown_and_overwrites_nothing(page, api):
@@ -414,8 +537,6 @@ def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
 
 def test_checks_evaluations_and_entries_can_be_tried(page, cluster):
     outcome = page.get_by_role("status")
-    page.goto("#/key?key=absent")
-    shows(page, "Redis' databases 0 to 15")
     page.goto("#/key?key=_limits/logins")
     shows(page, "Only kvctl limit apply")
     # These two only read, so they work under any name.
@@ -501,8 +622,8 @@ def test_another_site_can_neither_write_nor_frame_the_console(page, cluster, api
 
 
 def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster, api):
-    for user, grant in (("root", "admin"), ("ann", "read config/")):
-        api("PUT", f"/v1/roles/{user}", {"grants": [grant]})
+    for user, grants in (("root", ["admin"]), ("ann", ["read config/", "read users/a", "redis 2"])):
+        api("PUT", f"/v1/roles/{user}", {"grants": grants})
         hashes = {tokens.id_of(token_of(user)): tokens.hash_of(token_of(user))}
         api("PUT", f"/v1/users/{user}", {"roles": [user], "tokens": hashes})
     own = Api(cluster.url("n1"), token_of("root"))
@@ -514,9 +635,15 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
         shows(page, "does not know this token")
         page.get_by_label("Token").fill(token_of("ann"))
         press(page, "Sign in")
+        expect(page.locator("tbody a")).to_have_text(["config/", "users/a"])
+        page.get_by_label("Search").fill("N")
+        press(page, "Show")
+        expect(page.locator("tbody a")).to_have_text(["config/checkout", "config/mail", "users/ann"])
         grants = {
             "overview": "admin",
-            "keys": "read",
+            "keys?prefix=orders/": "read orders/",
+            "keys?prefix=_etcd/{etcd}/": "etcd-read",
+            "redis": "redis 0",
             "leases": "admin",
             "locks": "lock",
             "policies": "limit",
@@ -526,7 +653,8 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
         ).items():
             page.goto(f"#/{address}")
             shows(page, f"lacks the grant {grant}.")
-        page.goto("#/keys?prefix=config/")
+        expect(page.locator(".offers a")).to_have_text(["Keys config/", "Keys users/a", "Redis' database 2"])
+        page.get_by_role("link", name="Keys config/").click()
         page.get_by_role("link", name="mail").click()
         edit(page, "2")
         press(page, "Save")

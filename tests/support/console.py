@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import shutil
@@ -11,12 +12,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import redis
 from playwright.sync_api import Browser, sync_playwright
 
 PAGES = {
     "overview": "Healthy",
     "keys": "config/",
     "key?key=config/checkout": '"currency"',
+    "keys?prefix=config/": '"currency"',
+    "keys?find=checkout": "config/checkout",
+    "keys?prefix=_etcd/{etcd}/registry/": "replicas",
+    "redis": "zset",
+    "redisKey?key=events": "signup",
     "leases": "worker-1",
     "lease?id=worker-1": "workers/1",
     "locks": "nightly-report",
@@ -60,7 +67,23 @@ class Api:
             raise
 
 
+LONG_NAME = "reports/" + "-".join(["quarterly-sales-by-region"] * 12) + ".csv"
+
+
+def furnish_redis(url: str) -> None:
+    with redis.Redis.from_url(url) as client:
+        client.set("session:ann", '{"cart": [7, 9]}', ex=7200)
+        client.hset("user:ann", mapping={"name": "Ann", "plan": "pro"})
+        client.rpush("jobs", *(f"job-{number}" for number in range(60)))
+        client.sadd("online", "ann")
+        client.zadd("scores", {"ann": 12.5})
+        client.xadd("events", {"kind": "signup", "user": "ann"})
+
+
 def furnish(api: Api) -> None:
+    api("PUT", f"/v1/kv/{LONG_NAME}", b"region,total\nnorth,12\n" * 40, "text/csv")
+    item = [base64.b64encode(each).decode() for each in (b"registry/web", b'{"replicas": 3}')]
+    api("POST", "/v1/etcd/import", {"items": [item]})
     for retries in (1, 2, 3):
         checkout = {"currency": "EUR", "retries": retries, "providers": ["card", "invoice"], "limit": 2500}
         api("PUT", "/v1/kv/config/checkout", checkout)

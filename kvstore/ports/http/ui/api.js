@@ -50,9 +50,18 @@ export async function get(path, query, signal) {
   return request("GET", path, { query, signal });
 }
 
-export async function request(method, path, { query, body, signal } = {}) {
-  const signals = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), signal].filter(Boolean));
-  return parse(await reaching(signal, async () => (await send(method, path, query, body, signals)).text()));
+export async function request(method, path, { body, ...options } = {}) {
+  return parse((await exchange(method, path, { json: stringify(body), ...options })).json);
+}
+
+/** Sends and returns JSON as text. `timeoutS` gives the node more time than it usually has. */
+export async function exchange(method, path, { query, json, headers, timeoutS = 0, signal } = {}) {
+  const signals = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS + 1000 * timeoutS), signal].filter(Boolean));
+  const timeout = timeoutS > 0 && { "KV-Timeout": `${timeoutS}s` };
+  return reaching(signal, async () => {
+    const response = await send(method, path, query, json, signals, { ...headers, ...timeout });
+    return { json: await response.text(), headers: response.headers };
+  });
 }
 
 /** Runs one operation on a key. A batch carries it, because a browser would change a path with the key "..". */
@@ -92,16 +101,16 @@ export async function* stream(path, query, signal) {
   }
 }
 
-async function send(method, path, query, body, signal) {
+async function send(method, path, query, body, signal, more) {
   const pairs = Object.entries(query ?? {}).filter(([, value]) => value !== null && value !== undefined);
   const search = pairs.map(([name, value]) => `${name}=${percentEncoded(`${value}`)}`).join("&");
   // X-Requested-With keeps the browser's own password dialog away.
-  const headers = { "X-Requested-With": "console" };
+  const headers = { "X-Requested-With": "console", ...more };
   if (token.get()) headers.Authorization = `Bearer ${token.get()}`;
   if (body !== undefined) headers["Content-Type"] = "application/json";
   // The address is relative, so that the console works below the path prefix of a proxy.
   const address = `../${path}${search && "?"}${search}`;
-  const response = await fetch(address, { method, headers, body: stringify(body), signal, cache: "no-store" });
+  const response = await fetch(address, { method, headers, body, signal, cache: "no-store" });
   if (response.ok) return response;
   if (response.headers.get("Content-Type")?.includes("json")) throw new Problem(parse(await response.text()));
   if (response.status >= 502) throw new Error("a proxy cannot reach the node");

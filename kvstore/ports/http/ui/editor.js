@@ -3,6 +3,7 @@
 import { operate, readKey } from "./api.js";
 import { escaped, field, fromHex, fromText, toHex, toText, unescaped } from "./bytes.js";
 import { h } from "./dom.js";
+import { beginsLikeJson, jsonError } from "./json.js";
 import { metadataFacts, metadataInputs } from "./metadata.js";
 import { DONE, cancel, dialog, facts, form, input, written } from "./parts.js";
 import { viewer } from "./value.js";
@@ -10,9 +11,13 @@ import { viewer } from "./value.js";
 /** Null if a text area would not keep the bytes: it turns carriage returns into line feeds. */
 const editableText = (bytes) => (/[\r\0]/.test(bytes) ? null : toText(bytes));
 
-/** Edits `item`, which `readKey` gave, or creates a key if it is null. Calls `onSaved(key)`. */
-export function edit(key, item, onSaved) {
-  const [value, metadata] = [valueInput(item ? field(item, "value") : ""), metadataInputs(item)];
+/** Edits `item`, which `readKey` gave, or creates a key if it is null. Calls `onSaved(key)`.
+    With an `earlier` version of the key, the draft begins with the value and content type of that. */
+export function edit(key, item, onSaved, earlier = null) {
+  const first = field(earlier ?? item ?? {}, "value");
+  const [value, metadata] = [valueInput(first), metadataInputs(item, earlier)];
+  // The broken JSON that the user wants to save anyway.
+  let accepted = null;
   // After a lost race, the item that the user was shown. Only the button "replace" uses it.
   let rival = null;
   const onRenamed = () => {
@@ -30,6 +35,8 @@ export function edit(key, item, onSaved) {
 
   const save = async (fields, submitter) => {
     const [target, bytes] = [unescaped(fields.key), value.read()];
+    const flaw = bytes !== accepted && jsonFlaw(bytes, fields.type.trim(), first);
+    if (flaw) return jsonWarning(flaw, { name: submitter?.name, onclick: () => void (accepted = bytes) });
     const base = submitter?.name === "replace" ? rival : item;
     // Only the node knows how much time the key has left now.
     const current = base && (await readKey(target));
@@ -49,14 +56,38 @@ export function edit(key, item, onSaved) {
 
   const content = [
     input("Key", { name: "key", value: escaped(key), required: true, readonly: Boolean(item), oninput: onRenamed }),
+    earlier && item && replaced(item),
     value.element,
     metadata.element,
     h("div.actions", cancel(), h("button.primary", "Save")),
   ];
   const hasDraft = () => value.isChanged() || metadata.isChanged();
-  const element = dialog(item ? "Edit key" : "New key", form("stack", content, save), hasDraft);
-  if (item) element.querySelector("textarea").focus();
+  const title = earlier ? `Restore version ${earlier.version}` : item ? "Edit key" : "New key";
+  const element = dialog(title, form("stack", content, save), hasDraft);
+  if (item || earlier) element.querySelector("textarea").focus();
   else element.querySelector("input").setSelectionRange(1e6, 1e6);
+}
+
+/** The page shows an earlier version, so the user may not have seen the one that a save replaces. */
+function replaced(item) {
+  const { element, show } = viewer();
+  show(field(item, "value"));
+  const text = `This is the current value, version ${item.version}. Saving replaces it by the value in the field below.`;
+  return [h("p.notice.quiet", text), element];
+}
+
+/** What is wrong with a value that is meant as JSON, to judge by its content type, its start or the `first` draft. */
+function jsonFlaw(bytes, contentType, first) {
+  const wasJson = beginsLikeJson(first) && !jsonError(toText(first) ?? "");
+  const isMeant = wasJson || (contentType ? /[/+]json\s*(;|$)/i.test(contentType) : beginsLikeJson(bytes));
+  return isMeant && (toText(bytes) === null ? "It is not UTF-8" : jsonError(toText(bytes)));
+}
+
+function jsonWarning(flaw, attributes) {
+  return focused(
+    h("p.notice.warning", { tabindex: "-1" }, h("strong", "Not saved: this is not valid JSON. "), `${flaw}.`),
+    h("div.actions", h("button.danger", attributes, "Save anyway")),
+  );
 }
 
 /** The node names the fields of a batch, which the user has never seen. */
@@ -102,8 +133,7 @@ function refusal(reason, current, draft) {
   const { element, show } = viewer();
   if (current) show(field(current, "value"));
   const isSame = current && field(current, "value") === draft;
-  const outcome = h(
-    "div.stack",
+  return focused(
     h(
       "p.notice.warning",
       { tabindex: "-1" },
@@ -118,6 +148,11 @@ function refusal(reason, current, draft) {
       h("button.danger", { name: "replace" }, current ? `Replace revision ${current.revision}` : "Create it again"),
     ),
   );
+}
+
+/** An outcome of the form whose first part takes the focus. */
+function focused(...content) {
+  const outcome = h("div.stack", content);
   requestAnimationFrame(() => {
     outcome.firstChild.focus();
     outcome.scrollIntoView({ block: "nearest" });

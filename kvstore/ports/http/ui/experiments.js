@@ -1,21 +1,26 @@
 // The page "Experiments": flags and experiments, and a form that evaluates them for a user.
 
-import { parse, request } from "./api.js";
+import { exchange, parse, request, segment } from "./api.js";
 import { documentTable } from "./documents.js";
 import { h } from "./dom.js";
-import { badge, brief, card, form, heading, input, list, muted, table } from "./parts.js";
+import { isLimited } from "./grants.js";
+import { withBoolean } from "./json.js";
+import * as parts from "./parts.js";
+
+const { badge, brief, card, form, heading, input, list, muted, table } = parts;
 
 export function experiments(page) {
   const listing = documentTable(page, {
     path: "v1/experiments",
     keyPrefix: "_experiments/",
-    columns: ["State", "Variants and weights", "Traffic", "Target", "Forced"],
-    cells: (each) => [
+    columns: ["State", "Variants and weights", "Traffic", "Target", "Forced", ...(isLimited() ? [] : ["#Action"])],
+    cells: (each, name) => [
       each.error ? brief(each.error) : each.enabled === false ? badge("quiet", "off") : badge("good", "on"),
       each.variants ? list(variantsOf(each.variants)) : muted("flag"),
       brief(typeof each.traffic === "number" ? `${+(100 * each.traffic).toFixed(4)}%` : (each.traffic ?? "100%")),
       each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
       each.force ? list(each.force) : brief(null),
+      ...(isLimited() ? [] : [!each.error && switchButton(page, name, each.enabled === false)]),
     ],
     nothing: ["No flags or experiments. ", h("code", "kvctl experiment apply"), " stores them."],
   });
@@ -26,6 +31,25 @@ export function experiments(page) {
   );
   const actions = h("div.actions.start", h("button.primary", "Evaluate"));
   return [heading("Experiments"), listing, card("Try an evaluation", form("stack", [fields, actions], evaluate))];
+}
+
+function switchButton(page, name, isOff) {
+  const verb = isOff ? "Switch on" : "Switch off";
+  const effect = isOff ? "Users get the variants that they had before." : "This holds for all users, also forced ones.";
+  // Only this one field changes, and only if nobody has written the document since it was read.
+  const change = async () => {
+    const path = `v1/experiments/${segment(name)}`;
+    const { json, headers } = await exchange("GET", path);
+    if ((parse(json).enabled === false) === isOff) {
+      const condition = { "If-Match": `"${headers.get("KV-Revision")}"` };
+      await exchange("PUT", path, { json: withBoolean(json, "enabled", isOff), headers: condition }).catch((error) => {
+        throw error.status === 412 ? new Error("Not switched: it was changed just now. Try again.") : error;
+      });
+    }
+    parts.go(page.name, page.query);
+  };
+  const ask = () => parts.confirm(verb, [`${verb} `, parts.name(name), `? ${effect}`], verb, change);
+  return parts.button(verb, ask, "link");
 }
 
 function variantsOf(variants) {

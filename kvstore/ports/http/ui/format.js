@@ -5,7 +5,7 @@ const rounded = (value) => value.toLocaleString("en", { maximumFractionDigits: v
 
 export const count = known(rounded);
 export const milliseconds = known((ms) => `${rounded(ms)} ms`);
-export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+export const plural = (number, noun) => `${count(number)} ${number === 1 ? noun : `${noun.replace(/ry$/, "rie")}s`}`;
 export const clock = (date) => date.toLocaleTimeString("en-GB");
 
 export const size = known((bytes) => {

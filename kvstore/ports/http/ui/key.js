@@ -1,17 +1,19 @@
 // The page of one key: its value, its facts and its earlier versions.
 
-import { operate, readKey } from "./api.js";
+import { readKey } from "./api.js";
 import { field } from "./bytes.js";
+import { deletionOf, noteDeletion, removeKey } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
 import { size } from "./format.js";
-import { KEPT_APART, trail } from "./keys.js";
 import { follow } from "./live.js";
 import { metadataFacts } from "./metadata.js";
 import * as parts from "./parts.js";
+import { trail } from "./places.js";
+import { baseOf, folderOf, ownName } from "./spaces.js";
 import { viewer } from "./value.js";
 
-const { button, card, muted, name } = parts;
+const { button, card, muted } = parts;
 const VERSIONS_AT_ONCE = 5;
 const VERSIONS_MAX = 50;
 /** The reserved keys that a put cannot write, by their first segment, and what changes them. */
@@ -21,39 +23,47 @@ const COMMANDS = new Map([
   ["_caches/", "kvctl cache"],
   ["_locks/", "kvctl lock"],
   ["_elections/", "kvctl elect"],
+  ["_queues/", "kvctl queue"],
 ]);
 
 export function key(page) {
   const { key = "" } = page.query;
-  const folder = key.slice(0, key.lastIndexOf("/") + 1);
   const [actions, notice, state, details, history] = [h("div.actions"), h("div"), h("div.corner"), h("div"), h("div")];
   const value = viewer();
-  // `versions` runs from the current one backwards. `chosen` is the earlier one on show, if any.
-  let [versions, chosen, isCompacted, readAt] = [[], null, false, 0];
+  // `versions` runs from the newest backwards. That is `item`, unless the key is deleted and `item` is null.
+  // `chosen` is the earlier one on show, if any.
+  let [item, versions, chosen, isCompacted, readAt] = [null, [], null, false, 0];
+  const shown = () => chosen ?? versions[0];
 
   const draw = () => {
-    const [item] = versions;
     const choose = (version) => () => {
       chosen = version === item ? null : version;
       draw();
     };
+    const earlier = shown() === item ? null : shown();
     const command = COMMANDS.get(key.slice(0, key.indexOf("/") + 1));
-    const write = button(item ? "Edit" : "Create", () => edit(key, item, onSaved), "primary");
-    if (command) patch(actions, muted("Only ", h("code", command), " and its routes change this key."));
-    else if (chosen && item) patch(actions, button("Show the current version", choose(item)));
-    else patch(actions, write, item && button("Delete", () => remove(key, item, folder)));
-    value.element.hidden = !item;
-    if (item) value.show(field(chosen ?? item, "value"));
-    const earlier =
-      chosen && h("p.notice.quiet", `This is the earlier version ${chosen.version}, of revision ${chosen.revision}.`);
-    patch(notice, item ? earlier : [parts.empty("This key does not exist."), h("p.muted", KEPT_APART)]);
+    const verb = earlier ? "Restore this version" : item ? "Edit" : "Create";
+    patch(
+      actions,
+      command && muted("Only ", h("code", command), " and its routes change this key."),
+      baseOf(key) && muted("Only etcd's clients change this key."),
+      !command && !baseOf(key) && button(verb, () => edit(key, item, onSaved, earlier), "primary"),
+      item && earlier && button("Show the current version", choose(item)),
+      item && !earlier && !command && !baseOf(key) && button("Delete", () => removeKey(key, item)),
+    );
+    value.element.hidden = !shown();
+    if (shown()) value.show(field(shown(), "value"));
+    const which = earlier && `This is the earlier version ${earlier.version}, of revision ${earlier.revision}.`;
+    if (!shown()) patch(notice, parts.empty("This key does not exist."));
+    else if (item) patch(notice, earlier && h("p.notice.quiet", which));
+    else patch(notice, h("p.notice.warning", h("strong", "This key was deleted. "), which));
     drawFacts();
     const row = (each) =>
       h(
         "li",
         h(
           "button",
-          { type: "button", "aria-pressed": `${each.revision === (chosen ?? item).revision}`, onclick: choose(each) },
+          { type: "button", "aria-pressed": `${each.revision === shown().revision}`, onclick: choose(each) },
           `Version ${each.version}`,
           muted(`revision ${each.revision} · ${size(each.size)}`),
         ),
@@ -68,26 +78,31 @@ export function key(page) {
   };
 
   const drawFacts = () => {
-    const item = versions[0] && (chosen ?? versions[0]);
-    const revisions = item && { Revision: item.revision, "Created at revision": item.create_revision };
-    patch(details, item && parts.facts({ ...revisions, ...metadataFacts(item) }));
+    const version = shown();
+    const revisions = version && { Revision: version.revision, "Created at revision": version.create_revision };
+    patch(details, version && parts.facts({ ...revisions, ...metadataFacts(version) }));
   };
 
   const load = async (signal) => {
     const askedAt = performance.now();
-    const item = await read(key, undefined, signal);
+    const current = await read(key, undefined, signal);
+    const newest = current ?? (await beforeDeletion(key, signal));
     if (askedAt < readAt) return;
     readAt = askedAt;
     const older = versions.filter(
-      (each) => each.create_revision === item?.create_revision && each.version < item.version,
+      (each) => each.create_revision === newest?.create_revision && each.version < newest.version,
     );
-    const isGapless = older[0]?.version === item?.version - 1;
-    versions = item ? [item, ...(isGapless ? older : [])].slice(0, VERSIONS_MAX) : [];
+    const isGapless = older[0]?.version === newest?.version - 1;
+    [item, versions] = [current, newest ? [newest, ...(isGapless ? older : [])].slice(0, VERSIONS_MAX) : []];
     isCompacted &&= isGapless;
     draw();
   };
   // A draft can outlive this page.
-  const onSaved = () => (page.signal.aborted ? parts.go("key", { key }) : load(page.signal).catch(page.report));
+  const onSaved = () => {
+    chosen = null;
+    if (page.signal.aborted) parts.go("key", { key });
+    else load(page.signal).catch(page.report);
+  };
 
   // A key as of the revision before its last change is its previous version.
   const more = async () => {
@@ -107,11 +122,15 @@ export function key(page) {
   };
 
   const onState = (now) => patch(state, parts.watchState(now));
-  follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange: () => true, onState });
+  const onChange = (event) => {
+    if (event.type !== "put") noteDeletion(key, event.revision);
+    return true;
+  };
+  follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange, onState });
   const timer = setInterval(drawFacts, 1000);
   page.signal.addEventListener("abort", () => clearInterval(timer));
   return [
-    h("div", trail(folder), parts.heading(name(key), actions)),
+    h("div", trail(folderOf(key)), parts.heading(parts.unfolding(ownName(key)), actions)),
     h(
       "div.split",
       card("Value", state, notice, value.element),
@@ -120,18 +139,17 @@ export function key(page) {
   ];
 }
 
+/** The last version of a deleted key, if this tab has seen the deletion and the history still reaches that far. */
+async function beforeDeletion(key, signal) {
+  try {
+    return deletionOf(key) ? await read(key, BigInt(deletionOf(key)) - 1n, signal) : null;
+  } catch (error) {
+    if (error.code === "compacted") return null;
+    throw error;
+  }
+}
+
 async function read(key, revision, signal) {
   const item = await readKey(key, revision, signal);
   return item && { ...item, size: field(item, "value").length };
-}
-
-function remove(key, item, folder) {
-  parts.confirm("Delete key", ["Delete ", name(key), ` at revision ${item.revision}?`], "Delete", async () => {
-    try {
-      await operate("delete", key, { if_revision: item.revision });
-    } catch (error) {
-      throw error.status === 412 ? new Error("Not deleted: the key was changed meanwhile. Cancel to see it.") : error;
-    }
-    parts.go("keys", { prefix: folder });
-  });
 }

@@ -1,45 +1,77 @@
-// The page "Keys": the keys with a prefix, page by page, and their changes as they happen.
+// The page "Keys", for the store's and etcd's: those with a prefix, page by page, and their changes as they happen.
 
 import { get } from "./api.js";
-import { field, prefixEnd } from "./bytes.js";
+import { field } from "./bytes.js";
+import { noteDeletion, removeFolder } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
-import { clock, duration } from "./format.js";
-import { follow } from "./live.js";
+import { clock, duration, size } from "./format.js";
+import { may, ownPrefixes } from "./grants.js";
+import { ROWS_MAX, listed, readPreviews, searched } from "./listing.js";
+import { follow, once } from "./live.js";
 import * as parts from "./parts.js";
+import { keysHeading, searchForm, trail } from "./places.js";
+import { baseOf, folderOf, ownName } from "./spaces.js";
+import { preview } from "./value.js";
 
-const { address, badge, card, muted, name } = parts;
-const ROWS_MAX = 50;
-/** Each large folder costs a scan of all shards. A page ends after this many, even if it is not full. */
-const SCANS_MAX = 8;
-const SCAN_ITEMS = 100;
+const { address, badge, button, card, muted, name } = parts;
 const CHANGES_MAX = 20;
 const TONES = { put: "accent", delete: "bad", expire: "quiet" };
-export const KEPT_APART =
-  "The keys of Redis' databases 0 to 15 and of etcd count in the overview, but only redis-cli and etcdctl show them.";
 
 export function keys(page) {
+  const { prefix = "", flat = "", find = "" } = page.query;
+  const isEtcd = Boolean(baseOf(prefix));
+  // A user who may not read all of the prefix gets those parts of it that the grants cover.
+  const own = may("read", prefix) ? [] : ownPrefixes("read", baseOf(prefix)).filter((each) => each.startsWith(prefix));
+  const listing = h("div");
+  const list = h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing);
+  const isBrowsing = !find && !own.length;
+  if (find) search(page, own.length ? own : [prefix], listing);
+  else if (own.length) patch(listing, ownTable(page, own));
+  const isFolder = !isEtcd && isBrowsing && prefix.endsWith("/") && may("write", prefix);
+  return [
+    keysHeading(
+      isEtcd ? "etcd" : "Store",
+      isFolder && button("Delete folder", () => removeFolder(prefix)),
+      !isEtcd && button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary"),
+    ),
+    searchForm(
+      page,
+      isBrowsing &&
+        h("a.button", { href: address("keys", { prefix, flat: flat ? "" : "1" }) }, flat ? "Group by /" : "Flat list"),
+    ),
+    isBrowsing ? h("div.split", list, browse(page, listing)) : list,
+  ];
+}
+
+/** Keeps `listing` up to date, and returns the card with the changes. */
+function browse(page, listing) {
   const { prefix = "", start = "", flat = "" } = page.query;
-  const [listing, state, feed] = [h("div"), h("div.corner"), h("ol.changes")];
-  const changes = [];
+  const [state, feed, changes, previews] = [h("div.corner"), h("ol.changes"), [], new Map()];
+  const nothing = ownName(prefix) || start ? "No key begins with this prefix." : "There are no keys yet.";
   let shown = null;
+  const draw = () =>
+    patch(listing, keyTable(page, shown.rows, previews, nothing), shown.isWhole && parts.pager(page, shown.next));
   // How many changes have concerned this page, and how many of them `shown` includes.
   let [changeCount, shownCount] = [0, -1];
   const load = async (signal) => {
     const [isFirst, countAtStart] = [!shown, changeCount];
     for await (const part of listed(prefix, start, flat, signal)) {
-      if (isFirst || part.isWhole) patch(listing, keyTable(page, (shown = part)));
+      if (isFirst || part.isWhole) draw((shown = part));
     }
+    await readPreviews(previews, shown.rows, signal);
+    draw();
     shownCount = countAtStart;
   };
   const onChange = (event) => {
     const key = field(event, "key");
+    if (event.type !== "put") noteDeletion(key, event.revision);
     changes.unshift({ key, type: event.type, at: new Date() });
     changes.splice(CHANGES_MAX);
     patch(
       feed,
       changes.map((each) =>
-        h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key), muted(clock(each.at))),
+        h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key, 40), muted(clock(each.at))),
       ),
     );
     if (shown?.isWhole && concerns(event.type, key)) changeCount++;
@@ -51,77 +83,42 @@ export function keys(page) {
   };
   const probe = (signal) => get("v1/kv", { prefix, limit: 1, keys_only: 1 }, signal);
   follow(page, { prefix }, { load, probe, onChange, onState: (now) => patch(state, parts.watchState(now)) });
-  const grouping = h(
-    "a.button",
-    { href: address("keys", { prefix, flat: flat ? "" : "1" }) },
-    flat ? "Group by /" : "Flat list",
-  );
-  return [
-    parts.heading(
-      "Keys",
-      parts.button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary"),
-    ),
-    parts.prefixForm(page, grouping),
-    h(
-      "div.split",
-      h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing),
-      card("Changes", state, feed),
-    ),
-    !prefix && h("p.muted", KEPT_APART),
-  ];
+  return card("Changes", state, feed);
 }
 
-/** Links to the folders in which `path` lies. */
-export function trail(path, flat) {
-  const folders = path.match(/[^/]*\/|[^/]+/g) ?? [];
-  const link = (text, prefix) => h("a", { href: address("keys", { prefix, flat }) }, text);
-  return h(
-    "p.trail",
-    link("All keys"),
-    folders.map((each, at) => link(name(each), folders.slice(0, at + 1).join(""))),
-  );
-}
-
-/** Yields the page after each scan. Unless it is flat, all keys of a folder make one row, without `item`. */
-async function* listed(prefix, start, isFlat, signal) {
-  const rows = [];
-  let next = start;
-  for (let scans = 1; ; scans++) {
-    const query = { prefix, start: next || null, limit: isFlat ? ROWS_MAX : SCAN_ITEMS, keys_only: 1, with_ttl: 1 };
-    const found = await get("v1/kv", query, signal);
-    let hasMore = found.next !== null;
-    for (const item of found.items) {
-      const key = field(item, "key");
-      if (key < next) continue;
-      if (rows.length === ROWS_MAX) {
-        hasMore = true;
-        break;
-      }
-      const slash = isFlat ? -1 : key.indexOf("/", prefix.length);
-      rows.push(slash < 0 ? { key, item } : { key: key.slice(0, slash + 1) });
-      next = slash < 0 ? `${key}\0` : prefixEnd(rows.at(-1).key);
+/** A search is too expensive to repeat after each change, so it runs once. */
+function search(page, prefixes, listing) {
+  const { prefix = "", start = "", find } = page.query;
+  const previews = new Map();
+  once(page, async (signal) => {
+    for await (const part of searched(prefixes, folderOf(prefix).length, find, start, signal)) {
+      if (part.isWhole) await readPreviews(previews, part.rows, signal);
+      const table = part.rows.length > 0 && keyTable(page, part.rows, previews);
+      patch(listing, parts.searchResult(page, table, { ...part, isFull: part.rows.length === ROWS_MAX }));
     }
-    const isWhole = !hasMore || rows.length === ROWS_MAX || scans === SCANS_MAX;
-    yield { rows, next: hasMore ? next : null, isWhole };
-    if (isWhole) return;
-  }
+  });
 }
 
-function keyTable(page, { rows, next, isWhole }) {
-  const { prefix = "" } = page.query;
-  const rest = (key) => name(key.slice(prefix.lastIndexOf("/") + 1) || key);
+function ownTable(page, prefixes) {
+  const rest = prefixes.filter((each) => each >= (page.query.start ?? ""));
+  const cells = (prefix) => [
+    h("a.folder", { href: address("keys", { prefix }) }, name(ownName(prefix))),
+    may("write", prefix) ? "read and write" : "read",
+  ];
+  const rows = rest.slice(0, ROWS_MAX).map(cells);
+  return [parts.table(["Your prefixes", "#You may"], rows), parts.pager(page, rest[ROWS_MAX])];
+}
+
+function keyTable(page, rows, previews, nothing) {
+  const rest = (key) => name(key.slice(folderOf(page.query.prefix ?? "").length) || ownName(key), 52);
   const cells = ({ key, item }) =>
     item
       ? [
           h("a.file", { href: address("key", { key }) }, rest(key)),
-          item.revision,
-          item.version,
+          previews.has(key) && preview(previews.get(key)),
+          previews.has(key) && size(previews.get(key).size),
           item.lease ? ["lease ", parts.leaseLink(item.lease)] : item.ttl_ms !== null && duration(item.ttl_ms),
         ]
       : [h("a.folder", { href: address("keys", { prefix: key }) }, rest(key)), "", "", ""];
-  const nothing = prefix || page.query.start ? "No key begins with this prefix." : "The store has no keys yet.";
-  return [
-    parts.table(["Key", "#Revision", "#Version", "#Expires"], rows.map(cells), nothing),
-    isWhole && parts.pager(page, next),
-  ];
+  return parts.table(["Key", "Value", "#Size", "#Expires"], rows.map(cells), nothing);
 }

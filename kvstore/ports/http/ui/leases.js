@@ -65,5 +65,5 @@ export function lease(page) {
       await request("DELETE", path);
       parts.go("leases");
     });
-  return [heading(["Lease ", parts.name(id)], parts.button("Revoke", revoke)), content];
+  return [heading(["Lease ", parts.unfolding(id)], parts.button("Revoke", revoke)), content];
 }

@@ -58,6 +58,16 @@ export function poll(page, everyMs, load) {
   });
 }
 
+/** Calls `load(signal)` until it has succeeded. */
+export function once(page, load) {
+  const done = new AbortController();
+  poll({ ...page, signal: AbortSignal.any([page.signal, done.signal]) }, 0, async (signal) => {
+    await load(signal);
+    page.report(null);
+    done.abort();
+  });
+}
+
 /** Repeating a refused request would only fill the node's audit log. */
 const isFinal = (error) => [400, 401, 403].includes(error?.status);
 

@@ -3,12 +3,14 @@
 // A page is a function that takes `{name, query, signal, report}` and returns its content. `query` holds bytes,
 // `signal` aborts when the user leaves, and `report(error)` shows an error above the page, or none for null.
 
+import { activity } from "./activity.js";
 import { get, node, token } from "./api.js";
 import { unescaped } from "./bytes.js";
 import { caches } from "./caches.js";
 import { h, patch } from "./dom.js";
 import { experiments } from "./experiments.js";
 import { clock } from "./format.js";
+import { isLimited, learnGrants } from "./grants.js";
 import { key } from "./key.js";
 import { keys } from "./keys.js";
 import { lease, leases } from "./leases.js";
@@ -16,12 +18,17 @@ import { poll } from "./live.js";
 import { locks } from "./locks.js";
 import { overview } from "./overview.js";
 import { SET_ASIDE, address, button, empty, heading, muted, problem, reopen } from "./parts.js";
+import { offers } from "./places.js";
 import { policies } from "./policies.js";
+import { redis, redisKey } from "./redis.js";
 import { signIn, userOf } from "./sign_in.js";
 import { tokens } from "./tokens.js";
 
 const PAGES = new Map(
-  Object.entries({ overview, keys, key, leases, lease, locks, policies, caches, experiments, tokens }),
+  Object.entries({
+    ...{ overview, keys, key, redis, redisKey, leases, lease, locks },
+    ...{ policies, caches, experiments, tokens, activity },
+  }),
 );
 const MENU = {
   overview: "Overview",
@@ -32,12 +39,14 @@ const MENU = {
   caches: "Caches",
   experiments: "Experiments",
   tokens: "Gateway tokens",
+  activity: "Activity",
 };
-const LISTED_IN = { key: "keys", lease: "leases" };
+const LISTED_IN = { key: "keys", redis: "keys", redisKey: "keys", lease: "leases" };
 const THEME = "kvstore.theme";
 const THEMES = ["system", "light", "dark"];
 const INFO_MS = 3000;
 const OTHERS_MAX = 8;
+const TITLE_CHARACTERS_MAX = 80;
 
 const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) =>
   document.querySelector(each),
@@ -48,11 +57,11 @@ let routes = null;
 let isSigningIn = false;
 
 function show() {
-  const [, name, search] = location.hash.match(/^#\/(\w+)\??(.*)/s) ?? [, "overview", ""];
+  const [, name, search] = location.hash.match(/^#\/(\w+)\??(.*)/s) ?? [, isLimited() ? "keys" : "overview", ""];
   const signal = leave();
   const errors = h("div.errors", { role: "alert" });
   // The banner already says that the node is unreachable.
-  const report = (error) => patch(errors, error?.code !== "unreachable" && problem(error));
+  const report = (error) => patch(errors, error?.code !== "unreachable" && problem(error), error?.grant && offers());
   const section = LISTED_IN[name] ?? name;
   const link = ([each, title], at) =>
     h(
@@ -70,12 +79,22 @@ function show() {
   } catch (error) {
     patch(main, problem(error));
   }
+  let areGrantsCurrent = false;
   poll({ signal, report() {} }, INFO_MS, async (polling) => {
     info = await get("v1/info", {}, polling);
     showSession();
     routes ??= await get("v1/routes", {}, polling);
+    if (!areGrantsCurrent && (await learnGrants(polling))) show();
+    areGrantsCurrent = true;
   });
   showSession();
+}
+
+/** Learns the grants first, so that the page asks for nothing that is refused. If that fails, `show` tries again. */
+async function start() {
+  const signal = leave();
+  await learnGrants(signal).catch(() => {});
+  if (!signal.aborted) show();
 }
 
 const missing = () => [heading("No such page"), empty("Choose one from the menu.")];
@@ -99,7 +118,8 @@ function showSession() {
     location.reload();
   };
   document.documentElement.dataset.theme = theme;
-  document.title = [main.querySelector("h1")?.textContent, info?.cluster, "kvstore"].filter(Boolean).join(" · ");
+  const title = main.querySelector("h1")?.textContent.slice(0, TITLE_CHARACTERS_MAX);
+  document.title = [title, info?.cluster, "kvstore"].filter(Boolean).join(" · ");
   patch(
     session,
     h("p", info && [h("strong", info.cluster), muted(`node ${info.node} · ${info.version}`)]),
@@ -113,9 +133,9 @@ node.addEventListener("unauthenticated", () => {
   leave();
   isSigningIn = true;
   for (const each of document.querySelectorAll("dialog")) each.close(SET_ASIDE);
-  const onSignedIn = () => {
-    show();
-    document.querySelectorAll("dialog").forEach(reopen);
+  const onSignedIn = async () => {
+    await start();
+    if (!isSigningIn) document.querySelectorAll("dialog").forEach(reopen);
   };
   main.replaceChildren(signIn(onSignedIn));
   main.querySelector("input").focus();
@@ -155,5 +175,5 @@ addEventListener("keydown", (event) => {
 });
 
 // Without rawJSON, revisions above 2^53 would be rounded, and a condition could name the wrong one.
-if (JSON.rawJSON) show();
+if (JSON.rawJSON) start();
 else patch(main, empty("The console needs a newer browser, one that has JSON.rawJSON."));

@@ -17,7 +17,8 @@ export const metadataFacts = (item) => ({
   Lease: item.lease ? leaseLink(item.lease) : muted("–"),
 });
 
-export function metadataInputs(first) {
+/** With an `earlier` version of the key, the content type stays that of this version. */
+export function metadataInputs(first, earlier) {
   const element = h(
     "div.fields",
     input("Content type", { name: "type", placeholder: "none" }),
@@ -34,7 +35,7 @@ export function metadataInputs(first) {
   /** Makes the unchanged fields those of `item`, which may be null. */
   const follow = (item) => {
     source = item;
-    fill(type, item?.content_type ?? "");
+    fill(type, (earlier ?? item)?.content_type ?? "");
     fill(ttl, item?.expiresAt ? `${Math.max(1, Math.ceil(leftMs(item) / 1000))}s` : "");
     fill(lease, item?.lease ?? "");
   };
@@ -51,7 +52,7 @@ export function metadataInputs(first) {
   const read = () => {
     const ms = isChanged(ttl) ? typedMs(ttl.value.trim()) : leftMs(source);
     return {
-      content_type: (isChanged(type) ? type.value.trim() : source?.content_type) || undefined,
+      content_type: (isChanged(type) ? type.value.trim() : (earlier ?? source)?.content_type) || undefined,
       ttl: ms === null ? undefined : `${ms}ms`,
       lease: (isChanged(lease) ? lease.value.trim() : source?.lease) || undefined,
     };

@@ -3,8 +3,11 @@
 import { stringify } from "./api.js";
 import { INVISIBLE, escapeCharacter, escaped, unescaped } from "./bytes.js";
 import { h, patch } from "./dom.js";
+import { plural } from "./format.js";
+import { ownName } from "./spaces.js";
 
 const CELL_CHARACTERS_MAX = 300;
+const NAME_CHARACTERS_MAX = 80;
 const CHIPS_MAX = 20;
 
 /** The address of a page. The values of `query` are bytes; empty ones are left out. */
@@ -30,18 +33,30 @@ export function card(title, ...content) {
   return h("section.card", { "aria-label": title }, title && h("h2", title), content);
 }
 
-/** Shows a key or a name. Each segment is isolated, so that right-to-left letters cannot reorder them. */
-export function name(bytes) {
-  return h(
-    "code.name",
-    escaped(bytes)
-      .split(/(\/)/)
-      .map((part, at) => (at % 2 ? part : part && h("bdi", { dir: "ltr" }, part))),
-  );
+/** Shows a key or a name. Each segment is isolated, so that right-to-left letters cannot reorder them. The middle
+    of a long name is folded: the style sheet hides it, but it can be copied, and screen readers have it. */
+export function name(bytes, charactersMax = NAME_CHARACTERS_MAX) {
+  const segments = (text) =>
+    text.split(/(\/)/).map((part, at) => (at % 2 ? part : part && h("bdi", { dir: "ltr" }, part)));
+  const characters = [...escaped(bytes)];
+  const piece = (start, end) => segments(characters.slice(start, end).join(""));
+  if (characters.length <= charactersMax) return h("code.name", piece(0));
+  const [head, tail] = [Math.floor(charactersMax * 0.55), -Math.floor(charactersMax * 0.35)];
+  return h("code.name", { title: escaped(bytes) }, piece(0, head), h("span.folded", piece(head, tail)), piece(tail));
 }
 
-export const keyLink = (key) => h("a", { href: address("key", { key }) }, name(key));
-export const leaseLink = (id) => h("a", { href: address("lease", { id }) }, name(id));
+/** A name outside of a link. If it is long, a click or Tab unfolds it. */
+export function unfolding(bytes) {
+  const element = name(bytes);
+  if (element.title) element.tabIndex = 0;
+  return element;
+}
+
+export const keyLink = (key, charactersMax) =>
+  h("a", { href: address("key", { key }) }, name(ownName(key), charactersMax));
+/** etcd's leases have no page. */
+export const leaseLink = (id) =>
+  id.startsWith("{etcd}") ? name(id.replace("{etcd}", "")) : h("a", { href: address("lease", { id }) }, name(id));
 
 /** Shows any part of a document in one short line. */
 export function brief(value) {
@@ -83,18 +98,30 @@ export function facts(pairs) {
 }
 
 /** Links to the first page of a list and to the next, which begins at `next`. */
-export function pager(page, next) {
+export function pager(page, next, onward = "Next page") {
   const link = (text, start) => h("a.button", { href: address(page.name, { ...page.query, start }) }, text);
   return (
     (page.query.start || next) &&
-    h("div.pager", page.query.start && link("First page"), next && link("Next page", next))
+    h("div.pager", page.query.start && link("First page"), next && link(onward, next))
   );
+}
+
+/** The `table` of what a search has found, if anything, and how far it has come. `isFull` says that it stopped for
+    lack of room on the page. */
+export function searchResult(page, table, { next, isWhole, isFull, searched }) {
+  const among = searched === undefined ? "" : ` among ${plural(searched, "key")}`;
+  const further = next ? " There are more to search." : "";
+  const outcome = table ? !isFull && `This is all${among}.${further}` : `No name matches${among}.${further}`;
+  return [
+    table,
+    h(`p.${table ? "progress" : "empty"}`, { role: "status" }, isWhole ? outcome : `Searching${among}…`),
+    isWhole && pager(page, next, isFull ? undefined : "Search further"),
+  ];
 }
 
 export function problem(error) {
   if (!error) return null;
-  const hint = ["read", "lock"].includes(error.grant) && " If it has that grant for a prefix, enter the prefix.";
-  if (error.grant) return h("p.notice.warning", "Your token lacks the grant ", h("code", error.grant), ".", hint);
+  if (error.grant) return h("p.notice.warning", "Your token lacks the grant ", h("code", error.grant), ".");
   return h(
     "p.notice.bad",
     error.message.replace(/^./, (first) => first.toUpperCase()),

@@ -1,15 +1,14 @@
 // Shows a value as text, JSON or hex.
 
-import { INVISIBLE, escapeCharacter, toArray, toHex, toText } from "./bytes.js";
+import { INVISIBLE, escapeCharacter, field, toArray, toHex, toText } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { size } from "./format.js";
+import { beginsLikeJson, indented, jsonError } from "./json.js";
 import { button, empty, muted } from "./parts.js";
 
 /** Laying out more than this would freeze the page. A download has the whole value. */
 const CHARACTERS_MAX = 65_536;
 const HEX_BYTES_MAX = 16_384;
-const INDENT_MAX = 32;
-const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g;
 
 /** Returns an element, and `show(bytes)` to fill it. It keeps the format that the user has chosen. */
 export function viewer() {
@@ -17,8 +16,8 @@ export function viewer() {
   let chosen = null;
   const show = (bytes) => {
     const text = toText(bytes);
-    const usable = { Text: text !== null, JSON: text !== null && isJson(text), Hex: true };
-    const natural = usable.JSON && /^\s*[{[]/.test(text) ? "JSON" : usable.Text ? "Text" : "Hex";
+    const usable = { Text: text !== null, JSON: text !== null && !jsonError(text), Hex: true };
+    const natural = usable.JSON && beginsLikeJson(text) ? "JSON" : usable.Text ? "Text" : "Hex";
     const format = usable[chosen] ? chosen : natural;
     const choose = (each) => () => {
       chosen = each;
@@ -30,7 +29,8 @@ export function viewer() {
         { type: "button", "aria-pressed": `${each === format}`, disabled: !usable[each], onclick: choose(each) },
         each,
       );
-    const whole = format === "Hex" ? dump(bytes.slice(0, HEX_BYTES_MAX)) : format === "JSON" ? indented(text) : text;
+    const readable = format === "JSON" ? indented(text, CHARACTERS_MAX) : text;
+    const whole = format === "Hex" ? dump(bytes.slice(0, HEX_BYTES_MAX)) : readable;
     const isCut = format === "Hex" ? bytes.length > HEX_BYTES_MAX : whole.length > CHARACTERS_MAX;
     const content = format === "Hex" ? whole : marked(whole.slice(0, CHARACTERS_MAX));
     patch(
@@ -48,28 +48,15 @@ export function viewer() {
   return { element, show };
 }
 
-function isJson(text) {
-  try {
-    JSON.parse(text);
-    return true;
-  } catch {
-    return false;
-  }
-}
-
-/** Changes only white space. Parsing and printing would round numbers, and reorder or drop fields. */
-function indented(json) {
-  let [depth, result] = [0, ""];
-  const line = () => `\n${"  ".repeat(Math.min(depth, INDENT_MAX))}`;
-  for (const [token] of json.matchAll(TOKEN)) {
-    if (token === "{" || token === "[") depth++;
-    if (token === "}" || token === "]") depth--;
-    if (["{", "[", ","].includes(token)) result += token + line();
-    else if (token === "}" || token === "]") result += line() + token;
-    else result += token === ":" ? ": " : token;
-    if (result.length > CHARACTERS_MAX) break;
-  }
-  return result;
+/** One line for a list. `item` has the beginning of a value, and its whole `size`. */
+export function preview(item) {
+  const bytes = field(item, "value");
+  const isCut = bytes.length < item.size;
+  // The cut may have split a character.
+  const text = toText(bytes) ?? (isCut ? toText(bytes.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "")) : null);
+  if (!text) return muted(bytes ? "binary" : "empty");
+  const line = text.replace(/[ \n\r\t]+/g, " ").replace(INVISIBLE, escapeCharacter);
+  return h("bdi.preview", { dir: "ltr" }, line, isCut && "…");
 }
 
 /** Replaces invisible characters by marked escapes. */

@@ -1,0 +1,62 @@
+// Deletes a key or a folder after a question, and remembers deletions, so that a key can be brought back.
+
+import { operate, request } from "./api.js";
+import { h, patch } from "./dom.js";
+import { plural } from "./format.js";
+import { cancel, confirm, dialog, form, go, name, problem, written } from "./parts.js";
+import { folderOf } from "./spaces.js";
+
+const REMEMBERED_MAX = 1000;
+const FOLDER_TIMEOUT_S = 60;
+
+/** The revision at which each key was deleted, as far as this tab has seen. The node cannot be asked for that. */
+const deletions = new Map();
+
+export const deletionOf = (key) => deletions.get(key);
+
+export function noteDeletion(key, revision) {
+  deletions.delete(key);
+  deletions.set(key, revision);
+  if (deletions.size > REMEMBERED_MAX) deletions.delete(deletions.keys().next().value);
+}
+
+export function removeKey(key, item) {
+  confirm("Delete key", ["Delete ", name(key), ` at revision ${item.revision}?`], "Delete", async () => {
+    try {
+      noteDeletion(key, (await operate("delete", key, { if_revision: item.revision })).revision);
+    } catch (error) {
+      throw error.status === 412 ? new Error("Not deleted: the key was changed meanwhile. Cancel to see it.") : error;
+    }
+    go("keys", { prefix: folderOf(key) });
+  });
+}
+
+export function removeFolder(prefix) {
+  const question = h("div.stack", { role: "status" }, "Counting…");
+  const [no, yes] = [cancel(), h("button.danger", { hidden: true })];
+  let total = null;
+  // Unless `confirm` is the number of keys, the node deletes nothing, and answers with that number.
+  const attempt = async () => {
+    try {
+      await request("DELETE", "v1/kv", { query: { prefix, confirm: total }, timeoutS: FOLDER_TIMEOUT_S });
+    } catch (error) {
+      if (error.code !== "confirm-required") throw error;
+      return ask(error.count);
+    }
+    element.close();
+    go("keys", { prefix: folderOf(prefix.slice(0, -1)) });
+  };
+  const ask = (count) => {
+    const keys = plural(count, "key");
+    patch(
+      question,
+      total !== null && h("p.notice.warning", h("strong", "Not deleted. "), "The number of keys has changed."),
+      h("p", name(prefix), " and its folders hold ", h("strong", keys), ".", count > 0 && " Delete them all?"),
+    );
+    [total, yes.textContent, yes.hidden] = [count, `Delete ${keys}`, count === 0];
+    no.focus();
+  };
+  const content = [question, h("div.actions", no, yes)];
+  const element = dialog("Delete folder", form("stack", content, () => written(attempt)));
+  attempt().catch((error) => patch(question, problem(error)));
+}
