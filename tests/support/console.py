@@ -32,6 +32,7 @@ PAGES = {
     "caches": "64MiB",
     "experiments": "button",
     "tokens": "billing",
+    "activity": "Hot keys",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
 

@@ -5,7 +5,7 @@ import { field } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { count, duration } from "./format.js";
 import { poll } from "./live.js";
-import { address, heading, muted, name, pager, prefixForm, table } from "./parts.js";
+import { address, heading, muted, pager, prefixForm, table, unfolding } from "./parts.js";
 
 const EVERY_MS = 5000;
 const ROWS_MAX = 25;
@@ -52,12 +52,12 @@ async function rowOf(kind, item, signal) {
   const shown = holder.holders
     ? [muted(`${holder.holders.length} of ${holder.permits} permits`), holder.holders.map((each) => h("div", valueOf(each)))]
     : valueOf(holder);
-  return [name(lock), shown, holder.fence, duration(holder.ttl_ms), count(holder.waiting)];
+  return [unfolding(lock), shown, holder.fence, duration(holder.ttl_ms), count(holder.waiting)];
 }
 
 function valueOf(holder) {
   const value = field(holder, "value");
   return value
-    ? [name(value.slice(0, VALUE_BYTES_MAX)), value.length > VALUE_BYTES_MAX && "…"]
+    ? [unfolding(value.slice(0, VALUE_BYTES_MAX)), value.length > VALUE_BYTES_MAX && "…"]
     : muted("gave no value");
 }
