@@ -294,6 +294,15 @@ def test_activity_shows_hot_keys_slow_requests_and_quotas_as_text(page):
     shows(page, "12.5")
 
 
+def test_a_standby_has_a_banner_until_it_is_promoted(page, api):
+    info = api("GET", "/v1/info") | {"standby": {"source": MARKUP, "cut_ms": 1, "lag_s": 1.5}}
+    page.route("**/v1/info", lambda route: route.fulfill(json=info))
+    page.goto("#/leases")
+    expect(page.locator("#standby")).to_contain_text(f"standby of {MARKUP}, 1.5 s behind")
+    del info["standby"]
+    expect(page.locator("#standby")).to_be_empty()
+
+
 def test_a_lost_race_is_shown_and_overwrites_nothing(page, api):
     put(api, b"race", b"first")
     page.goto("#/key?key=race")

@@ -6,7 +6,7 @@ import { h, patch } from "./dom.js";
 import { count, duration, milliseconds, size } from "./format.js";
 import { isLimited } from "./grants.js";
 import { poll } from "./live.js";
-import { address, badge, brief, card, heading, muted, name, pager, table } from "./parts.js";
+import { address, badge, brief, card, heading, muted, name, pager, table, unfolding } from "./parts.js";
 import { ETCD } from "./spaces.js";
 
 const EVERY_MS = 5000;
@@ -89,7 +89,8 @@ function quotaTable(page, quotas) {
   return [table(["Name", "For", "State", "#Size", "#Keys"], rows, nothing), pager(page, next)];
 }
 
-function scopeOf({ prefix, etcd, redis }) {
+function scopeOf({ prefix, etcd, redis, queue }) {
+  if (typeof queue === "string") return [muted("queue "), unfolding(fromText(queue))];
   if (typeof redis === "number") return h("a", { href: address("redis", { database: `${redis}` }) }, `Redis ${redis}`);
   const [base, own] = typeof etcd === "string" ? [ETCD, fromText(etcd)] : ["", fromText(prefix)];
   const link = h("a", { href: address("keys", { prefix: base + own }) }, own ? name(own, 60) : "all keys");

@@ -9,7 +9,7 @@ import { unescaped } from "./bytes.js";
 import { caches } from "./caches.js";
 import { h, patch } from "./dom.js";
 import { experiments } from "./experiments.js";
-import { clock } from "./format.js";
+import { clock, duration } from "./format.js";
 import { isLimited, learnGrants } from "./grants.js";
 import { key } from "./key.js";
 import { keys } from "./keys.js";
@@ -17,7 +17,7 @@ import { lease, leases } from "./leases.js";
 import { poll } from "./live.js";
 import { locks } from "./locks.js";
 import { overview } from "./overview.js";
-import { SET_ASIDE, address, button, empty, heading, muted, problem, reopen } from "./parts.js";
+import { SET_ASIDE, address, brief, button, empty, heading, muted, problem, reopen } from "./parts.js";
 import { offers } from "./places.js";
 import { policies } from "./policies.js";
 import { redis, redisKey } from "./redis.js";
@@ -48,7 +48,7 @@ const INFO_MS = 3000;
 const OTHERS_MAX = 8;
 const TITLE_CHARACTERS_MAX = 80;
 
-const [main, nav, session, connection] = ["main", "nav", "#session", "#connection"].map((each) =>
+const [main, nav, session, connection, standby] = ["main", "nav", "#session", "#connection", "#standby"].map((each) =>
   document.querySelector(each),
 );
 let visit = new AbortController();
@@ -83,6 +83,7 @@ function show() {
   poll({ signal, report() {} }, INFO_MS, async (polling) => {
     info = await get("v1/info", {}, polling);
     showSession();
+    patch(standby, info.standby && standbyText(info.standby));
     routes ??= await get("v1/routes", {}, polling);
     if (!areGrantsCurrent && (await learnGrants(polling))) show();
     areGrantsCurrent = true;
@@ -95,6 +96,11 @@ async function start() {
   const signal = leave();
   await learnGrants(signal).catch(() => {});
   if (!signal.aborted) show();
+}
+
+function standbyText({ source, lag_s: lag }) {
+  const state = lag === null ? ", and has no whole copy yet." : `, ${duration(1000 * lag)} behind it.`;
+  return [h("strong", "Read-only. "), "This cluster is a standby of ", brief(source), state];
 }
 
 const missing = () => [heading("No such page"), empty("Choose one from the menu.")];
