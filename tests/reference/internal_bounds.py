@@ -31,6 +31,7 @@ cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.commands: RATE_MIN
 cli.backup.requests: IN_FLIGHT_MAX
 cli.backup.restoring: CLOCK_RATE_MAX
+cli.backup.reverting: NAMED_MAX
 cli.cluster.resize: UNAWARE_POLLS_MAX
 cli.cluster.shard: POLL_TIMEOUT_S_MIN
 cli.cluster.shard_count: SHARDS_MAX

@@ -51,3 +51,12 @@ damage() {
   start "$2"
   until kvctl shard ls | grep "^$1 .*quarantined"; do sleep 0.2; done
 }
+
+# recorded DIRECTORY: waits until `kvctl backup follow` has a moment there with all writes so far.
+recorded() {
+  local after newest
+  after=$(date -u -d '+2 seconds' +%FT%T)
+  until newest=$(kvctl backup inspect "$1" 2>/dev/null | grep -oP '^newest +\K.*') && [[ $newest > $after ]]; do
+    sleep 1
+  done
+}

@@ -5,22 +5,23 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
 from io import UnsupportedOperation
 from pathlib import Path
 from typing import Any
 
 import click
 
-from kvstore.backup import stream
-from kvstore.backup.manifest import MANIFEST, BackupFile, Manifest
+from kvstore.backup import moments, stream
+from kvstore.backup.manifest import Manifest
 from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes, output
+from kvstore.cli.backup import archive, folder, sources
 from kvstore.cli.backup import files as backup_files
-from kvstore.cli.backup import folder, sources
-from kvstore.cli.backup.copying import Copier
-from kvstore.cli.backup.files import PartFile, PartWriter
+from kvstore.cli.backup.copying import Copier, write_directory
+from kvstore.cli.backup.files import PartWriter
 from kvstore.cli.backup.requests import restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
@@ -31,7 +32,7 @@ from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.errors import Compacted, Corrupt, NoLeader, OutcomeUnknown, ReadTimeout
+from kvstore.errors import Corrupt, InvalidArgument, NoLeader, OutcomeUnknown, ReadTimeout
 from kvstore.reserved import ETCD
 
 REQUEST_S = 30.0
@@ -57,12 +58,17 @@ def _checked_rate(context: click.Context, option: click.Parameter, rate: float |
     return rate
 
 
-_rate = click.option("--rate", type=float, callback=_checked_rate, metavar="MB", help="Maximum rate in MB/s.")
+rate_option = click.option(
+    "--rate", type=float, callback=_checked_rate, metavar="MB", help="Maximum rate in MB/s."
+)
 
 
-@click.group(cls=LazyGroup)
+_FOLLOW = ("kvstore.cli.backup.archive_commands:follow", "Record every change, to restore any moment.")
+
+
+@click.group(cls=LazyGroup, table={"follow": _FOLLOW})
 def backup() -> None:
-    """Back up the whole store to a directory or a pipe, verify a backup, or restore one."""
+    """Back up the whole store, once or continuously; verify a backup, or restore one."""
 
 
 @backup.command("create", short_help="Write a backup into a directory or to stdout.")
@@ -70,7 +76,7 @@ def backup() -> None:
 @click.option("--keep", type=click.IntRange(min=1), metavar="N",
               help="Make a new backup below DIRECTORY, then delete all but the newest N.")  # fmt: skip
 @click.option("--partial", "is_partial", is_flag=True, help="Leave out, and name, shards that do not serve.")
-@_rate
+@rate_option
 @pass_settings
 def create(
     settings: Settings, directory: Path | str, keep: int | None, is_partial: bool, rate: float | None
@@ -106,10 +112,10 @@ def create(
             manifest = _write_stream(copier())
         elif keep is None:
             with writing_to(directory):
-                manifest = _write_directory(directory, copier, progress, is_partial)
+                manifest = write_directory(directory, copier, progress, is_partial)
         else:
             with writing_to(directory), graceful_termination(), folder.new_directory(directory) as made:
-                manifest = _write_directory(made, copier, progress, is_partial)
+                manifest = write_directory(made, copier, progress, is_partial)
                 if damaged := backup_files.damage(made, manifest, sources.no_progress):
                     # Later runs check only sizes, and would count it among the backups to keep.
                     backup_files.remove(made, manifest)
@@ -120,45 +126,6 @@ def create(
     if directory != STDIO:
         settings.show_on_request(_facts(manifest) | more)
     settings.hint(progress.text() + (f", into {more['directory']}" if more else ""))
-
-
-def _write_directory(
-    directory: Path, make_copier: Callable[[], Copier], progress: Progress, is_partial: bool
-) -> Manifest:
-    def refuse(problem: str) -> Failure:
-        return Failure(f"{directory} {problem}", exit_codes.USAGE, "name another directory")
-
-    def open_part(part: BackupFile) -> PartFile:
-        return PartFile(directory / part.file)
-
-    def begin() -> Manifest:
-        begun = copier.begin()
-        backup_files.write_unfinished(directory, begun)
-        return begun
-
-    directory.mkdir(mode=0o750, parents=True, exist_ok=True)
-    if (directory / MANIFEST).exists():
-        raise refuse("holds a backup already")
-    unfinished = sources.checked(lambda: backup_files.read_unfinished(directory))
-    if unfinished is None and not backup_files.is_vacant(directory):
-        raise refuse("is not empty")
-    copier = make_copier()
-    if unfinished is not None and unfinished.cluster_id != copier.cluster["id"]:
-        raise refuse(f"has an unfinished backup of another cluster, {unfinished.cluster}")
-    # Do not start over instead: the files may be the last copy of a shard that has failed since.
-    if unfinished is not None and bool(unfinished.missing) != is_partial:
-        way = "without" if is_partial else "with"
-        raise refuse(f"has an unfinished backup that only a run {way} --partial resumes")
-    try:
-        manifest = copier.copy(unfinished or begin(), open_part)
-    except Compacted:
-        if unfinished is None:
-            raise
-        progress.say("kvctl: the revisions of the interrupted backup were compacted: starting over")
-        backup_files.remove(directory, unfinished)
-        manifest = copier.copy(begin(), open_part)
-    backup_files.write_manifest(directory, manifest)
-    return manifest
 
 
 def _write_stream(copier: Copier) -> Manifest:
@@ -187,26 +154,53 @@ def _lacks(manifest: Manifest) -> str:
 
 @contextmanager
 def _driver(settings: Settings, advice: str = "") -> Iterator[Driver]:
-    with closing(settings.driver(REQUEST_S, is_long=True)) as driver:
-        try:
-            yield driver
-        except (OutcomeUnknown, NoLeader, ReadTimeout) as error:
-            # The usual advice, to read the key back, does not apply: every step is safe to repeat.
-            raise Failure(
-                "the store did not answer in time: it is overloaded, or a shard lacks a majority",
-                exit_codes.of_error(error),
-                f"see why with `kvctl doctor`; then run the same command again to resume{advice}",
-            ) from error
+    with closing(settings.driver(REQUEST_S, is_long=True)) as driver, _resumable(advice):
+        yield driver
 
 
-@backup.command("restore", short_help="Restore a backup into an empty cluster.")
+@contextmanager
+def _resumable(advice: str = "") -> Iterator[None]:
+    try:
+        yield
+    except (OutcomeUnknown, NoLeader, ReadTimeout) as error:
+        # The usual advice, to read the key back, does not apply: every step is safe to repeat.
+        raise Failure(
+            "the store did not answer in time: it is overloaded, or a shard lacks a majority",
+            exit_codes.of_error(error),
+            f"see why with `kvctl doctor`; then run the same command again to resume{advice}",
+        ) from error
+
+
+def _checked_time(context: click.Context, option: click.Parameter, text: str | None) -> int | None:
+    try:
+        return None if text is None else moments.parse(text, moments.ms_of(datetime.now(UTC)))
+    except InvalidArgument as error:
+        raise click.BadParameter(error.detail) from None
+
+
+@backup.command("restore", short_help="Restore a backup into an empty cluster, or some keys into a live one.")
 @click.argument("source", type=_SOURCE, required=False, metavar="[DIRECTORY]")
+@click.option("--at", "at_ms", callback=_checked_time, metavar="TIME",
+              help='The moment of an archive, with a zone or like "10m ago"; default: newest.')  # fmt: skip
+@click.option("--prefix", metavar="PREFIX", help="Set only the keys below PREFIX back, in a live cluster.")
+@click.option("--only-missing", is_flag=True, help="With --prefix: overwrite no key that exists.")
+@click.option("--delete-new", is_flag=True, help="With --prefix: delete the keys that the backup lacks.")
+@click.option("-y", "--yes", is_flag=True, help="With --prefix: do not ask.")
 @click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @click.option("--partial", "is_partial", is_flag=True, help="Accept a backup that lacks some shards.")
-@_rate
+@rate_option
 @pass_settings
 def restore(
-    settings: Settings, source: Path | str | None, abort: bool, is_partial: bool, rate: float | None
+    settings: Settings,
+    source: Path | str | None,
+    at_ms: int | None,
+    prefix: str | None,
+    only_missing: bool,
+    delete_new: bool,
+    yes: bool,
+    abort: bool,
+    is_partial: bool,
+    rate: float | None,
 ) -> None:
     """Restore the backup in DIRECTORY into an empty cluster, which may have any number of nodes and shards.
     Until the restore is complete, the cluster refuses other requests, even after restarts.
@@ -216,35 +210,80 @@ def restore(
     are added to the cluster's own.
 
     DIRECTORY may also be a file with a backup stream, or - for stdin. A pipe is verified while it is
-    restored, and the cluster opens only if all of it was intact.
+    restored, and the cluster opens only if all of it was intact. From the directory of `kvctl backup follow`,
+    it restores the last cut at or before --at, and says which.
+
+    With --prefix the cluster stays open, and keeps its other keys. The command shows what it would change,
+    and asks. It leaves alone a key that changes after that, and then exits with 4.
 
     \b
     Examples:
       kvctl backup restore /backups/monday
       gpg --decrypt monday.gpg | kvctl backup restore -
+      kvctl backup restore /backups/archive --at 2026-03-01T14:05:00+01:00
+      kvctl backup restore /backups/archive --at "10m ago" --prefix user/
       kvctl backup restore --abort
     """
     if abort == (source is not None):
         raise click.UsageError("give either DIRECTORY or --abort")
-    with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
-        if source is None:
-            warn_unused("with --abort", "rate", "is_partial")
+    if prefix is None and (only_missing or delete_new):
+        raise click.UsageError("--only-missing and --delete-new need --prefix")
+    if source is None:
+        if at_ms is not None or prefix is not None:
+            raise click.UsageError("--abort empties the whole store, and takes neither --at nor --prefix")
+        warn_unused("with --abort", "rate", "is_partial", "yes")
+        with _driver(settings) as driver:
             driver.call(restore_step("abort"), ABORT_S)
-            return
-        path = _path_of(source)
-        if sources.is_repeatable(path):
-            with sources.opened(path) as found:
-                _require_intact(found.damage(sources.no_progress))
+    elif prefix is None:
+        warn_unused("without --prefix", "yes")
+        with _restorable(_path_of(source), at_ms, is_partial) as found:
+            _restore_all(settings, found, rate)
+    else:
+        from kvstore.cli.backup import reverting
+        from kvstore.cli.keys.kv import key_of
+
+        choices = reverting.Choices(key_of(prefix), only_missing, delete_new, yes, rate)
+        choices.check()
+        with _restorable(_path_of(source), at_ms, is_partial, choices.prefix) as found:
+            _warn_if_partial(found.manifest)
+            with _resumable():
+                reverting.revert(settings, found, choices, settings.timeout(REQUEST_S))
+
+
+@contextmanager
+def _restorable(
+    path: Path | None, at_ms: int | None, is_partial: bool, prefix: bytes = b""
+) -> Iterator[sources.Source]:
+    """Opens a backup or a moment of an archive. Unless it comes through a pipe, it has been verified."""
+    if path is not None and archive.is_archive(path):
+        from kvstore.cli.backup import folding
+
+        with folding.opened(path, at_ms, output.warn, prefix) as moment:
+            time = moment.manifest.created
+            output.say(f"kvctl: taking the moment {time}; to resume or repeat, give --at {time}")
+            yield moment
+        return
+    if sources.is_repeatable(path) and at_ms is None:
         with sources.opened(path) as found:
-            if found.manifest.missing and not is_partial:
-                problem = f"the backup is partial: {_lacks(found.manifest)}; nothing was restored"
-                raise Failure(problem, exit_codes.CHECK_FAILED, "to restore what it has, add --partial")
-            try:
-                Restorer(driver, found, progress).run(_stored(settings), rate)
-            except Corrupt as error:
-                step = "restore an intact copy of this backup, or run `kvctl backup restore --abort`"
-                problem = f"{error}; a restore that has begun keeps the store closed"
-                raise Failure(problem, exit_codes.CHECK_FAILED, step) from error
+            require_intact(found.damage(sources.no_progress))
+    with sources.opened(path) as found:
+        if at_ms is not None:
+            problem = "--at needs the directory of `kvctl backup follow`, and this is a single backup"
+            raise Failure(problem, exit_codes.USAGE, f"for its moment, {found.manifest.created}, omit --at")
+        if found.manifest.missing and not is_partial:
+            problem = f"the backup is partial: {_lacks(found.manifest)}; nothing was restored"
+            raise Failure(problem, exit_codes.CHECK_FAILED, "to restore what it has, add --partial")
+        yield found
+
+
+def _restore_all(settings: Settings, found: sources.Source, rate: float | None) -> None:
+    with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
+        try:
+            Restorer(driver, found, progress).run(_stored(settings), rate)
+        except Corrupt as error:
+            step = "restore an intact copy of this backup, or run `kvctl backup restore --abort`"
+            problem = f"{error}; a restore that has begun keeps the store closed"
+            raise Failure(problem, exit_codes.CHECK_FAILED, step) from error
     _warn_if_partial(found.manifest)
     settings.show_on_request(_facts(found.manifest))
     settings.hint(progress.text())
@@ -274,6 +313,11 @@ def verify(settings: Settings, source: Path | str) -> None:
       kvctl backup verify /backups/monday
       gpg --decrypt monday.gpg | kvctl backup verify -
     """
+    if isinstance(source, Path) and archive.is_archive(source):
+        from kvstore.cli.backup import archive_commands
+
+        archive_commands.verify(settings, source)
+        return
     with (
         sources.opened(_path_of(source)) as found,
         Progress("verified", is_quiet=settings.is_quiet) as progress,
@@ -281,12 +325,12 @@ def verify(settings: Settings, source: Path | str) -> None:
         damaged = found.damage(progress.add)
     is_whole = not damaged and not found.manifest.missing
     settings.show_on_request({"whole": is_whole, "damaged": damaged} | _missing(found.manifest))
-    _require_intact(damaged)
+    require_intact(damaged)
     _warn_if_partial(found.manifest)
     settings.hint(f"intact: {progress.text()}")
 
 
-def _require_intact(damaged: list[str]) -> None:
+def require_intact(damaged: list[str]) -> None:
     if damaged:
         raise Failure(
             "\n  ".join(["damaged:", *damaged]),
@@ -300,16 +344,22 @@ def _require_intact(damaged: list[str]) -> None:
 @pass_settings
 def inspect(settings: Settings, source: Path | str) -> None:
     """Summarize the backup in DIRECTORY from its manifest, without verifying its data. A stream, in a file or
-    on stdin (-), is read to its end. Needs no cluster.
+    on stdin (-), is read to its end. For the directory of `kvctl backup follow`, list the moments that can be
+    restored. Needs no cluster.
 
     \b
     Examples:
       kvctl backup inspect /backups/monday
       kvctl backup inspect /backups/monday -o json | jq .keys
     """
+    if isinstance(source, Path) and archive.is_archive(source):
+        from kvstore.cli.backup import archive_commands
+
+        archive_commands.inspect(settings, source)
+        return
     with sources.opened(_path_of(source)) as found:
         if isinstance(found, sources.StreamSource):
-            _require_intact(found.damage(sources.no_progress))
+            require_intact(found.damage(sources.no_progress))
     settings.show(_facts(found.manifest))
 
 

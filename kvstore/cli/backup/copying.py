@@ -9,15 +9,20 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.backup.pace import Pace
-from kvstore.cli.backup.files import PartWriter
+from kvstore.cli import exit_codes
+from kvstore.cli.backup import files
+from kvstore.cli.backup.files import PartFile, PartWriter
 from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, new_backup_id, page, records, release
+from kvstore.cli.backup.sources import checked
+from kvstore.cli.failures import Failure
 from kvstore.cli.progress import Progress
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
@@ -32,9 +37,17 @@ OpenPart = Callable[[BackupFile], PartWriter]
 
 
 class Copier:
-    def __init__(self, driver: Driver, pace: Pace, progress: Progress, *, is_partial: bool) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        pace: Pace,
+        progress: Progress,
+        *,
+        is_partial: bool,
+        backup_id: str | None = None,
+    ) -> None:
         self.cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
-        self._id = new_backup_id(self.cluster)
+        self._id = backup_id or new_backup_id(self.cluster)
         self._driver = driver
         self._is_partial = is_partial
         self._pace = pace
@@ -160,3 +173,44 @@ class Copier:
 def _lease_row(listed: dict[str, Any]) -> list[Any]:
     row = [listed["lease"].encode(), listed["ttl_ms"]]
     return [*row, listed["owner"].encode()] if "owner" in listed else row
+
+
+def write_directory(
+    directory: Path, make_copier: Callable[[], Copier], progress: Progress, is_partial: bool
+) -> Manifest:
+    """Takes a backup into an empty directory, or resumes the one that is there."""
+
+    def refuse(problem: str) -> Failure:
+        return Failure(f"{directory} {problem}", exit_codes.USAGE, "name another directory")
+
+    def open_part(part: BackupFile) -> PartFile:
+        return PartFile(directory / part.file)
+
+    def begin() -> Manifest:
+        begun = copier.begin()
+        files.write_unfinished(directory, begun)
+        return begun
+
+    directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+    if (directory / MANIFEST).exists():
+        raise refuse("holds a backup already")
+    unfinished = checked(lambda: files.read_unfinished(directory))
+    if unfinished is None and not files.is_vacant(directory):
+        raise refuse("is not empty")
+    copier = make_copier()
+    if unfinished is not None and unfinished.cluster_id != copier.cluster["id"]:
+        raise refuse(f"has an unfinished backup of another cluster, {unfinished.cluster}")
+    # Do not start over instead: the files may be the last copy of a shard that has failed since.
+    if unfinished is not None and bool(unfinished.missing) != is_partial:
+        way = "without" if is_partial else "with"
+        raise refuse(f"has an unfinished backup that only a run {way} --partial resumes")
+    try:
+        manifest = copier.copy(unfinished or begin(), open_part)
+    except Compacted:
+        if unfinished is None:
+            raise
+        progress.say("kvctl: the revisions of the interrupted backup were compacted: starting over")
+        files.remove(directory, unfinished)
+        manifest = copier.copy(begin(), open_part)
+    files.write_manifest(directory, manifest)
+    return manifest

@@ -18,23 +18,31 @@ from kvstore.cli.failures import Failure
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 
+LOCK = ".lock"
 _TIME_FORMAT = "%Y-%m-%dT%H%M%SZ"
 _NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
 
 
 @contextmanager
-def new_directory(folder: Path) -> Iterator[Path]:
-    """Locks the folder against other runs, and makes the directory of its next backup."""
+def locked(folder: Path) -> Iterator[None]:
+    """Makes the folder, and locks it against other runs."""
     folder.mkdir(mode=0o750, parents=True, exist_ok=True)
     if (folder / MANIFEST).exists() or (folder / UNFINISHED).exists():
-        step = "with --keep, name the folder that holds all backups"
+        step = "name the folder that holds all backups"
         raise Failure(f"{folder} is a backup itself", exit_codes.USAGE, step)
     # Lock a file, because NFS grants no exclusive lock on a directory.
-    with os.fdopen(os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660), "r+b") as lock:
+    with os.fdopen(os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660), "r+b") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise Failure(f"another kvctl is writing a backup into {folder}") from None
+        yield
+
+
+@contextmanager
+def new_directory(folder: Path) -> Iterator[Path]:
+    """Locks the folder, and makes the directory of its next backup."""
+    with locked(folder):
         now = datetime.now(UTC)
         names = (folder / (now + timedelta(seconds=late)).strftime(_TIME_FORMAT) for late in count())
         directory = next(each for each in names if not each.exists())

@@ -71,8 +71,30 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
     return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
 
 
+def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Finding:
+    """Checks the directory of `kvctl backup follow`, as `kvctl backup inspect` does."""
+    from kvstore.backup.moments import text_of
+    from kvstore.cli.backup.archive import Catalog
+    from kvstore.cli.backup.sources import checked
+
+    catalog, verify = checked(lambda: Catalog(directory)), f"kvctl backup verify {directory}"
+    if not catalog.runs or catalog.manifests[catalog.runs[-1][-1].full].cluster_id != cluster_id:
+        return Finding("backup", FAILED, f"{directory} restores no moment of this cluster", verify)
+    newest = text_of(catalog.spans[-1].last_ms)
+    found = f"the newest moment that can be restored is {newest}"
+    if checks.backup_age(datetime.fromisoformat(newest), datetime.now(UTC), age_s).state != OK:
+        return Finding("backup", FAILED, found, f"kvctl backup follow {directory}")
+    if catalog.problems:
+        return Finding("backup", WARNING, f"{found}; {catalog.problems[0]}", verify)
+    return Finding("backup", OK, found)
+
+
 def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:
     """Checks the newest backup that is not partial, by its manifest and file sizes only."""
+    from kvstore.cli.backup import archive
+
+    if archive.is_archive(backups):
+        return _newest_moment(backups, cluster_id, age_s)
     own, unreadable, other_count = list[tuple[datetime, Path, Manifest]](), list[Path](), 0
     for directory in sorted(each.parent for each in backups.glob(f"*/{MANIFEST}")):
         try:

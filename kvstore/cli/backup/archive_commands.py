@@ -1,0 +1,99 @@
+"""`kvctl backup follow`, and what `inspect` and `verify` show of its directory."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvstore.backup.moments import text_of
+from kvstore.cli import output
+from kvstore.cli.backup import folder
+from kvstore.cli.backup.archive import Catalog
+from kvstore.cli.backup.commands import REQUEST_S, rate_option, require_intact
+from kvstore.cli.backup.following import Follower, Options
+from kvstore.cli.backup.sources import checked
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.directory_argument import LocalDirectory
+from kvstore.cli.failures import writing_to
+from kvstore.cli.global_settings import DURATION, Settings
+from kvstore.cli.processes.child import graceful_termination
+from kvstore.cli.progress import Progress
+
+
+def _checked_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
+    if name is not None and not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name):
+        raise click.BadParameter("expected 1 to 64 of the characters A-Z a-z 0-9 . _ -")
+    return name
+
+
+@click.command("follow", cls=Command)
+@click.argument("directory", type=LocalDirectory(is_written=True))
+@click.option("--keep", type=click.IntRange(min=1), default=7, show_default=True, metavar="N",
+              help="Keep the newest N full backups, and the changes since the oldest of them.")  # fmt: skip
+@click.option("--full-every", "full_every_s", type=DURATION, default="24h", show_default=True,
+              help="Time between full backups.")  # fmt: skip
+@click.option("--file-every", "file_every_s", type=DURATION, default="1m", show_default=True,
+              help="Time after which a file of changes is finished, and can be copied.")  # fmt: skip
+@click.option("--name", callback=_checked_name,
+              help="Its name in the cluster's metrics; by default the one that it had before.")  # fmt: skip
+@rate_option
+@pass_settings
+def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
+    """Take a full backup into DIRECTORY, and then record every change, until the command is stopped. `kvctl
+    backup restore --at` can then restore any moment, to about a second.
+
+    Run it again after a stop or a crash, and it goes on where it was. If the cluster no longer has the
+    changes since then, it says so and begins with a new full backup. --rate applies to full backups only.
+
+    \b
+    Examples:
+      kvctl backup follow /backups/archive
+      kvctl backup follow /backups/archive --full-every 6h --keep 8 --name archive
+    """
+
+    def tell(text: str) -> None:
+        if not settings.is_quiet:
+            output.say(f"kvctl: {text}")
+
+    with writing_to(directory), graceful_termination(), folder.locked(directory):
+        Follower(directory, Options(**options), partial(settings.driver, REQUEST_S, is_long=True), tell).run()
+
+
+def inspect(settings: Settings, directory: Path) -> None:
+    catalog = checked(lambda: Catalog(directory))
+    catalog.require_moments()
+    for problem in catalog.problems:
+        output.warn(problem)
+    newest = catalog.manifests[catalog.runs[-1][-1].full]
+    facts = {
+        "cluster": newest.cluster,
+        "cluster_id": newest.cluster_id,
+        "full_backups": len(catalog.manifests),
+        "bytes": catalog.bytes,
+        "newest": text_of(catalog.spans[-1].last_ms),
+    }
+    if settings.form() == "table":
+        settings.show(facts)
+        click.echo()
+        output.table(["restores from", "to"], ([*each.values()] for each in _moments(catalog)))
+    else:
+        settings.show(facts | {"moments": _moments(catalog), "damaged": catalog.problems})
+
+
+def verify(settings: Settings, directory: Path) -> None:
+    with Progress("verified", is_quiet=settings.is_quiet) as progress:
+        catalog = checked(lambda: Catalog(directory, progress.add))
+    is_whole = bool(catalog.runs) and not catalog.problems
+    settings.show_on_request({"whole": is_whole, "damaged": catalog.problems, "moments": _moments(catalog)})
+    catalog.require_moments()
+    if catalog.problems:
+        require_intact([*catalog.problems, *(f"still restores {span}" for span in catalog.spans)])
+    settings.hint(f"intact: {progress.text()}")
+
+
+def _moments(catalog: Catalog) -> list[dict[str, str]]:
+    return [{"from": text_of(span.first_ms), "to": text_of(span.last_ms)} for span in catalog.spans]

@@ -1,0 +1,201 @@
+"""Writes an archive's files of changes, finishes them after a crash, and deletes what is no longer kept.
+
+A file leaves `open/` by a rename, after it has been synced, and never changes afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from kvstore.backup import change_files
+from kvstore.backup.change_files import Header
+from kvstore.backup.changes import Cut, Item, Position
+from kvstore.backup.manifest import MANIFEST
+from kvstore.backup.moments import Span
+from kvstore.cli.backup import archive
+from kvstore.cli.backup.archive import OPEN, SERIES_FORMAT, ChangeFile, Full
+from kvstore.errors import Corrupt
+from kvstore.files import OsFiles
+
+_OF_A_BACKUP: Final = re.compile(r"(manifest|unfinished)\.json(\.tmp)?|leases|records|shard-[0-9]+")
+
+
+class ChangeWriter:
+    """Appends the stream to the files of one series. After an error, call `close` and then `recover`."""
+
+    def __init__(self, first: ChangeFile, after: Position, cluster: str, follower: str) -> None:
+        self._cluster = cluster
+        self._follower = follower
+        self._after = after
+        self._open(first)
+
+    def _open(self, file: ChangeFile) -> None:
+        self.file = file
+        self.span: Span | None = None
+        """The times of the open file's cuts."""
+        self.bytes = self._index = 0
+        self._content = OsFiles().create(str(file.open_path))
+        OsFiles().sync_dir(str(file.open_path.parent))
+        series, number = file.series.name, file.number
+        self._append(Header(change_files.FORMAT, self._cluster, self._follower, series, number, self._after))
+        self._cut_end = self.bytes
+
+    def _append(self, content: Header | Item) -> None:
+        packed = change_files.pack(self._index, content)
+        self._content.write_at(self.bytes, packed)
+        self.bytes += len(packed)
+        self._index += 1
+
+    def add(self, item: Item) -> None:
+        """A cut is durable when this returns."""
+        if not isinstance(item, Cut):
+            self._append(item)
+            return
+        if self.span is not None and not self.span.goes_on_at(item.time_ms):
+            # A file has no gap, and its times rise. So its trailer tells all that a listing needs.
+            self.begin_next()
+        self._append(item)
+        self._content.datasync()
+        self._cut_end, self._after = self.bytes, item.position
+        self.span = Span(item.time_ms if self.span is None else self.span.first_ms, item.time_ms)
+
+    def begin_next(self) -> None:
+        """Finishes the file at its last cut. The items after that cut move to the next file."""
+        file, span, cut_end, end = self.file, self.span, self._cut_end, self.bytes
+        assert span is not None, "a finished file has a cut"
+        self._content.close()
+        self._open(file._replace(number=file.number + 1))
+        if end > cut_end:
+            with file.reader() as reader:
+                items = reader.items()
+                while reader.cut_end < cut_end:
+                    next(items)
+                while reader.at < end:
+                    self._append(next(items))
+        _finish(file, span, cut_end)
+
+    def close(self) -> None:
+        self._content.close()
+
+
+def _finish(file: ChangeFile, span: Span, cut_end: int) -> None:
+    with file.open_path.open("r+b") as content:
+        content.truncate(cut_end)
+        content.seek(cut_end)
+        content.write(change_files.trailer(span))
+        content.flush()
+        os.fsync(content.fileno())
+    _publish(file.open_path, file.path)
+
+
+def _publish(source: Path, target: Path) -> None:
+    source.rename(target)
+    OsFiles().sync_dir(str(target.parent))
+    OsFiles().sync_dir(str(source.parent))
+
+
+def publish_full(first: ChangeFile, restores_from: int) -> Full:
+    full = Full(first.series, first.number, restores_from)
+    _publish(archive.open_full(first), full.path)
+    return full
+
+
+def recover(series: Path) -> None:
+    """Finishes each open file at its last intact cut, or deletes it if it has none."""
+    (series / OPEN).mkdir(mode=0o750, exist_ok=True)
+    for file in archive.changes_in(series):
+        if not file.path.exists():
+            with suppress(Corrupt), file.reader() as reader:
+                with suppress(Corrupt):
+                    reader.skip()
+                if reader.span is not None:
+                    _finish(file, reader.span, reader.cut_end)
+        file.open_path.unlink(missing_ok=True)
+    OsFiles().sync_dir(str(series))
+
+
+def end_of(series: Path) -> tuple[ChangeFile, Cut] | None:
+    """The last file of a recovered series, and its last cut. Raises Corrupt."""
+    for file in archive.changes_in(series)[-1:]:
+        with file.reader() as reader:
+            reader.skip()
+        assert reader.last is not None, "a whole file has a cut"
+        return file, reader.last
+    return None
+
+
+def new_series(directory: Path) -> Path:
+    """Its name sorts after all others, even if the clock has gone back."""
+    time = datetime.now(UTC)
+    for last in archive.series_in(directory)[-1:]:
+        time = max(
+            time, datetime.strptime(last.name, SERIES_FORMAT).replace(tzinfo=UTC) + timedelta(seconds=1)
+        )
+    series = directory / time.strftime(SERIES_FORMAT)
+    OsFiles().mkdirs(str(series / OPEN))
+    return series
+
+
+def abandon(series: Path) -> None:
+    """Deletes what is of no use in a series that will not be continued."""
+    for path in archive.open_fulls_in(series).values():
+        remove_full(path)
+    if not archive.fulls_in(series):
+        _drop(series, None)
+
+
+def prune(directory: Path, keep: int, grace_s: float) -> list[Full]:
+    """Deletes everything before the newest `keep` intact full backups, and returns the deleted backups.
+
+    A backup counts only once it is `grace_s` old. A copy of the directory that began before it was finished
+    does not have it, and needs the time to fetch the one before it."""
+    all_series, now_s = archive.series_in(directory), datetime.now(UTC).timestamp()
+    fulls = [full for series in all_series for full in archive.fulls_in(series)]
+    counted = []
+    for full in fulls:
+        with suppress(Corrupt):
+            full.manifest()
+            if abs(now_s - (full.path / MANIFEST).stat().st_mtime) >= grace_s:
+                counted.append(full)
+    if len(counted) < keep:
+        return []
+    oldest = counted[-keep]
+    for series in all_series[: all_series.index(oldest.series)]:
+        _drop(series, None)
+    _drop(oldest.series, oldest.replays_from)
+    return [full for full in fulls[: fulls.index(oldest)] if not full.path.exists()]
+
+
+def _drop(series: Path, before: int | None) -> None:
+    """Backups go first, so that an interruption leaves none whose changes are missing."""
+    for full in archive.fulls_in(series):
+        if before is None or full.replays_from < before:
+            remove_full(full.path)
+    for file in archive.changes_in(series):
+        if before is None or file.number < before:
+            file.path.unlink(missing_ok=True)
+            file.open_path.unlink(missing_ok=True)
+    if before is None:
+        for path in archive.open_fulls_in(series).values():
+            remove_full(path)
+        _remove_if_empty(series / OPEN)
+        _remove_if_empty(series)
+
+
+def remove_full(path: Path) -> None:
+    """Leaves files that are no part of a backup."""
+    with suppress(FileNotFoundError):
+        (path / MANIFEST).unlink(missing_ok=True)
+        for name in filter(_OF_A_BACKUP.fullmatch, os.listdir(path)):
+            (path / name).unlink()
+        _remove_if_empty(path)
+
+
+def _remove_if_empty(directory: Path) -> None:
+    if directory.exists() and not any(directory.iterdir()):
+        directory.rmdir()

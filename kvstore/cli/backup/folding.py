@@ -1,0 +1,223 @@
+"""One moment of an archive, as a backup that can be restored: a full backup with the changes laid over it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from sqlite3 import Connection
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.backup import moments
+from kvstore.backup.blocks import Row
+from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records
+from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.cli import exit_codes
+from kvstore.cli.backup import files, scratch
+from kvstore.cli.backup.archive import Catalog, ChangeFile, Restorable
+from kvstore.cli.backup.sources import OnBlock, checked, no_progress
+from kvstore.cli.failures import Failure
+from kvstore.errors import Corrupt, NotFound, Unsupported
+
+BLOCK_ROWS: Final = 500
+BLOCK_BYTES: Final = 1 << 20
+_SCHEMA: Final = """
+    CREATE TABLE changed (key BLOB PRIMARY KEY, row BLOB);
+    CREATE TABLE leases (id BLOB PRIMARY KEY, row BLOB) WITHOUT ROWID;
+"""
+"""`changed` has the last row of each key that has changed since the full backup; NULL if it was deleted."""
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Row).decode
+
+
+@contextmanager
+def opened(
+    directory: Path, time_ms: int | None, warn: Callable[[str], None], prefix: bytes = b""
+) -> Iterator[Moment]:
+    """Opens the last cut at or before this time, or the newest one, with the keys below `prefix`. All files
+    that it needs have then been read and are intact. Raises Failure."""
+    suspects = frozenset[Path]()
+    told = set[str]()
+    while True:
+        catalog = checked(partial(Catalog, directory, suspects=suspects))
+        catalog.require_moments()
+        for problem in (each for each in catalog.problems if each not in told):
+            warn(problem)
+        told.update(catalog.problems)
+        found, until_ms = _choose(catalog, time_ms, warn)
+        with scratch.database(_SCHEMA) as tables:
+            moment = Moment(tables, found, catalog.manifests[found.full], prefix)
+            try:
+                moment.fold(until_ms)
+            except (Corrupt, Unsupported) as error:
+                if moment.reading <= suspects:
+                    raise Failure(str(error), exit_codes.CHECK_FAILED) from error
+                # An older full backup, or a cut before the damage, may still serve.
+                suspects |= moment.reading
+                continue
+            yield moment
+            return
+
+
+def _choose(catalog: Catalog, time_ms: int | None, warn: Callable[[str], None]) -> tuple[Restorable, int]:
+    if time_ms is None:
+        return catalog.runs[-1][-1], catalog.runs[-1][-1].span.last_ms
+    try:
+        first, *others = moments.spans_for(catalog.spans, time_ms)
+    except NotFound as error:
+        step = f"see all moments: kvctl backup inspect {catalog.directory}"
+        raise Failure(error.detail, exit_codes.CHECK_FAILED, step) from None
+    if others:
+        warn("the follower's clock stepped back, and showed this time more than once: taking the first")
+    found = [each for each in catalog.runs[first] if each.span.first_ms <= time_ms][-1]
+    return found, min(time_ms, found.span.last_ms)
+
+
+class Moment:
+    """A `Source`, once `fold` has returned. It has one shard, and its due clocks are of that shard."""
+
+    cut: Cut
+    manifest: Manifest
+
+    def __init__(self, tables: Connection, found: Restorable, base: Manifest, prefix: bytes) -> None:
+        self._tables = tables
+        self._found = found
+        self._base = base
+        self._prefix = prefix
+        self._records: list[Row] = []
+        self.reading = frozenset({found.full.path})
+        """What `fold` has read last, and so what is to blame if it fails."""
+
+    def fold(self, until_ms: int) -> None:
+        """Raises Corrupt."""
+        for rows in self._base_rows(self._base.leases):
+            self._apply(Leases(rows))
+        self._records = list(chain.from_iterable(self._base_rows(self._base.records)))
+        self.cut = self._last_cut(until_ms)
+        for item in self._items():
+            self._apply(item)
+        self.reading = frozenset({self._found.full.path})
+        shards = self.cut.position.shards
+        keys = ShardFile(
+            "keys",
+            shard=0,
+            revision=max(each.revision_max for each in shards),
+            clock_ms=max(each.clock_ms for each in shards),
+        )
+        row_count = byte_count = 0
+        for rows in self._keys(keys.clock_ms):
+            row_count += len(rows)
+            byte_count += sum(map(_size_of, rows))
+        [(lease_count,)] = self._tables.execute("SELECT count(*) FROM leases")
+        self.manifest = replace(
+            self._base,
+            format=FORMAT,
+            created=moments.text_of(self.cut.time_ms),
+            leases=BackupFile(LEASES, lease_count),
+            records=BackupFile(RECORDS, len(self._records)),
+            shards=[replace(keys, rows=row_count, bytes=byte_count)],
+        )
+
+    def _last_cut(self, until_ms: int) -> Cut:
+        file, last = self._found.file, None
+        self.reading = frozenset({file.path})
+        with file.reader() as reader:
+            for cut in (item for item in reader.items() if isinstance(item, Cut)):
+                if cut.time_ms <= until_ms:
+                    last = cut
+                if cut.time_ms >= until_ms:
+                    break
+        if last is None:
+            raise Corrupt(f"{file.name}: it lacks the cut that its trailer names")
+        return last
+
+    def _items(self) -> Iterator[Item]:
+        last = self._found.file
+        after: Position | None = None
+        for number in range(self._found.full.replays_from, last.number + 1):
+            file = ChangeFile(last.series, number)
+            # Only a reading of both files shows that one does not continue the other.
+            self.reading = frozenset({file.path, ChangeFile(last.series, number - 1).path})
+            with file.reader(after) as reader:
+                for item in reader.items():
+                    if number == last.number and item == self.cut:
+                        return
+                    yield item
+            after = reader.position
+        raise Corrupt(f"{last.name}: it changed while it was read")
+
+    def _apply(self, item: Item) -> None:
+        run = self._tables.executemany
+        match item:
+            case Keys(rows=rows):
+                wanted = (row for row in rows if row[0].startswith(self._prefix))
+                changed = ((row[0], None if row[1] is None else _encode(row)) for row in wanted)
+                run("REPLACE INTO changed VALUES (?, ?)", changed)
+            case Leases():
+                if item.is_reset:
+                    self._tables.execute("DELETE FROM leases")
+                run("DELETE FROM leases WHERE id = ?", ((each,) for each in item.ended))
+                run("REPLACE INTO leases VALUES (?, ?)", ((row[0], _encode(row)) for row in item.rows))
+            case Records(rows=rows):
+                self._records = rows
+
+    def rows_of(self, part: BackupFile, on_block: OnBlock) -> Iterator[list[Row]]:
+        found: Iterable[list[Row]] = [self._records]
+        if isinstance(part, ShardFile):
+            found = self._keys(part.clock_ms)
+        elif part.file == LEASES:
+            found = _in_blocks(self._tables.execute("SELECT row FROM leases ORDER BY id"))
+        for rows in found:
+            on_block(len(rows), sum(map(_size_of, rows)) if isinstance(part, ShardFile) else 0)
+            yield rows
+
+    def _keys(self, clock_ms: int) -> Iterator[list[Row]]:
+        clock_of = self.cut.position.clocks()
+        changed = self._tables.execute("SELECT row FROM changed WHERE row NOT NULL ORDER BY key")
+        for rows in filter(None, chain(self._unchanged(), _in_blocks(changed))):
+            for row in rows:
+                if row[4] is not None:
+                    row[4] += clock_ms - clock_of(row[0])
+            yield rows
+
+    def _unchanged(self) -> Iterator[list[Row]]:
+        def has_changed(key: bytes) -> bool:
+            return self._tables.execute("SELECT 1 FROM changed WHERE key = ?", (key,)).fetchone() is not None
+
+        for part in self._base.shards:
+            for rows in self._base_rows(part):
+                yield [row for row in rows if row[0].startswith(self._prefix) and not has_changed(row[0])]
+
+    def _base_rows(self, part: BackupFile) -> Iterator[list[Row]]:
+        try:
+            yield from files.rows_of(self._found.full.path, part, no_progress)
+        except Corrupt as error:
+            raise Corrupt(f"{self._found.full.name}/{error}") from None
+
+    def finish(self) -> None:
+        """Each file was checked when it was read."""
+
+    def damage(self, on_block: OnBlock) -> list[str]:
+        """`fold` has read everything."""
+        return []
+
+
+def _size_of(row: Row) -> int:
+    return len(row[0]) + len(row[1])
+
+
+def _in_blocks(found: Iterable[tuple[bytes]]) -> Iterator[list[Row]]:
+    rows, size = list[Row](), 0
+    for (packed,) in found:
+        rows.append(_decode(packed))
+        size += len(packed)
+        if len(rows) == BLOCK_ROWS or size >= BLOCK_BYTES:
+            yield rows
+            rows, size = [], 0
+    if rows:
+        yield rows

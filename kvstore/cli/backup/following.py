@@ -1,0 +1,373 @@
+"""`kvctl backup follow`: writes the change stream into an archive, and takes full backups beside it.
+
+The stream never waits for a full backup. A row of the stream holds all of its key, so it does no harm to lay
+changes over a backup that has them already. A backup therefore needs only the changes from some cut before
+it began, and restores the cuts that began after it ended.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.backup.changes import Cut, Position, Records, StreamLost
+from kvstore.backup.manifest import MANIFEST, Manifest
+from kvstore.backup.moments import GAP_MS_MAX, Span, ms_of, text_of
+from kvstore.backup.pace import Pace
+from kvstore.cli import exit_codes, output
+from kvstore.cli.backup import archive, archive_writing, files
+from kvstore.cli.backup.archive import Catalog, ChangeFile
+from kvstore.cli.backup.archive_writing import ChangeWriter
+from kvstore.cli.backup.change_stream import ChangeStream
+from kvstore.cli.backup.copying import Copier, write_directory
+from kvstore.cli.backup.folder import LOCK
+from kvstore.cli.backup.sources import checked
+from kvstore.cli.failures import Failure
+from kvstore.cli.progress import Progress
+from kvstore.client import api_calls
+from kvstore.client.blocking.driver import Driver
+from kvstore.errors import Compacted, Corrupt, KvError
+from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
+
+FILE_BYTES: Final = 64 << 20
+"""A file of changes ends at the first cut beyond this size."""
+GRACE_S: Final = 3600.0
+"""How long a new full backup exists before it displaces an old one; at most half the time between two."""
+STEP_MS: Final = 1000
+"""A cut that is dated further ahead shows that the clock has stepped back."""
+AGAIN_S: Final = 2.0
+FULL_AGAIN_S: Final = 60.0
+"""The pause after a full backup that failed or had no room."""
+
+
+class Options(NamedTuple):
+    name: str | None
+    keep: int
+    full_every_s: float
+    file_every_s: float
+    rate: float | None
+    """In MB/s, for full backups."""
+
+
+class Follower:
+    """The caller holds the directory's lock. `connect` makes a driver, and `tell` reports ordinary events."""
+
+    def __init__(
+        self, directory: Path, options: Options, connect: Callable[[], Driver], tell: Callable[[str], None]
+    ) -> None:
+        self._directory = directory
+        self._options = options
+        self._connect = connect
+        self._tell = tell
+        self._name = self._cluster = ""
+        self._full: _FullBackup | None = None
+        self._last_full: Manifest | None = None
+        """The newest full backup that the stream continues."""
+        self._no_full_until = self._file_began_at = self._heard_at = 0.0
+        self._records: Records | None = None
+        self._last_ms: int | None = None
+
+    def run(self) -> None:
+        """Ends only by an exception."""
+        with closing(self._connect()) as driver:
+            self._identify(driver)
+            self._prune()
+            try:
+                self._follow_through_outages(driver)
+            except OSError as error:
+                if not is_full(error):
+                    raise
+                self._stop_full()
+                for series in archive.series_in(self._directory)[-1:]:
+                    for path in archive.open_fulls_in(series).values():
+                        archive_writing.remove_full(path)
+                problem = f"the disk of {self._directory} is full; the moments so far can still be restored"
+                raise Failure(problem, next_step="make room or lower --keep, and run it again") from error
+            finally:
+                self._stop_full()
+
+    def _identify(self, driver: Driver) -> None:
+        """Refuses a directory that is not this cluster's archive, and chooses the follower's name."""
+        directory = self._directory
+        all_series = archive.series_in(directory)
+        if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK}:
+            raise Failure(
+                f"{directory} is not empty, and no archive", exit_codes.USAGE, "name another directory"
+            )
+        cluster = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
+        name = f"archive-{sha256(place).hexdigest()[:8]}"
+        for series in all_series:
+            for owner, owner_id, follower in checked(partial(_writer_of, series)):
+                if owner_id != cluster["id"]:
+                    raise Failure(
+                        f"{directory} is the archive of another cluster: {owner} with the id {owner_id}, "
+                        f"not {cluster['name']} with the id {cluster['id']}",
+                        exit_codes.USAGE,
+                        "check --endpoints. A restored cluster is a new one, and needs a new directory",
+                    )
+                name = follower or name
+        self._name, self._cluster = self._options.name or name, cluster["name"]
+
+    def _follow_through_outages(self, driver: Driver) -> None:
+        is_lost = False
+        while True:
+            try:
+                if is_lost or not self._resume(driver):
+                    self._stop_full()
+                    with self._new_series(driver) as (stream, first, position):
+                        is_lost = False
+                        self._follow(stream, first, position)
+            except StreamLost as error:
+                output.warn(
+                    f"the changes since the last cut are gone: {error.detail}. Starting a new full backup"
+                )
+                is_lost = True
+            except KvError as error:
+                if exit_codes.of_error(error) != exit_codes.UNAVAILABLE:
+                    raise
+                output.warn(f"{error.detail}; trying again")
+                time.sleep(AGAIN_S)
+
+    def _resume(self, driver: Driver) -> bool:
+        """Follows from the end of the last series, and returns False if that cannot be continued."""
+        for series in archive.series_in(self._directory)[-1:]:
+            archive_writing.recover(series)
+            try:
+                end = archive_writing.end_of(series)
+            except Corrupt as error:
+                output.warn(f"{error}. Starting a new full backup")
+                return False
+            if end is None:
+                return False
+            last, cut = end
+            self._last_ms = cut.time_ms
+            # Without the digest, the stream begins with the records, which `_begin_full` needs.
+            position = replace(cut.position, records_digest=b"")
+            with ChangeStream(driver, self._name, position, say=output.say) as stream:
+                self._tell(f"following {self._cluster} as {self._name}, from {text_of(cut.time_ms)} on")
+                self._take_stock(last)
+                self._follow(stream, last._replace(number=last.number + 1), cut.position)
+            return True
+        return False
+
+    def _take_stock(self, last: ChangeFile) -> None:
+        """Finds the full backup that leads to the last file, and resumes one that was interrupted."""
+        catalog = Catalog(self._directory)
+        for problem in catalog.problems:
+            output.warn(problem)
+        newest = catalog.runs[-1][-1] if catalog.runs else None
+        self._last_full = catalog.manifests[newest.full] if newest and newest.file == last else None
+        for number, path in archive.open_fulls_in(last.series).items():
+            if self._full is None and number <= last.number + 1:
+                self._start_full(last._replace(number=number))
+            elif self._full is None or self._full.first.number != number:
+                archive_writing.remove_full(path)
+
+    @contextmanager
+    def _new_series(self, driver: Driver) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
+        unfinished = self._copier(driver).begin()
+        position = Position.of_backup(unfinished)
+        with ChangeStream(driver, self._name, position, say=output.say) as stream:
+            for series in archive.series_in(self._directory):
+                archive_writing.abandon(series)
+            first = ChangeFile(archive_writing.new_series(self._directory), 1)
+            self._tell(f"following {self._cluster} as {self._name}, into {first.series}")
+            OsFiles().mkdirs(str(archive.open_full(first)))
+            files.write_unfinished(archive.open_full(first), unfinished)
+            self._last_full = None
+            self._start_full(first)
+            yield stream, first, position
+
+    def _follow(self, stream: ChangeStream, first: ChangeFile, after: Position) -> None:
+        """Returns, with all files finished, when the clock has stepped back or the cluster is silent. So a
+        copy of the finished files gets the last moments of a cluster that is lost."""
+        try:
+            with closing(ChangeWriter(first, after, self._cluster, self._name)) as writer:
+                self._file_began_at = self._heard_at = time.monotonic()
+                with self._stopped_by_silence(stream, writer):
+                    for item in stream:
+                        writer.add(item)
+                        if isinstance(item, Records):
+                            self._records = item
+                        elif isinstance(item, Cut):
+                            stream.confirm(item)
+                            self._on_cut(item, writer)
+                            if item.time_ms > ms_of(datetime.now(UTC)) + STEP_MS:
+                                # A stream's times never fall. Those of a new one are true again.
+                                stream.stop()
+                        self._heard_at = time.monotonic()
+        finally:
+            # If this fails too, the next start does it.
+            with suppress(OSError):
+                archive_writing.recover(first.series)
+
+    @contextmanager
+    def _stopped_by_silence(self, stream: ChangeStream, writer: ChangeWriter) -> Iterator[None]:
+        has_ended = threading.Event()
+
+        def watch() -> None:
+            while not has_ended.wait(GAP_MS_MAX / 10_000):
+                if writer.span is not None and time.monotonic() - self._heard_at > GAP_MS_MAX / 1000:
+                    stream.stop()
+                    return
+
+        threading.Thread(target=watch, name="kvctl-silence", daemon=True).start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+
+    def _on_cut(self, cut: Cut, writer: ChangeWriter) -> None:
+        last_ms, self._last_ms = self._last_ms, cut.time_ms
+        if last_ms is not None and cut.time_ms < last_ms:
+            output.warn(
+                f"this machine's clock stepped back, from {text_of(last_ms)} to {text_of(cut.time_ms)}. No "
+                "change is lost. For a time that occurs twice, a restore takes the first"
+            )
+        elif last_ms is not None and cut.time_ms - last_ms > GAP_MS_MAX:
+            output.warn(f"there are no moments to restore from {Span(last_ms, cut.time_ms)}")
+        if self._full is not None and self._full.has_ended():
+            self._end_full(self._full, writer)
+        elif self._full is None and self._is_full_due():
+            self._begin_full(writer)
+        is_old = time.monotonic() - self._file_began_at >= self._options.file_every_s
+        if writer.span is not None and (is_old or writer.bytes >= FILE_BYTES):
+            self._next_file(writer)
+
+    def _next_file(self, writer: ChangeWriter) -> None:
+        writer.begin_next()
+        self._file_began_at = time.monotonic()
+        self._prune()
+
+    def _prune(self) -> None:
+        grace_s = min(GRACE_S, self._options.full_every_s / 2)
+        for full in checked(lambda: archive_writing.prune(self._directory, self._options.keep, grace_s)):
+            self._tell(f"deleted {full.name} and its changes")
+
+    def _is_full_due(self) -> bool:
+        if time.monotonic() < self._no_full_until:
+            return False
+        if self._last_full is None:
+            return True
+        age = datetime.now(UTC) - datetime.fromisoformat(self._last_full.created)
+        return abs(age.total_seconds()) >= self._options.full_every_s
+
+    def _begin_full(self, writer: ChangeWriter) -> None:
+        free = OsFiles().free_bytes(str(self._directory))
+        if self._last_full is not None and free < (needed := self._last_full.bytes + FILE_BYTES):
+            self._put_off_full(
+                f"it needs {needed / 1e6:,.0f} MB, and {self._directory} has {free / 1e6:,.0f}"
+            )
+            return
+        self._next_file(writer)
+        # The backup reads the users at no particular cut, and could catch a state that no cut has.
+        if self._records is not None:
+            writer.add(self._records)
+        self._start_full(writer.file)
+
+    def _start_full(self, first: ChangeFile) -> None:
+        self._full = _FullBackup(first, self._connect(), self._copier)
+
+    def _copier(self, driver: Driver) -> Copier:
+        pace = Pace(None if self._options.rate is None else self._options.rate * 1e6)
+        # With the same id each time, a backup takes over the pins of an interrupted one.
+        return Copier(driver, pace, Progress("", is_quiet=True), is_partial=False, backup_id=self._name)
+
+    def _end_full(self, full: _FullBackup, writer: ChangeWriter) -> None:
+        if full.manifest is None:
+            self._stop_full()
+            archive_writing.remove_full(archive.open_full(full.first))
+            self._put_off_full(full.problem)
+            return
+        restores_from = full.first.number
+        if not _begins_at(full.first, Position.of_backup(full.manifest)):
+            # The next file's cuts begin after this cut was handed to us, and so after the backup has ended.
+            self._next_file(writer)
+            restores_from = writer.file.number
+        published = archive_writing.publish_full(full.first, restores_from)
+        self._stop_full()
+        self._last_full = full.manifest
+        self._tell(f"finished {published.name}: {full.manifest.keys:,} keys")
+
+    def _put_off_full(self, reason: str) -> None:
+        self._no_full_until = time.monotonic() + min(FULL_AGAIN_S, self._options.full_every_s)
+        output.warn(f"no new full backup for now: {reason}. The changes are still recorded")
+
+    def _stop_full(self) -> None:
+        if self._full is not None:
+            self._full.stop()
+            self._full = None
+
+
+class _FullBackup:
+    """Takes or resumes a full backup in a thread, and reads it back."""
+
+    def __init__(self, first: ChangeFile, driver: Driver, copier: Callable[[Driver], Copier]) -> None:
+        self.first = first
+        self.manifest: Manifest | None = None
+        self.problem = "it failed"
+        self._driver = driver
+        self._is_stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(copier,), name="kvctl-full", daemon=True)
+        self._thread.start()
+
+    def _run(self, copier: Callable[[Driver], Copier]) -> None:
+        path = archive.open_full(self.first)
+        try:
+            while not (path / MANIFEST).exists():
+                try:
+                    write_directory(path, lambda: copier(self._driver), Progress("", is_quiet=True), False)
+                except KvError as error:
+                    may_pass = (
+                        isinstance(error, Compacted) or exit_codes.of_error(error) == exit_codes.UNAVAILABLE
+                    )
+                    if not may_pass or self._is_stopped.wait(AGAIN_S):
+                        raise
+                    output.warn(f"the full backup was interrupted: {error.detail}; trying again")
+            manifest = files.read_manifest(path)
+            if damaged := files.damage(path, manifest, self._end_if_stopped):
+                raise Corrupt(f"it did not read back intact: {damaged[0]}")
+            self.manifest = manifest
+        except (KvError, Corrupt, Failure, OSError) as error:
+            self.problem = str(error)
+
+    def _end_if_stopped(self, row_count: int, byte_count: int) -> None:
+        if self._is_stopped.is_set():
+            raise Failure("it was stopped")
+
+    def has_ended(self) -> bool:
+        return not self._thread.is_alive()
+
+    def stop(self) -> None:
+        self._is_stopped.set()
+        self._driver.close()
+        self._thread.join()
+
+
+def _writer_of(series: Path) -> list[tuple[str, str, str]]:
+    """The cluster, its id and the follower's name, from the newest intact file that has them."""
+    for file in reversed(archive.changes_in(series)):
+        with suppress(Corrupt), file.reader() as reader:
+            return [(reader.header.cluster, reader.header.after.cluster_id, reader.header.follower)]
+    for full in archive.fulls_in(series):
+        with suppress(Corrupt):
+            return [(full.manifest().cluster, full.manifest().cluster_id, "")]
+    return []
+
+
+def _begins_at(file: ChangeFile, position: Position) -> bool:
+    """If the stream began at a backup's cut, it has listed the leases and records, and all its cuts count."""
+    with suppress(Corrupt), file.reader(position):
+        return True
+    return False

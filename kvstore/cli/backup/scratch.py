@@ -1,0 +1,21 @@
+"""Tables on disk, for work on more keys than fit in memory."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from kvstore.cli.failures import Failure
+
+
+@contextmanager
+def database(schema: str) -> Iterator[sqlite3.Connection]:
+    """SQLite keeps 2 MB in memory and the rest in a private file, which it unlinks as soon as it is open."""
+    with closing(sqlite3.connect("")) as tables:
+        try:
+            tables.executescript(f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {schema}")
+            yield tables
+        except sqlite3.OperationalError as error:
+            step = "set TMPDIR to a directory with more room (the default is /var/tmp)"
+            raise Failure(f"a temporary file cannot be written: {error}", next_step=step) from error

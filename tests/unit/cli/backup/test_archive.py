@@ -1,0 +1,273 @@
+"""The directory of `backup follow`: crashes, copies, damage, and what is kept."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import shutil
+import sys
+import threading
+
+import pytest
+
+from kvstore.backup.changes import Cut
+from kvstore.backup.moments import text_of
+from kvstore.cli.backup import archive, archive_writing, folder
+from kvstore.cli.backup.archive import Catalog
+from kvstore.cli.backup.sources import no_progress
+from kvstore.cli.failures import Failure
+from kvstore.files import OsFile, OsFiles
+from tests.support.kvctl import run_kvctl
+from tests.support.scripted_stream import EPOCH_MS, Script, all_restored, restored
+
+
+@pytest.fixture
+def script(monkeypatch):
+    return Script(monkeypatch)
+
+
+@pytest.fixture
+def followed(script, tmp_path):
+    """Cuts 1 to 12. The second full backup replays from file 3 (cut 6), and restores from file 4 (cut 7)."""
+    script.fulls_at = {5}
+    script.follow(tmp_path / "a", until=12)
+    [series] = archive.series_in(tmp_path / "a")
+    assert [full.path.name for full in archive.fulls_in(series)][1] == "full-0000000003-0000000004"
+    return series
+
+
+def at(number):
+    return EPOCH_MS + 1000 * number
+
+
+def contents(directory):
+    return {each.relative_to(directory): each.read_bytes() for each in directory.rglob("*") if each.is_file()}
+
+
+def write(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+
+
+def test_every_cut_restores_across_full_backups_and_restarts(script, followed):
+    script.follow(followed.parent, until=15)
+    assert all_restored(followed.parent) == list(range(1, 16))
+    assert restored(followed.parent, at(7) + 999) == 7
+    assert restored(followed.parent) == 15
+    assert run_kvctl("backup", "verify", str(followed.parent)).exit_code == 0
+    shown = json.loads(run_kvctl("backup", "inspect", str(followed.parent), "-o", "json").stdout)
+    assert shown["moments"] == [{"from": text_of(at(1)), "to": text_of(at(15))}]
+    assert not any(each.stat().st_mode & 0o027 for each in followed.rglob("*"))
+
+
+@pytest.mark.slow
+def test_a_kill_after_any_system_call_loses_no_confirmed_cut_and_changes_no_finished_file(script, tmp_path):
+    source, states = tmp_path / "source", []
+    writing = {"pwrite", "rename", "replace", "unlink", "mkdir", "rmdir", "open", "truncate", "flush"}
+
+    def on_call(frame, event, function):
+        is_write = event == "c_return" and function.__name__ in writing
+        if is_write and (not states or states[-1][0] != contents(source)):
+            states.append((contents(source), script.now, script.confirmed))
+
+    script.fulls_at = {4, 8}
+    threading.setprofile(on_call)
+    sys.setprofile(on_call)
+    try:
+        script.follow(source, until=12, keep=2)
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+    assert len(states) > 80
+    finished = {}
+    for number, (files, now, confirmed) in enumerate(states):
+        for name in (name for name in files if "open" not in name.parts):
+            assert finished.setdefault(name, files[name]) == files[name]
+        write(directory := tmp_path / str(number), files)
+        before = all_restored(directory)
+        script.now, script.oldest, script.fulls_at = now, confirmed, set()
+        script.follow(directory, until=now + 3)
+        after = all_restored(directory)
+        assert set(after) >= {*before, confirmed or now + 1, now + 1, now + 3}, number
+        [series] = archive.series_in(directory)
+        cuts = []
+        for file in archive.changes_in(series):
+            with file.reader() as reader:
+                cuts += [item.time_ms for item in reader.items() if isinstance(item, Cut)]
+        assert cuts == sorted(set(cuts)), "no cut is repeated"
+
+
+def test_a_torn_open_file_goes_on_from_its_last_whole_cut(script, followed):
+    last = archive.changes_in(followed)[-1]
+    content = last.path.read_bytes()
+    last.path.unlink()
+    last.open_path.write_bytes(content[:-60])
+    assert restored(followed.parent) == 11
+    script.follow(followed.parent, until=14)
+    assert restored(followed.parent) == 14
+    assert Catalog(followed.parent, no_progress).problems == []
+
+
+def test_any_subset_of_the_files_restores_only_true_states(followed, tmp_path):
+    files, rng, counts = contents(followed.parent), random.Random(1), set()
+    for number in range(20):
+        kept = {name: content for name, content in files.items() if rng.random() < 0.9}
+        write(copy := tmp_path / str(number), kept)
+        counts.add(len(all_restored(copy)))
+    assert len(counts) > 3
+
+
+def test_a_copy_that_lacks_part_of_the_new_backup_uses_the_old_one(followed):
+    (followed / "full-0000000003-0000000004/shard-0").unlink()
+    warnings = []
+    assert restored(followed.parent, warn=warnings.append) == 12
+    assert "full-0000000003-0000000004/shard-0: missing" in warnings[0]
+
+
+def test_a_damaged_backup_is_named_and_the_one_before_it_serves(followed):
+    path = followed / "full-0000000003-0000000004/shard-0"
+    path.write_bytes(path.read_bytes().replace(b"k4", b"k9"))
+    warnings = []
+    assert restored(followed.parent, warn=warnings.append) == 12
+    assert "full-0000000003-0000000004/shard-0: damaged" in warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("spoil", "last"),
+    [
+        (lambda content: content[:-60], 8),
+        (lambda content: content.replace(b"k9", b"k0"), 8),
+        (lambda content: b"", 6),
+        (None, 6),
+    ],
+    ids=["cut", "flipped", "empty", "missing"],
+)
+def test_a_damaged_file_is_named_and_the_moments_before_it_restore(followed, spoil, last):
+    path = followed / "changes-0000000004"
+    path.unlink() if spoil is None else path.write_bytes(spoil(path.read_bytes()))
+    warnings = []
+    assert restored(followed.parent, warn=warnings.append) == last
+    assert "changes-0000000004" in warnings[0]
+    verified = run_kvctl("backup", "verify", str(followed.parent))
+    assert verified.exit_code == 7
+    assert "changes-0000000004" in verified.stderr
+    assert f"still restores {text_of(at(1))} to {text_of(at(last))}" in verified.stderr
+
+
+def test_a_file_of_a_diverged_copy_is_refused(script, followed, tmp_path):
+    shutil.copytree(followed.parent, copy := tmp_path / "copy")
+    script.follow(followed.parent, until=13)
+    script.follow(followed.parent, until=15)
+    script.now = 13
+    script.follow(copy, until=14)
+    shutil.copy(copy / followed.name / "changes-0000000006", followed)
+    warnings = []
+    assert restored(followed.parent, warn=warnings.append) == 14
+    assert "changes-0000000007: it does not begin where the file before it ends" in warnings[0]
+
+
+def test_a_follower_that_finds_a_file_missing_takes_a_new_full_backup(script, followed):
+    (followed / "changes-0000000004").unlink()
+    script.follow(followed.parent, until=18)
+    assert restored(followed.parent) == 18
+
+
+def test_after_too_long_an_absence_it_says_so_and_begins_anew(script, followed, capsys):
+    script.now = script.oldest = 40
+    script.follow(followed.parent, until=42)
+    assert "has compacted them. Starting a new full backup" in capsys.readouterr().err
+    assert all_restored(followed.parent) == [*range(1, 13), 41, 42]
+    with pytest.raises(
+        Failure, match=f"gap: the nearest moments are {text_of(at(12))} and {text_of(at(41))}"
+    ):
+        restored(followed.parent, at(30))
+
+
+def test_old_backups_go_with_their_changes_but_not_with_foreign_files(script, followed):
+    (followed / "notes").write_text("mine")
+    script.fulls_at = {14}
+    script.follow(followed.parent, until=18, keep=2)
+    assert all_restored(followed.parent) == list(range(7, 19))
+    assert archive.changes_in(followed)[0].number == 3
+    script.now = script.oldest = 40
+    script.follow(followed.parent, until=45, keep=1)
+    assert all_restored(followed.parent) == list(range(41, 46))
+    assert os.listdir(followed) == ["notes"]
+
+
+def test_a_young_or_incomplete_backup_displaces_none(followed):
+    assert archive_writing.prune(followed.parent, 1, grace_s=3600) == []
+    (followed / "full-0000000003-0000000004/shard-0").unlink()
+    assert archive_writing.prune(followed.parent, 1, grace_s=0) == []
+
+
+def test_a_clock_that_steps_back_loses_nothing_and_the_first_time_counts(script, tmp_path, capsys):
+    script.time_ms = lambda number: at(number if number < 8 else number - 4)
+    script.follow(tmp_path, until=14)
+    assert "clock stepped back" in capsys.readouterr().err
+    warnings = []
+    assert [restored(tmp_path, at(n), warnings.append) for n in (2, 5, 9)] == [2, 5, 13]
+    assert len(warnings) == 1
+    assert Catalog(tmp_path, no_progress).problems == []
+
+
+def test_a_full_disk_is_named_and_the_next_run_goes_on(script, followed, monkeypatch):
+    write_at = OsFile.write_at
+
+    def fill_up(file, offset, content):
+        write_at(file, offset, content if script.now < 14 else content[:5])
+        if script.now >= 14:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(OsFile, "write_at", fill_up)
+        with pytest.raises(Failure, match="disk of .* is full"):
+            script.follow(followed.parent, until=20)
+    assert restored(followed.parent) == script.confirmed == 13
+    script.follow(followed.parent, until=16)
+    assert restored(followed.parent) == 16
+
+
+def test_a_full_backup_without_room_waits_while_the_changes_go_on(script, followed, monkeypatch, capsys):
+    monkeypatch.setattr(OsFiles, "free_bytes", lambda *_: 1000)
+    script.fulls_at = {13}
+    script.follow(followed.parent, until=16)
+    assert "no new full backup for now: it needs" in capsys.readouterr().err
+    assert (len(archive.fulls_in(followed)), restored(followed.parent)) == (2, 16)
+
+
+def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
+    before, script.id = contents(tmp_path), "c2"
+    with pytest.raises(Failure, match="archive of another cluster: shop with the id c1"):
+        script.follow(followed.parent, until=20, keep=1)
+    with pytest.raises(Failure, match="not empty, and no archive"):
+        script.follow(tmp_path, until=20)
+    assert contents(tmp_path) == before
+    with folder.locked(followed.parent):
+        assert "another kvctl is writing" in run_kvctl("backup", "follow", str(followed.parent)).stderr
+
+
+@pytest.mark.parametrize(
+    ("time", "code", "words"),
+    [
+        ("2023-11-14 22:13:25", 2, "has no time zone"),
+        ("yesterday", 2, "expected a time like"),
+        ("2023-11-14T22:13:20Z", 7, "before the first moment that can be restored, 2023-11-14T22:13:21.000Z"),
+        ("10m ago", 7, "after the last moment that can be restored, 2023-11-14T22:13:32.000Z"),
+    ],
+)
+def test_a_time_that_cannot_be_restored_is_refused(followed, time, code, words):
+    refused = run_kvctl("backup", "restore", str(followed.parent), "--at", time)
+    assert (refused.exit_code, words in refused.stderr) == (code, True), refused.stderr
+
+
+def test_a_moment_is_restored_into_an_empty_cluster_and_named(run, cluster, followed):
+    for _ in range(2):
+        done = run("backup", "restore", str(followed.parent), "--at", "2023-11-14T23:13:28.5+01:00")
+        assert done.exit_code == 0, done.stderr
+        assert "taking the moment 2023-11-14T22:13:28.000Z" in done.stderr
+    assert list(cluster.keys) == [b"k6", b"k7", b"k8", b"n"]
+    assert "restores no moment of this cluster" in run("doctor", "--backups", str(followed.parent)).stdout

@@ -1,0 +1,118 @@
+"""`backup restore --prefix`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvstore.cli.backup import reverting
+from kvstore.client import Client
+from tests.support.live_cluster import problem
+
+
+@pytest.fixture
+def kv(cluster):
+    with Client(*cluster.endpoints) as client:
+        yield client
+
+
+@pytest.fixture
+def backup(run, kv, tmp_path):
+    """Since the backup, one key was deleted, one changed and one created."""
+    for key in ("u/gone", "u/changed", "u/same", "other"):
+        kv.put(key, "then", content_type="a/b")
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    kv.delete("u/gone")
+    for key in ("u/changed", "u/new", "other"):
+        kv.put(key, "now")
+    return str(tmp_path)
+
+
+def values(kv):
+    return {item.key.decode(): item.text for item in kv.scan()}
+
+
+def revert(run, backup, *more, prefix="u/"):
+    return run("backup", "restore", backup, "--prefix", prefix, "-o", "json", *more)
+
+
+def counts(done):
+    return {kind: count for kind, count in json.loads(done.stdout).items() if count and kind != "moment"}
+
+
+def test_without_yes_it_only_shows_what_it_would_change(run, kv, backup):
+    before, shown = values(kv), revert(run, backup)
+    assert (shown.exit_code, values(kv)) == (2, before)
+    for line in ("1  missing now, to be created: u/gone", "overwritten: u/changed", "deletes them): u/new"):
+        assert line in shown.stderr
+
+
+@pytest.mark.parametrize(
+    ("more", "expected"),
+    [
+        ((), {"u/changed": "then", "u/new": "now"}),
+        (("--only-missing",), {"u/changed": "now", "u/new": "now"}),
+        (("--delete-new",), {"u/changed": "then"}),
+    ],
+)
+def test_only_the_prefix_is_set_back_and_a_second_run_writes_nothing(run, kv, backup, more, expected):
+    assert revert(run, backup, "--yes", *more).exit_code == 0
+    assert values(kv) == {"other": "now", "u/gone": "then", "u/same": "then"} | expected
+    assert kv.get("u/gone").content_type == "a/b"
+    again = revert(run, backup, *more)
+    assert (again.exit_code, "nothing to write" in again.stderr) == (0, True)
+
+
+def test_keys_that_change_after_the_preview_are_left_alone(run, kv, backup, monkeypatch):
+    raced = ("u/gone", "u/changed", "u/new")
+    monkeypatch.setattr(reverting, "_confirm", lambda count: [kv.put(key, "later") for key in raced])
+    done = revert(run, backup, "--delete-new")
+    assert (done.exit_code, counts(done)) == (4, {"raced": 3, "same": 1})
+    assert [values(kv)[key] for key in raced] == ["later"] * 3
+
+
+def test_an_interrupted_run_is_finished_by_the_next(run, kv, cluster, backup, monkeypatch):
+    monkeypatch.setattr(reverting, "BATCH_KEYS", 1)
+    cluster.before = lambda seen: problem(403, "denied") if b"u/gone" in seen.body else None
+    assert revert(run, backup, "--yes").exit_code == 5
+    cluster.before = lambda seen: None
+    assert counts(revert(run, backup, "--yes")) == {"created": 1, "same": 2, "keep_new": 1}
+
+
+def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypatch):
+    for lease in ("alive", "ended"):
+        run("lease", "grant", "1h", "--id", lease)
+        kv.put(f"u/{lease}", "v", lease=lease)
+    kv.put("u/long", "v", ttl=1000)
+    kv.put("u/short", "v", ttl=100)
+    run("backup", "create", str(tmp_path))
+    kv.delete_range("u/")
+    kv.revoke("ended")
+    now_s = reverting._now_s
+    monkeypatch.setattr(reverting, "_now_s", lambda: now_s() + 500)
+    assert counts(revert(run, str(tmp_path), "--yes")) == {"created": 2, "expired": 1, "lease_ended": 1}
+    assert (kv.get("u/alive").lease, 0 < kv.get("u/long").ttl_s <= 500) == ("alive", True)
+
+
+def test_reserved_keys_are_named_and_never_written(run, kv, cluster, tmp_path):
+    cluster.put_policy("p", {"by": "user", "rate": "1/hour"})
+    run("backup", "create", str(tmp_path))
+    assert counts(revert(run, str(tmp_path), "--yes", "--delete-new", prefix="")) == {"reserved": 1}
+    assert "cannot write keys below _redis/" in revert(run, str(tmp_path), prefix="_redis/x").stderr
+
+
+def test_a_damaged_stream_writes_nothing(run, kv, backup):
+    stream = run("backup", "create", "-").stdout_bytes
+    kv.delete_range("u/")
+    arguments = ("backup", "restore", "-", "--prefix", "u/", "--yes")
+    assert (run(*arguments, stdin=stream[:-1]).exit_code, kv.count(prefix="u/")) == (7, 0)
+    assert (run(*arguments, stdin=stream).exit_code, kv.count(prefix="u/")) == (0, 3)
+
+
+def test_misuse_is_refused(run, backup):
+    assert revert(run, backup, prefix="typo/").exit_code == 3
+    assert revert(run, backup, "--only-missing", "--delete-new").exit_code == 2
+    assert "this is a single backup" in revert(run, backup, "--at", "1m ago").stderr
+    assert run("backup", "restore", backup, "--delete-new").exit_code == 2
+    assert run("backup", "restore", "--abort", "--prefix", "u/").exit_code == 2
