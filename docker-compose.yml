@@ -54,7 +54,22 @@ services:
     command: []
     healthcheck: {disable: true}
 
+  # Records every change, so that any moment can be restored: `docker compose --profile archive up -d`, then
+  # `docker compose exec archive kvctl backup inspect /data/archive` (docs/operations/undo.md).
+  archive:
+    image: ${KVSTORE_IMAGE:-kvstore:latest}
+    profiles: ["archive"]
+    restart: unless-stopped
+    entrypoint: ["kvctl", "backup", "follow", "/data/archive", "--keep", "${KVSTORE_ARCHIVE_KEEP:-7}"]
+    command: []
+    # KVCTL_TOKEN is passed on from your shell, if it is set there.
+    environment: ["KVCTL_ENDPOINTS=n1:7401,n2:7401,n3:7401", "KVCTL_TOKEN"]
+    volumes: ["archive:/data"]
+    depends_on: ["n1", "n2", "n3"]
+    healthcheck: {disable: true}
+
 volumes:
   n1:
   n2:
   n3:
+  archive:

@@ -44,6 +44,19 @@ backup:                      # a CronJob that runs `kvctl backup create --keep` 
     requests: {cpu: 100m, memory: 128Mi}
   pod: {}
 
+archive:                     # a pod that runs `kvctl backup follow`, so that any moment can be restored
+  enabled: false
+  fullEvery: 24h             # time between full backups
+  keep: 7                    # full backups, each with the changes after it
+  environment: []            # such as KVCTL_TOKEN from a Secret, if authentication is on
+  storage:
+    size: 50Gi               # one full backup more than `keep`, and everything written since the oldest
+    className: ""            # choose storage that does not fail together with the nodes' disks
+    existingClaim: ""        # use this claim instead of a new one
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  pod: {}
+
 gateway:
   enabled: false
   replicas: 2

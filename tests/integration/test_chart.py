@@ -19,6 +19,7 @@ import yaml
 
 from chaos.targets.network import can_make_networks
 from kvstore import __version__
+from kvstore.cli.backup.archive_commands import follow
 from kvstore.config import parse_config
 from kvstore.gateway.reading import parse
 from tests.support.certificates import Certificates
@@ -312,6 +313,21 @@ def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
         for _ in range(2):
             assert run_kvctl(*arguments, "--endpoints", cluster.endpoints[0]).exit_code == 0
     assert len(list(tmp_path.glob("*/manifest.json"))) == 1
+
+
+def test_one_pod_follows_the_store_onto_its_own_claim() -> None:
+    made = rendered(archive={"enabled": True, "fullEvery": "6h"})
+    assert made["PersistentVolumeClaim", "kvstore-archive"]["metadata"]["annotations"]
+    deployment = made["Deployment", "kvstore-archive"]["spec"]
+    assert (deployment["replicas"], deployment["strategy"]) == (1, {"type": "Recreate"})
+    [container] = deployment["template"]["spec"]["containers"]
+    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": CLIENTS}]
+    assert container["command"][:3] == ["kvctl", "backup", "follow"]
+    given = follow.make_context("follow", container["command"][3:]).params
+    assert (str(given["directory"]), given["full_every_s"]) == (
+        container["volumeMounts"][0]["mountPath"],
+        21600,
+    )
 
 
 def test_the_backup_job_gets_the_authority_and_no_private_key() -> None:

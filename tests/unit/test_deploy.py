@@ -5,11 +5,13 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from string import Template
 
 import pytest
 import yaml
 from prometheus_client import ProcessCollector
 
+from kvstore.cli.backup.archive_commands import follow
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.gateway.reading import parse
 from kvstore.node.telemetry.metrics import NodeMetrics
@@ -142,6 +144,17 @@ def test_the_gateway_of_the_compose_file_fits_its_services() -> None:
     assert named <= set(services)
     # Without a profile, only the nodes are started.
     assert {name for name, each in services.items() if "profiles" not in each} == {"n1", "n2", "n3"}
+
+
+def test_the_unit_and_the_compose_file_give_the_follower_valid_arguments() -> None:
+    unit = (DEPLOY / "kvstore-archive.service").read_text()
+    variables = dict(re.findall(r"(\w+)=(\w+)", re.search(r"^Environment=(.*)", unit, re.MULTILINE)[1]))
+    of_unit = Template(re.search(r"ExecStart=(.*)", unit)[1]).substitute(variables).split()
+    service = yaml.safe_load((DEPLOY.parent / "docker-compose.yml").read_text())["services"]["archive"]
+    of_compose = [re.sub(r"\$\{\w+:-(\w+)}", r"\1", each) for each in service["entrypoint"]]
+    for command, volume in ((of_unit, "/var/lib/kvstore-archive"), (of_compose, "/data")):
+        assert command[1:3] == ["backup", "follow"]
+        assert follow.make_context("follow", command[3:]).params["directory"].is_relative_to(volume)
 
 
 def test_one_service_of_the_compose_file_builds_the_image_of_all() -> None:

@@ -66,13 +66,14 @@ def test_systemd_understands_the_service_and_finds_it_confined(tmp_path: Path) -
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
-def test_systemd_understands_the_backup_timer(tmp_path: Path) -> None:
-    for unit in UNIT.parent.glob("kvstore-backup.*"):
+def test_systemd_understands_the_units_of_backups(tmp_path: Path) -> None:
+    for unit in UNIT.parent.glob("kvstore-*"):
         (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/kvstore/bin/kvctl", sys.executable))
     command = [
         "systemd-analyze",
         "verify",
         *(str(tmp_path / f"kvstore-backup.{end}") for end in ("timer", "service")),
+        str(tmp_path / "kvstore-archive.service"),
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")

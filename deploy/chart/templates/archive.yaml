@@ -1,0 +1,31 @@
+{{- /* `helm upgrade --reuse-values` from a chart without an archive has no such section. */}}
+{{- if (.Values.archive).enabled }}
+{{- if not .Values.store.enabled }}
+{{- fail "archive.enabled: needs store.enabled: there is no store to follow" }}
+{{- end }}
+{{- $name := printf "%s-archive" (include "kvstore.name" .) }}
+{{- $defaults := dict "fullEvery" "24h" "keep" 7 "storage" (dict "size" "50Gi") "resources" dict "pod" dict }}
+{{- with merge (deepCopy .Values.archive) $defaults }}
+{{- include "kvstore.backupClaim" (list $ $name .) }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvstore.labels" $ | nindent 4 }}
+spec:
+  # Only one follower at a time can write the directory.
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{- include "kvstore.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: archive
+  template:
+    metadata:
+      labels: {{- include "kvstore.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: archive
+    spec:
+      {{- include "kvstore.pod" (list $ dict .pod) | nindent 6 }}
+      {{- $command := list "follow" "/backups" "--keep" (int .keep | toString) "--full-every" .fullEvery }}
+      {{- include "kvstore.backupContainer" (list $ $name . $command) | nindent 6 }}
+{{- end }}
+{{- end }}
