@@ -3,6 +3,7 @@
     python -m chaos run --workload mixed --nemesis kill-leader,pause --minutes 2
     python -m chaos run --target all --nemesis all --minutes 30 --think 150
     python -m chaos check HISTORY.jsonl        check a stored history again
+    python -m chaos moments                    restore random moments of a bank that was followed under faults
 
 Exit codes: 0 nothing found and everything was tested; 1 a guarantee was violated; 7 inconclusive (a fault
 without effect, too few operations, an undecided group of keys, or an unavailable target).
@@ -40,6 +41,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.command == "list":
         print(describe())
         return OK
+    if options.command == "moments":
+        return _moments(options)
     if len(options.target) > 1:
         return _run_in_turn(options, list(sys.argv[1:] if arguments is None else arguments))
     return _run(options)
@@ -72,6 +75,13 @@ def _parser() -> argparse.ArgumentParser:
     checks = commands.add_parser("check", help="check a history that an earlier run wrote")
     checks.add_argument("history", type=Path)
     checks.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed", help="that made it")
+    follows = commands.add_parser("moments", help="check the copies that followers make of a bank")
+    follows.add_argument("--minutes", type=float, default=2.0, help="of faults")
+    follows.add_argument("--follower", action="append", help="may be repeated; all by default")
+    follows.add_argument("--moments", type=int, default=50)
+    follows.add_argument("--restores", type=int, default=3, help="moments that go into a real cluster")
+    follows.add_argument("--seed", type=int, default=None, help="random by default")
+    follows.add_argument("--directory", type=Path, default=None, help="for data, logs and the archive")
     return parser
 
 
@@ -128,6 +138,29 @@ def _run(options: argparse.Namespace) -> int:
     _print(outcome)
     print(f"report: {directory / 'report.html'}")
     return outcome.exit_code
+
+
+def _moments(options: argparse.Namespace) -> int:
+    # Only this run needs kvstore's own code.
+    from chaos import moments
+
+    followers = tuple(options.follower or moments.FOLLOWERS)
+    if not set(followers) <= moments.FOLLOWERS.keys():
+        print(f"unknown follower; known: {', '.join(moments.FOLLOWERS)}", file=sys.stderr)
+        return USAGE
+    seed = random.randrange(1 << 32) if options.seed is None else options.seed
+    directory = (options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))).resolve()
+    print(f"seed {seed}, everything in {directory}", flush=True)
+    asked = moments.Options(
+        directory, seed, options.minutes * 60, followers, options.moments, options.restores
+    )
+    try:
+        wrong = moments.run(asked)
+    except (TargetError, OSError) as error:
+        print(f"inconclusive: the run could not be carried out\n{error}")
+        return INCONCLUSIVE
+    print("\n".join([*wrong, WORDS[VIOLATION if wrong else OK]]))
+    return VIOLATION if wrong else OK
 
 
 def _misuse_of_port(options: argparse.Namespace) -> str | None:

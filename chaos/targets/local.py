@@ -120,7 +120,7 @@ class LocalCluster(Cluster):
                 env=self._variables(name),
                 stdout=self._logs[name],
                 stderr=subprocess.STDOUT,
-                preexec_fn=_die_with_parent,
+                preexec_fn=die_with_parent,
             )
 
     def command(self, name: str) -> list[str]:
@@ -315,6 +315,6 @@ def _children(pid: int) -> list[int]:
     return found
 
 
-def _die_with_parent() -> None:
+def die_with_parent() -> None:
     pr_set_pdeathsig = 1
     ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)

@@ -1,0 +1,245 @@
+"""`python -m chaos moments`: a bank is followed while nodes and followers are killed and its shards split.
+Every copy that a follower then yields must be a state that the bank had (`checkers/moments.py`).
+
+To add a kind of follower, subclass `Follower` and list it in `FOLLOWERS`.
+"""
+
+import json
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import count, cycle
+from pathlib import Path
+from typing import NamedTuple
+
+from chaos.checkers.moments import ACCOUNTS, OPENING, Copy, Write, check_copy
+from chaos.faults.growth import Split
+from chaos.targets.cluster import TargetError
+from chaos.targets.local import PROJECT, LocalCluster, die_with_parent
+from kvstore.backup import moments
+from kvstore.cli.backup import folding
+from kvstore.cli.backup.archive import Catalog
+from kvstore.cli.backup.sources import no_progress
+from kvstore.client import Client, op
+from kvstore.errors import KvError
+
+WAIT_S = 120.0
+
+
+class Options(NamedTuple):
+    directory: Path
+    seed: int
+    seconds: float = 60.0
+    """Of faults. The run goes on until each kind has happened."""
+    followers: tuple[str, ...] = ("archive",)
+    moments: int = 50
+    restores: int = 3
+    """So many of the moments are also restored into a real cluster."""
+    clients: int = 4
+    think_s: float = 0.02
+
+
+class Follower:
+    """A kvctl command that consumes the bank's changes, and is killed and started again."""
+
+    def __init__(self, bank: LocalCluster, options: Options, rng: random.Random) -> None:
+        self.bank, self.options, self.rng = bank, options, rng
+        self.log = options.directory / f"{type(self).__name__.lower()}.log"
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def arguments(self) -> list[str]:
+        raise NotImplementedError
+
+    def has_reached(self, time_ms: float) -> bool:
+        """Whether it can yield a copy of this Unix time or a later one."""
+        raise NotImplementedError
+
+    def copies(self) -> Iterator[Copy]:
+        """Called after the faults, while the clients still write. It may `kill` the command."""
+        raise NotImplementedError
+
+    def start(self) -> None:
+        with self.log.open("ab") as log:
+            command = kvctl_command(self.bank, *self.arguments())
+            self._process = subprocess.Popen(command, cwd=PROJECT, stderr=log, preexec_fn=die_with_parent)
+
+    def keep_running(self) -> None:
+        """Starts it again if it found the cluster unavailable, as a supervisor would. Raises TargetError."""
+        if self._process is not None and (code := self._process.poll()) is not None:
+            if code != 6:
+                raise TargetError(f"the follower ended with {code}:\n{self.log.read_text()[-2000:]}")
+            self.start()
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+
+    def close(self) -> None:
+        self.kill()
+
+
+class Archive(Follower):
+    """`kvctl backup follow`, with full backups so frequent that the faults also meet them."""
+
+    @property
+    def directory(self) -> Path:
+        return self.options.directory / "archive"
+
+    def arguments(self) -> list[str]:
+        often = ["--full-every", "7s", "--file-every", "3s", "--keep", "10000"]
+        return ["backup", "follow", str(self.directory), *often]
+
+    def has_reached(self, time_ms: float) -> bool:
+        return any(span.last_ms >= time_ms for span in Catalog(self.directory).spans)
+
+    def copies(self) -> Iterator[Copy]:
+        self.kill()
+        catalog = Catalog(self.directory, no_progress)
+        if catalog.problems or len({full.series for full in catalog.manifests}) != 1:
+            raise TargetError(f"the archive is not one unbroken series: {catalog.problems}; see {self.log}")
+        spans = catalog.spans
+        for number in range(self.options.moments):
+            [span] = self.rng.choices(spans, [each.last_ms - each.first_ms + 1 for each in spans])
+            asked_ms = self.rng.randint(*span)
+            with folding.opened(self.directory, asked_ms, print) as moment:
+                blocks = moment.rows_of(moment.manifest.shards[0], no_progress)
+                keys = {row[0].decode(): row[1].decode() for rows in blocks for row in rows}
+            time_ms = min(asked_ms, moment.cut.time_ms)
+            folded = Copy(f"the moment {moments.text_of(asked_ms)}", keys, moment.cut.begun_ms, time_ms)
+            yield folded
+            if number < self.options.restores:
+                yield folded._replace(name=f"{folded.name}, restored", keys=self._restored(asked_ms, number))
+
+    def _restored(self, asked_ms: int, number: int) -> dict[str, str]:
+        place = self.options.directory / f"restored-{number}"
+        with LocalCluster(place, nodes=1, shards=(2, 16, 1)[number % 3]) as new:
+            new.start()
+            new.wait_until_served(WAIT_S)
+            at = moments.text_of(asked_ms)
+            command = kvctl_command(new, "backup", "restore", str(self.directory), "--at", at, "-o", "json")
+            done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=WAIT_S)
+            if done.returncode:
+                raise TargetError(f"the restore of {at} failed: {done.stderr}")
+            keys = keys_of(new)
+            if (said := json.loads(done.stdout)["keys"]) != len(keys):
+                raise TargetError(f"the restore of {at} reported {said} keys, and wrote {len(keys)}")
+            return keys
+
+
+FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive}
+
+
+def kvctl_command(cluster: LocalCluster, *arguments: str) -> list[str]:
+    return [sys.executable, "-m", "kvstore.cli", "--endpoints", ",".join(cluster.client.values()), *arguments]
+
+
+def keys_of(cluster: LocalCluster) -> dict[str, str]:
+    with Client(*cluster.client.values(), timeout=WAIT_S) as client:
+        return {item.key.decode(): item.text for item in client.scan()}
+
+
+def run(options: Options) -> list[str]:
+    """Returns the violations. Raises TargetError if the run could not be carried out."""
+    rng = random.Random(options.seed)
+    with ExitStack() as stack:
+        bank = stack.enter_context(LocalCluster(options.directory / "bank", nodes=3, shards=4))
+        bank.start()
+        bank.wait_until_served(WAIT_S)
+        with Client(*bank.client.values(), timeout=WAIT_S) as client:
+            client.commit([], then=[op.put(account, str(OPENING)) for account in ACCOUNTS])
+        followers = [
+            stack.enter_context(closing(FOLLOWERS[name](bank, options, rng))) for name in options.followers
+        ]
+        with _clients(bank, options) as writes:
+            for follower in followers:
+                follower.start()
+            _catch_up(bank, followers)
+            _inject_faults(bank, followers, options.seconds, rng)
+            _catch_up(bank, followers)
+            copies = [copy for follower in followers for copy in follower.copies()]
+    transfers = sum(bool(write.deltas and write.acknowledged_ms) for write in writes)
+    cuts = len({copy.begun_ms for copy in copies})
+    print(f"{len(copies)} copies of {cuts} cuts; {len(writes)} writes, {transfers} acknowledged transfers")
+    if transfers < 20 or len({len(copy.keys) for copy in copies}) < min(2, len(copies)):
+        raise TargetError("too few transfers succeeded to prove anything")
+    return [text for copy in copies for text in check_copy(copy, writes)]
+
+
+def _catch_up(bank: LocalCluster, followers: list[Follower]) -> None:
+    now_ms = time.time() * 1000
+
+    def have_reached() -> bool:
+        for follower in followers:
+            follower.keep_running()
+        return all(follower.has_reached(now_ms) for follower in followers)
+
+    bank.wait_until(have_reached, WAIT_S, "the followers have not caught up", pause_s=0.5)
+
+
+def _inject_faults(bank: LocalCluster, followers: list[Follower], seconds: float, rng: random.Random) -> None:
+    split, began_at = Split(bank, rng), time.monotonic()
+    has_split = False
+    for number, follower in enumerate(cycle(followers), 1):
+        node = rng.choice(bank.names)
+        if not has_split and time.monotonic() - began_at >= seconds / 3:
+            has_split = split.begin(0.0) is not None
+        time.sleep(rng.uniform(0, 1))
+        bank.kill(node)
+        time.sleep(rng.uniform(0, 2))
+        follower.keep_running()
+        follower.kill()
+        bank.start(node)
+        time.sleep(rng.uniform(0, 1))
+        follower.start()
+        print(f"  killed {node} and the {follower.log.stem}; split begun: {has_split}", flush=True)
+        bank.wait_until_served(WAIT_S)
+        if rng.random() < 0.7:
+            _catch_up(bank, followers)
+        time.sleep(rng.uniform(0, 3))
+        if has_split and number >= len(followers) and time.monotonic() - began_at >= seconds:
+            break
+        if time.monotonic() - began_at >= seconds + WAIT_S:
+            raise TargetError("the split was never accepted")
+    split.settle(WAIT_S)
+
+
+@contextmanager
+def _clients(bank: LocalCluster, options: Options) -> Iterator[list[Write]]:
+    """The list is complete when the block has ended."""
+    writes, is_stopped = list[Write](), threading.Event()
+
+    def work(number: int) -> None:
+        rng = random.Random(f"{options.seed}/{number}")
+        with Client(*bank.client.values(), timeout=10.0) as client:
+            for receipt in (f"receipt/{number}/{sequence}" for sequence in count()):
+                if is_stopped.wait(rng.uniform(0, 2 * options.think_s)):
+                    return
+                amount = rng.randint(1, 9)
+                deltas = dict(zip(rng.sample(ACCOUNTS, 2), (-amount, amount), strict=True))
+                write = Write(receipt, deltas if rng.random() < 0.8 else {}, time.time() * 1000, None)
+                try:
+                    if write.deltas:
+                        client.commit(
+                            [], then=[*(op.incr(*each) for each in deltas.items()), op.put(receipt, "")]
+                        )
+                    else:
+                        client.put(receipt, "")
+                    writes.append(write._replace(acknowledged_ms=time.time() * 1000))
+                except KvError:
+                    writes.append(write)
+
+    threads = [threading.Thread(target=work, args=(number,)) for number in range(options.clients)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield writes
+    finally:
+        is_stopped.set()
+        for thread in threads:
+            thread.join()
