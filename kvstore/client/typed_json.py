@@ -4,6 +4,7 @@ libraries' rules. It imports pydantic only for a type of pydantic's."""
 from __future__ import annotations
 
 from codecs import BOM_UTF8
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
@@ -90,7 +91,7 @@ def codec_of(kind: Any) -> JsonCodec[Any]:
     return _kept_codec(kind)
 
 
-_kept_codec = lru_cache(_CODECS)(JsonCodec)
+_kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
 
 
 def _has_pydantic(kind: Any) -> bool:
