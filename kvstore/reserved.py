@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 CACHED: Final = b"_cached/"
@@ -58,6 +59,13 @@ def reserved_at(level: int) -> tuple[bytes, ...]:
 def queue_tag(name: bytes) -> bytes:
     """The hash tag of a work queue's keys: its name in braces, with `%`, `{` and `}` percent-encoded."""
     return b"{%b}" % name.replace(b"%", b"%25").replace(b"{", b"%7B").replace(b"}", b"%7D")
+
+
+def is_queue_key(key: bytes) -> bool:
+    """Whether a work queue can have written this key (`store/queues/layout.py`). Below feature level 3, other
+    keys with the prefix are users' own."""
+    form = rb"q/\{[^{}]+\}|([ih]/\{[^{}]+\}|d/\{[^{}]+\}/[0-9a-f]{16})/[0-9a-f]{16}"
+    return key.startswith(QUEUES) and re.fullmatch(form, key[len(QUEUES) :]) is not None
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

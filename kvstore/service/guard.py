@@ -12,11 +12,10 @@ from kvstore.config import Limits
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
-from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, prefix_end
+from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, is_queue_key, prefix_end
 from kvstore.service.context import Context
 from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
-from kvstore.store.queues.layout import is_queue_key
 from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 
 LEASE_ID_CHARS_MAX: Final = 64
@@ -105,7 +104,7 @@ class Guard:
     # ---- reserved keys ---------------------------------------------------------------------------
 
     def check_writable(self, key: bytes, where: str = "the key") -> None:
-        for prefix in self._protected():
+        for prefix in self.protected():
             if key.startswith(prefix):
                 owner = RESERVED[prefix]
                 rule = f"are written through {owner.routes} only" if owner.routes else "cannot be written"
@@ -146,7 +145,7 @@ class Guard:
         that are reserved or hidden from the caller."""
         ranges: list[tuple[bytes, bytes | None]] = []
         at = start
-        for prefix in sorted({*caller.write_range(start, end), *self._protected()}):
+        for prefix in sorted({*caller.write_range(start, end), *self.protected()}):
             until = prefix if end is None else min(prefix, end)
             if at < until:
                 ranges.append((at, until))
@@ -176,10 +175,10 @@ class Guard:
     def check_restorable(self, key: bytes) -> None:
         """Refuse a key from a backup if its prefix is reserved and no route can write it. A user may have
         written such a key at an earlier feature level, and could never change or delete it here."""
-        if key[0] == UNDERSCORE and is_queue_key(key):
+        if is_queue_key(key):
             self.check_reserved(QUEUES, "the backup's queues")
             return
-        for prefix in self._protected() if key[0] == UNDERSCORE else ():
+        for prefix in self.protected() if key[0] == UNDERSCORE else ():
             if key.startswith(prefix) and (prefix == QUEUES or not RESERVED[prefix].routes):
                 raise InvalidArgument(
                     f"the backup has the key {printable(key)}, and feature level {RESERVED[prefix].level} "
@@ -191,7 +190,8 @@ class Guard:
     def _is_reserved(self, prefix: bytes) -> bool:
         return self._feature_level() >= RESERVED[prefix].level
 
-    def _protected(self) -> Iterable[bytes]:
+    def protected(self) -> Iterable[bytes]:
+        """The prefixes that no put or delete may touch at the cluster's feature level."""
         level = self._feature_level()
         return (prefix for prefix, owner in RESERVED.items() if owner.is_protected and owner.level <= level)
 

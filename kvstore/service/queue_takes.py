@@ -166,6 +166,7 @@ class Taking:
             if not is_own and not self._is_abandoned:
                 # An earlier copy of the request has taken the item. Its node may be about to give it back.
                 await queue.extend(token, self._deadline)
+                queue.last = answer
             if value is None:
                 value = await queue.read(queue.keys.item(token.item_id), self._deadline)
         except ItemLost:

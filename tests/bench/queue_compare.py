@@ -144,7 +144,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--jobs", type=int, default=1000)
+    parser.add_argument("--jobs", type=int, default=800)
     parser.add_argument("--workers", type=int, default=4, help="processes")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()

@@ -92,6 +92,7 @@ def _command(*path: str) -> click.Command:
 
 PATHS = [(name,) for name in COORDINATION] + [("lease", name) for name in LEASES]
 PATHS += [("limit", name) for name in LIMITS]
+PATHS += [("queue", name) for name in ("put", "take", "ack", "release", "keepalive", "ls", "rm")]
 PATHS += [("gateway", "token", "create")]
 
 

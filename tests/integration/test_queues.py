@@ -10,19 +10,18 @@ import pytest
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client, QueueInfo
 from kvstore.reserved import queue_tag
-from tests.support.processes import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 JOBS, WORKERS = 1000, 8
 WORKER = """
 import sys, threading
 from kvstore.client import Client, ItemLost
 
-path, last, *endpoints = sys.argv[1:]
+path, manner, *endpoints = sys.argv[1:]
 with Client(*endpoints, timeout=60) as kv, open(path, "a", buffering=1) as log:
-    for count, job in enumerate(kv.queue("jobs", ttl=4)):
-        if count == int(last):
+    for job in kv.queue("jobs", ttl=4):
+        if manner == "stuck":
             log.write(f"stuck {job.value.decode()}\\n")
             threading.Event().wait()
         try:
@@ -53,18 +52,26 @@ def test_each_job_is_acknowledged_once_although_two_workers_and_the_leader_are_k
     with ExitStack() as stack:
         cluster, kv = started(stack, tmp_path / "cluster", shards=2)
         queue, workers = kv.queue("jobs"), []
-        for number in range(WORKERS):
-            arguments = [log, "3" if number < 2 else "-1", *cluster.client.values()]
-            workers.append(stack.enter_context(subprocess.Popen([sys.executable, "-c", WORKER, *arguments])))
-            stack.callback(workers[-1].kill)
+
+        def start_workers(count, manner):
+            for _ in range(count):
+                command = [sys.executable, "-c", WORKER, log, manner, *cluster.client.values()]
+                workers.append(stack.enter_context(subprocess.Popen(command)))
+                stack.callback(workers[-1].kill)
+
+        start_workers(2, "stuck")
         for number in range(JOBS):
             queue.put(str(number))
-            if number == JOBS // 2:
+            if number == 1:
+                cluster.wait_until(lambda: logged("stuck").total() == 2, 120, "two workers hold a job")
+                start_workers(WORKERS - 2, "working")
+            elif number == JOBS // 3:
                 cluster.kill(cluster.leader_of_key(queue_tag(b"jobs").decode()))
-        until(lambda: logged("stuck").total() == 2)
-        for worker in workers[:2]:
-            worker.kill()
-        until(lambda: queue.length() == 0 and logged("acked").total() >= JOBS)
+            elif number == 2 * JOBS // 3:
+                for worker in workers[:2]:
+                    worker.kill()
+        cluster.wait_until(lambda: logged("acked").total() >= JOBS, 240, "all jobs are acknowledged")
+        assert queue.length() == 0
         assert logged("acked") == Counter(map(str, range(JOBS)))
         assert [worker.poll() for worker in workers[2:]] == [None] * (WORKERS - 2)
 

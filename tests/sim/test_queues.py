@@ -6,6 +6,7 @@ import json
 from random import Random
 from unittest.mock import patch
 
+import msgspec
 import pytest
 
 from kvstore.node.features import SUPPORTED
@@ -146,7 +147,8 @@ def test_the_node_that_a_caller_has_left_does_not_give_back_what_the_retry_holds
     script.cluster.hang_up(N2, first.request)
     job = take(script, headers=ONCE)
     script.mend()
-    script.run(4.0)
+    script.lead(N3)  # N2 sends its take again, and so learns the result
+    script.run(1.0)
     assert take(script) is None, "two workers hold the item"
     assert end(script, job) == 200
 
@@ -180,10 +182,22 @@ def test_items_holds_and_waiting_takes_survive_a_split() -> None:
 
 def test_below_the_feature_level_queues_are_refused_and_their_prefix_is_free() -> None:
     script = Script(nodes=1)
-    script.cluster.machines[N1].supported = SUPPORTED - 1
+    script.cluster.machines[N1].supported = 2
     script.start()
     assert script.ask(N1, "POST", f"{PATH}/items", b"a").status == 501
     assert script.put(N1, "_queues/mine", "v").status in (200, 201)
+
+
+@pytest.mark.parametrize(
+    ("level", "key", "status"), [(SUPPORTED, b"_queues/mine", 400), (2, b"_queues/q/{mail}", 501)]
+)
+def test_a_restore_refuses_keys_below_the_prefix_that_the_level_would_misread(level, key, status) -> None:
+    script = Script(nodes=1)
+    script.cluster.machines[N1].supported = level
+    script.start()
+    step = msgspec.msgpack.encode({"step": "keys", "id": b"id", "rows": [[key, b"", None, None, None]]})
+    response = script.ask(N1, "POST", "/v1/restore", step, {"Content-Type": "application/msgpack"})
+    assert (response.status, b"queues" in response.body) == (status, True)
 
 
 def test_the_checker_accepts_a_crowd_that_loses_its_leader() -> None:

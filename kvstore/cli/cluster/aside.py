@@ -23,7 +23,7 @@ from kvstore.cli.stopped_node import engines_of
 from kvstore.client.item import Item
 from kvstore.errors import DiskFull, Fatal
 from kvstore.files import OsFiles, explained
-from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, is_queue_key
 from kvstore.types import ShardId, shard_name
 
 if TYPE_CHECKING:
@@ -64,8 +64,8 @@ def ls(settings: Settings, directory: str) -> None:
 @click.argument("prefix", default="")
 def export(directory: str, name: str, prefix: str) -> None:
     """Write the keys of the replica NAME that begin with PREFIX to stdout, in the format of `kvctl export`.
-    Locks and elections are left out. The records of the etcd and Redis ports are written, as they are stored,
-    only if PREFIX begins with _etcd/ or _redis/.
+    Locks and elections are left out. The records of the etcd and Redis ports and of queues are written, as
+    they are stored, only if PREFIX begins with _etcd/, _redis/ or _queues/.
 
     The values may be older or newer than the cluster's, and `kvctl import` overwrites: filter the lines.
 
@@ -170,7 +170,7 @@ def _lines(engine: Engine, meta: Meta, prefix: bytes) -> Iterator[dict[str, Any]
         key, found = record_key[1:], ops.Item(*records.item(record))
         if not key.startswith(prefix):
             return
-        if not key.startswith(hidden):
+        if not key.startswith(hidden) and (prefix.startswith(QUEUES) or not is_queue_key(key)):
             item = Item(
                 key=key,
                 value=found.value or b"",

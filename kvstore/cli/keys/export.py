@@ -22,7 +22,7 @@ from kvstore.cli.progress import Progress
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
 from kvstore.client.item import Item
 from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
-from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, QUEUES, RESERVED, prefix_end
+from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, RESERVED, is_queue_key, prefix_end
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
@@ -95,7 +95,7 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
         try:
             for item in client.scan(start=start, end=end, with_ttl=True, timeout=timeout_s):
                 last = item.key
-                if not last.startswith((LOCKS, ELECTIONS, QUEUES)):
+                if not last.startswith((LOCKS, ELECTIONS)) and not is_queue_key(last):
                     yield item
             return
         except Compacted:

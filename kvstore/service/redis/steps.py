@@ -17,7 +17,6 @@ from kvstore.redis.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.redis.replies import NULL_ARRAY, OK, CommandError, Error, TooLarge, encode
 from kvstore.redis.table import lookup
 from kvstore.redis.window import WindowDatabase
-from kvstore.reserved import RESERVED
 from kvstore.runtime.promises import Promise
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
@@ -43,7 +42,6 @@ WAITED_KEYS_MAX: Final = 10_000
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
 _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {STEP_BYTES_MAX} bytes"
-_READ_ONLY: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
 
 T = TypeVar("T")
 Overrun = Callable[[float], str | None]
@@ -191,7 +189,8 @@ class Steps:
             raise Stopped(NotRun.FLUSHING)
         self._database_number = batch.database
         if batch.database == WINDOW:
-            return WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, _READ_ONLY)
+            read_only = tuple(self._backend.guard.protected())
+            return WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, read_only)
         database = Database(overlay, self._limits, batch.protocol)
         database.keeps_scripts = batch.database == 0
         return database

@@ -13,7 +13,6 @@ Numbers have 16 hexadecimal digits, so that they sort.
 
 from __future__ import annotations
 
-import re
 from typing import Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
@@ -23,7 +22,6 @@ from kvstore.reserved import QUEUES, queue_tag
 from kvstore.store.ops import Count
 
 SUMMARIES: Final = QUEUES + b"q/{"
-_KEY: Final = re.compile(QUEUES + rb"(q/\{[^{}]+\}|([ih]/\{[^{}]+\}|d/\{[^{}]+\}/[0-9a-f]{16})/[0-9a-f]{16})")
 
 _Record = TypeVar("_Record", bound=msgspec.Struct)
 
@@ -80,10 +78,6 @@ def name_in(summary_key: bytes) -> bytes:
 def due_parts(due_key: bytes) -> tuple[int, int]:
     """Returns the deadline and the item's id."""
     return int(due_key[-33:-17], 16), int(due_key[-16:], 16)
-
-
-def is_queue_key(key: bytes) -> bool:
-    return _KEY.fullmatch(key) is not None
 
 
 def decoded(value: bytes | None, kind: type[_Record]) -> _Record | None:

@@ -4,9 +4,10 @@ from random import Random
 
 import pytest
 
+from kvstore.reserved import is_queue_key
 from kvstore.store import commands
 from kvstore.store.queues import apply
-from kvstore.store.queues.layout import Layout, is_queue_key
+from kvstore.store.queues.layout import Layout
 from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, Purge, Take
 from kvstore.store.results import ITEM_LOST, OK, REFUSED
 from tests.support.tablets import Tablet, make_engines
