@@ -482,6 +482,18 @@ def test_a_hidden_tab_asks_nothing_and_gives_up_its_connection(page, api):
     shows(page, "meanwhile")
 
 
+def test_the_holders_of_locks_and_semaphores_are_shown_by_name(page, api):
+    for name, permits, value in (
+        ("named-one", 1, "ann"),
+        ("named-pool", 3, "bob"),
+        ("named-pool", 3, "<i>eve"),
+    ):
+        api("POST", f"/v1/locks/{name}", {"ttl": "5m", "permits": permits, "value": value})
+    page.goto("#/locks?prefix=named-")
+    for text in ("ann", "2 of 3 permits", "bob", "<i>eve"):
+        shows(page, text)
+
+
 def test_any_key_is_shown_as_text_and_written_as_the_same_bytes(page, api):
     keys = {
         b"..": "..",
