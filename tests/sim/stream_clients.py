@@ -72,7 +72,7 @@ def full_backup(script: Script, at: NodeId = N1) -> tuple[Position, Copy]:
 
 
 class Follower:
-    """Drives a `Reader`, with each request at a random node. Times are those of the simulated world.
+    """Drives a `Reader`, with each request at a random node but the last that failed, in simulated time.
 
     `on_item` gets every item. `cuts` has the copy at each cut, and `restart` resumes from the last one."""
 
@@ -93,6 +93,7 @@ class Follower:
         self.lost: StreamLost | None = None
         self._stored = position, copy
         self._rng = Random(7)
+        self._failed_at: NodeId | None = None
         self._reader: Reader | None = None
 
     def restart(self, *, reads: bool = True) -> Follower:
@@ -160,9 +161,11 @@ class Follower:
 
         def answered(response: Response | None) -> None:
             if waiting:
+                if response is None or response.status >= 500:
+                    self._failed_at = at
                 self.script.world.after(0, waiting.pop(), _outcome(response))
 
-        at = self._rng.choice(sorted(self.script.cluster.processes) or [N1])
+        at = self._rng.choice(sorted(self.script.cluster.processes.keys() - {self._failed_at}) or [N1])
         self.script.cluster.request(at, request.method, request.target, PACKED, request.body, answered)
         self.script.world.after(ANSWER_S, answered, None)
 

@@ -22,6 +22,7 @@ from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.bank import JSON, OPENING, Bank, incr, put
+from tests.sim.recovering import lose, recover
 from tests.sim.redis_stages import RedisScript
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.stream_clients import PACKED, Copy, Follower, full_backup
@@ -248,7 +249,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
 
 
 def test_the_stream_carries_all_that_a_backup_has() -> None:
-    script = started(shards=2)
+    script = started(nodes=4, shards=2)
     grant(script, "old")
     script.fill(N1, 30, "folder/")
     follower = followed(script)
@@ -259,11 +260,14 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert script.ask(N1, "POST", "/v1/locks/held", b'{"ttl": "1m"}', JSON).status == 200
     assert script.ask(N1, "PUT", "/v1/roles/reader", b'{"grants": ["read a/"]}', JSON).status in (200, 201)
     script.ask(N1, "PUT", "/v1/kv/longer?ttl=1m", b"v")
+    assert script.ask(N1, "POST", "/v1/queues/print/items", b"job").status in (200, 201)
     copy = assert_like_a_backup(follower)
     assert ({b"leased", b"brief"} <= copy.rows.keys(), len(copy.leases), len(copy.records)) == (True, 2, 1)
 
     assert script.ask(N1, "DELETE", "/v1/kv?prefix=folder/&confirm=*").status == 200
     assert script.ask(N1, "DELETE", "/v1/leases/old").status == 200
+    assert any(key.startswith(b"_queues/") for key in copy.rows)
+    assert script.ask(N1, "DELETE", "/v1/queues/print").status == 200
     script.run(10.0)
     copy = assert_like_a_backup(follower)
     assert (list(copy.rows), copy.leases) == ([b"longer"], {})
@@ -410,6 +414,22 @@ def test_a_follower_gets_through_a_reclaim_but_not_through_a_restore() -> None:
 
     step(step="end", id=step(step="begin", id=b"backup", revision=1 << 50)["id"])
     with pytest.raises(StreamLost, match="restored"):
+        follower.caught_up()
+
+
+def test_a_follower_that_has_writes_which_a_recovery_lost_is_told() -> None:
+    script = started(shards=1)
+    script.lead(N2)
+    follower = followed(script)
+    script.part(N1)
+    script.put(N2, "lost", "v")
+    assert b"lost" in follower.caught_up().rows
+    lose(script, N2, N3)
+    script.mend()
+    script.run(2.0)
+    recover(script)
+    script.fill(N1, 3)
+    with pytest.raises(StreamLost, match="recovered"):
         follower.caught_up()
 
 
