@@ -1,8 +1,8 @@
 """Decides how the change stream is read: which requests to send, when to take a cut, and what to pin.
 
-`Reader.steps` and `Reader.report` are generators. Their driver answers each `Request` with the body of the
-response or with the error, sleeps for each `Wait`, and passes each `Item` to the consumer. The reader holds
-one page at a time, and a few numbers for each shard.
+`Reader.steps` and `Reader.report` are generators. Their driver sends each list of requests at once, and
+answers with the bodies of the responses or the errors. It sleeps for each `Wait`, and passes each `Item` to
+the consumer. The reader holds a few pages at a time, and a few numbers for each shard.
 """
 
 from __future__ import annotations
@@ -48,9 +48,14 @@ RENEW_REVISIONS: Final = 10_000
 """A pin that is this far behind is moved at once, so that a busy shard keeps no more history than usual."""
 COPY_S_MAX: Final = 86_400.0
 """For how long the history is pinned before the first cut is taken, while the full backup is copied."""
+PAGES_AT_ONCE: Final = 8
+"""Shards are read side by side, so that the lag is not a round trip for each of them."""
 _PASSING: Final = (Unavailable, ReadTimeout, OutcomeUnknown, Overloaded)
 
 _Answer = TypeVar("_Answer")
+_Body = TypeVar("_Body", bound=CutRequest)
+_Unread = tuple[ShardCut, int, _Body]
+"""A shard of the cut, the shard to ask, which differs after a split, and the request for its next page."""
 
 
 class Request(NamedTuple):
@@ -64,10 +69,11 @@ class Request(NamedTuple):
 class Wait(NamedTuple):
     seconds: float
     error: KvError | None = None
-    """Why the latest request will be sent again, if it will."""
+    """Why a request will be sent again, if one will."""
 
 
-Steps = Generator[Request | Wait | Item, bytes | KvError | None, _Answer]
+Outcomes = list[bytes | KvError]
+Steps = Generator[list[Request] | Wait | Item, Outcomes | None, _Answer]
 
 
 class _RecordsPage(msgspec.Struct):
@@ -104,7 +110,7 @@ class Reader:
         while True:
             begun_s = self._now_s()
             request = CutRequest(self._position.cluster_id)
-            cut = yield from _ask(_request("POST", "/v1/changes", request), CutAnswer)
+            [cut] = yield from _ask([_request("POST", "/v1/changes", request)], CutAnswer)
             self._newest = {each.id: each.revision for each in cut.shards}
             starts = _starts(self._position, cut)
             marks = yield from self._leases(starts, cut)
@@ -115,37 +121,36 @@ class Reader:
             digest = yield from self._records(cut.meta_revision)
             # Leases and records are read as they are now, so the cut's time comes after them.
             time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
-            for start, end in zip(starts, cut.shards, strict=True):
-                yield from self._keys(start, end)
+            yield from self._keys(starts, cut)
             shards = (
-                ShardPosition(each.id, each.revision, each.clock_ms, tuple(each.ahead), mark)
-                for each, mark in zip(cut.shards, marks, strict=True)
+                ShardPosition(each.id, each.revision, each.clock_ms, tuple(each.ahead), marks[each.id])
+                for each in cut.shards
             )
             self._position = Position(request.cluster_id, tuple(shards), digest)
             yield Cut(int(begun_s * 1000), time_ms, self._position)
             yield Wait(min(CUT_S, max(0.0, begun_s + CUT_S - self._now_s())))
 
-    def _leases(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[list[int] | None]:
+    def _leases(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[dict[int, int] | None]:
         """Returns the new marks, or None if all leases must be listed."""
         is_listing = any(each.lease_mark is None for each in starts)
         if is_listing:
             yield Leases([], is_reset=True)
-        marks = []
-        for start, end in zip(starts, cut.shards, strict=True):
-            since = None if is_listing else start.lease_mark
-            marks.append(end.lease_mark)
-            after: bytes | None = b"" if since is None or since < end.leases_changed_at else None
-            while after is not None:
-                request = LeasesRequest(self._position.cluster_id, since, after)
-                page = yield from _ask(_request("POST", f"/v1/changes/{end.id}/leases", request), LeasesPage)
+        marks = {each.id: each.lease_mark for each in cut.shards}
+        unread = [
+            (end, end.id, LeasesRequest(self._position.cluster_id, None if is_listing else start.lease_mark))
+            for start, end in zip(starts, cut.shards, strict=True)
+            if is_listing or (start.lease_mark or 0) < end.leases_changed_at
+        ]
+        while unread:
+            for (end, shard, request), page in (yield from self._pages(unread, "leases", LeasesPage)):
                 if page.items is None:
                     return None
-                self._page_count += 1
+                if not request.after:
+                    marks[shard] = page.mark
+                if page.next is not None:
+                    unread.append((end, shard, replace(request, after=page.next)))
                 if page.items or page.ended:
                     yield Leases(page.items, page.ended)
-                if not after:
-                    marks[-1] = page.mark
-                after = page.next
         return marks
 
     def _records(self, meta_revision: int) -> Steps[bytes]:
@@ -155,7 +160,7 @@ class Reader:
         rows: list[Row] = []
         after: bytes | None = b""
         while after is not None:
-            page = yield from _ask(Request("GET", f"/v1/backup/meta?after={quote(after)}"), _RecordsPage)
+            [page] = yield from _ask([Request("GET", f"/v1/backup/meta?after={quote(after)}")], _RecordsPage)
             rows, after = rows + page.items, page.next
         self._meta_revision = meta_revision
         digest = hashlib.sha256(msgspec.msgpack.encode(rows)).digest()[:16]
@@ -163,22 +168,35 @@ class Reader:
             yield Records(rows)
         return digest
 
-    def _keys(self, start: ShardPosition, end: ShardCut) -> Steps[None]:
-        if end.revision == start.revision and not end.ahead:
-            return
-        first = KeysRequest(
-            self._position.cluster_id, start.revision + 1, end.revision, 0, list(start.ahead), end.ahead
-        )
-        unread = [(end.id, first)]
+    def _keys(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[None]:
+        own = self._position.cluster_id
+        unread = [
+            (
+                end,
+                end.id,
+                KeysRequest(own, at.revision + 1, end.revision, 0, list(at.ahead), end.ahead),
+            )
+            for at, end in zip(starts, cut.shards, strict=True)
+            if end.revision > at.revision or end.ahead
+        ]
         while unread:
-            shard, request = unread.pop()
-            page = yield from _ask(_request("POST", f"/v1/changes/{shard}/keys", request), KeysPage)
-            self._page_count += 1
-            unread += [(child, request) for child in page.children]
-            if page.next is not None:
-                unread.append((shard, replace(request, revision=page.next[0], ordinal=page.next[1])))
-            if page.items:
-                yield Keys(shard, end.clock_ms, page.items)
+            for (end, shard, request), page in (yield from self._pages(unread, "keys", KeysPage)):
+                unread += [(end, child, request) for child in page.children]
+                if page.next is not None:
+                    unread.append((end, shard, replace(request, revision=page.next[0], ordinal=page.next[1])))
+                if page.items:
+                    yield Keys(shard, end.clock_ms, page.items)
+
+    def _pages(
+        self, unread: list[_Unread[_Body]], route: str, kind: type[_Answer]
+    ) -> Steps[list[tuple[_Unread[_Body], _Answer]]]:
+        """Takes a few of `unread`, and returns them with their pages."""
+        some = unread[-PAGES_AT_ONCE:]
+        del unread[-PAGES_AT_ONCE:]
+        requests = [_request("POST", f"/v1/changes/{shard}/{route}", body) for _, shard, body in some]
+        pages = yield from _ask(requests, kind)
+        self._page_count += len(pages)
+        return list(zip(some, pages, strict=True))
 
     # ---- pins and lag ----------------------------------------------------------------------------
 
@@ -193,10 +211,9 @@ class Reader:
         due = [each for each in stored.shards if self._is_due(each, now_s)]
         lag_ms = None if stored_ms is None else max(0, int(now_s * 1000) - stored_ms)
         report = Report(stored.cluster_id, lag_ms, [(each.shard, each.revision) for each in due])
+        request = _request("PUT", f"/v1/followers/{quote(self._name, '')}", report)
         try:
-            yield from _ask(
-                _request("PUT", f"/v1/followers/{quote(self._name, '')}", report), object, once=True
-            )
+            yield from _ask([request], object, once=True)
         except _PASSING as error:
             # The next attempt needs a new lag.
             yield Wait(RETRY_S, error)
@@ -240,18 +257,23 @@ def _request(method: str, target: str, body: CutRequest) -> Request:
     return Request(method, target, msgspec.json.encode(body))
 
 
-def _ask(request: Request, kind: type[_Answer], *, once: bool = False) -> Steps[_Answer]:
-    while True:
-        answer = yield request
-        if isinstance(answer, bytes):
-            decoded: _Answer = msgspec.msgpack.decode(answer, type=kind)
-            return decoded
-        assert answer is not None, "a request gets a body or an error"
-        if isinstance(answer, Compacted | RevisionInFuture):
-            raise StreamLost(_why_lost(answer)) from answer
-        if once or not isinstance(answer, _PASSING):
-            raise answer
-        yield Wait(RETRY_S, answer)
+def _ask(requests: list[Request], kind: type[_Answer], *, once: bool = False) -> Steps[list[_Answer]]:
+    answers: dict[Request, _Answer] = {}
+    while unanswered := [each for each in requests if each not in answers]:
+        outcomes, error = (yield unanswered), None
+        assert outcomes is not None, "a request gets a body or an error"
+        for request, outcome in zip(unanswered, outcomes, strict=True):
+            if isinstance(outcome, bytes):
+                answers[request] = msgspec.msgpack.decode(outcome, type=kind)
+            elif isinstance(outcome, Compacted | RevisionInFuture):
+                raise StreamLost(_why_lost(outcome)) from outcome
+            elif once or not isinstance(outcome, _PASSING):
+                raise outcome
+            else:
+                error = outcome
+        if error is not None:
+            yield Wait(RETRY_S, error)
+    return [answers[each] for each in requests]
 
 
 def _why_lost(error: KvError) -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
 import msgspec
 
 from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition, StreamLost
-from kvstore.backup.reader import Reader, Request, Steps, Wait
+from kvstore.backup.reader import Outcomes, Reader, Request, Steps, Wait
 from kvstore.errors import BY_CODE, KvError, Unavailable
 from kvstore.http.messages import Response
 from kvstore.types import NodeId
@@ -130,7 +131,7 @@ class Follower:
             self._step(reader, reader.report(), None)
             self.script.world.after(REPORT_S, self._report, reader)
 
-    def _step(self, reader: Reader, steps: Steps[None], answer: bytes | KvError | None) -> None:
+    def _step(self, reader: Reader, steps: Steps[None], answer: Outcomes | None) -> None:
         while reader is self._reader:
             try:
                 step, answer = steps.send(answer), None
@@ -139,8 +140,8 @@ class Follower:
             except StreamLost as error:
                 self.lost, self._reader = error, None
                 return
-            if isinstance(step, Request):
-                self._send(step, lambda answered: self._step(reader, steps, answered))
+            if isinstance(step, list):
+                self._send_all(step, partial(self._step, reader, steps))
                 return
             if isinstance(step, Wait):
                 self.script.world.after(step.seconds, self._step, reader, steps, None)
@@ -155,6 +156,17 @@ class Follower:
             self.cuts.append((item, self._stored[1]))
             reader.confirm(item)
         self.on_item(item)
+
+    def _send_all(self, requests: list[Request], done: Callable[[Outcomes], None]) -> None:
+        outcomes: dict[Request, bytes | KvError] = {}
+
+        def answered(request: Request, outcome: bytes | KvError) -> None:
+            outcomes[request] = outcome
+            if len(outcomes) == len(requests):
+                done([outcomes[each] for each in requests])
+
+        for request in requests:
+            self._send(request, partial(answered, request))
 
     def _send(self, request: Request, done: Callable[[bytes | KvError], None]) -> None:
         waiting = [done]

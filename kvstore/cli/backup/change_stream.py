@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Self
 
 from kvstore.backup.changes import Cut, Item, Position
-from kvstore.backup.reader import Reader, Request, Steps, Wait
+from kvstore.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
 from kvstore.client.exchange import Reply
@@ -32,6 +33,7 @@ class ChangeStream:
         self._driver = driver
         self._reader = Reader(name, position, lambda: datetime.now(UTC).timestamp())
         self._say = say
+        self._threads = ThreadPoolExecutor(PAGES_AT_ONCE, "kvctl-changes")
         self._is_troubled = False
         self._is_stopped = False
         self._stopped = Latch()
@@ -50,6 +52,7 @@ class ChangeStream:
     def __exit__(self, *_: object) -> None:
         """The pins stay until they expire, so that a follower can be restarted."""
         self.stop()
+        self._threads.shutdown(wait=False)
         self._is_closed = True
         self._report_due.set()
 
@@ -84,14 +87,16 @@ class ChangeStream:
             self._say(f"kvctl: waiting for the cluster: {error.detail}")
 
     def _run(self, steps: Steps[None], on_trouble: Callable[[KvError], None]) -> Iterator[Item]:
-        answer: bytes | KvError | None = None
+        answer: Outcomes | None = None
         while not self._is_stopped:
             try:
                 step, answer = steps.send(answer), None
             except StopIteration:
                 return
-            if isinstance(step, Request):
-                answer = self._send(step)
+            if isinstance(step, list):
+                answer = (
+                    [self._send(step[0])] if len(step) == 1 else list(self._threads.map(self._send, step))
+                )
             elif isinstance(step, Wait):
                 if step.error is not None:
                     on_trouble(step.error)
