@@ -12,6 +12,7 @@ from kvstore.client.aio.coordination import Held, acquire
 from kvstore.client.aio.driver import Driver
 from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock
 from kvstore.client.coordination import ClaimOptions
+from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError, Locked
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
+@with_spans(object, _acquire="lock.acquire")
 class Lock(BaseLock[Held]):
     """A lock, a semaphore or an election of an `AsyncClient`. Use it in an `async with` block, as a
     decorator, or by `acquire` and `release`, any number of times.

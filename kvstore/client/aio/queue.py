@@ -13,6 +13,7 @@ from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coordination import Renewer
 from kvstore.client.aio.driver import Driver
 from kvstore.client.base.queue import AGAIN_S, BaseJob, BaseQueue, JobCommands, QueueCommands
+from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ class JobRenewer(Renewer):
                 self._driver.loop.call_soon_threadsafe(self._start_release)
 
 
+@with_spans(object, ack="job.ack", release="job.release")
 class Job(BaseJob[asyncio.Event]):
     """An item of a queue that this worker holds. The client renews the hold until `ack` or `release`.
 
@@ -50,6 +52,7 @@ class Job(BaseJob[asyncio.Event]):
             await self._renewer.leave()
 
 
+@with_spans(object, put="queue.put")
 class Queue(BaseQueue[Job]):
     """A work queue, from `kv.queue(name)`. Tasks may share it.
 

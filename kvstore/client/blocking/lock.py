@@ -13,6 +13,7 @@ from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock
 from kvstore.client.blocking.coordination import Held, acquire
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.coordination import ClaimOptions
+from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError, Locked
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+@with_spans(object, _acquire="lock.acquire")
 class Lock(BaseLock[Held]):
     """A lock, a semaphore or an election: the result of `kv.lock`, `kv.semaphore` and `kv.elect`. Use it in a
     `with` block, as a decorator, or by `acquire` and `release`, any number of times.

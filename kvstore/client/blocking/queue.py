@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, overload
 
 from kvstore.client.base.queue import AGAIN_S, JobCommands, QueueCommands
 from kvstore.client.blocking.coordination import Renewer
+from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 
+@with_spans(object, ack="job.ack", release="job.release")
 class Job(JobCommands[threading.Event]):
     """An item of a queue that this worker holds. The client renews the hold until `ack` or `release`.
 
@@ -34,6 +36,7 @@ class Job(JobCommands[threading.Event]):
             self._renewer.leave()
 
 
+@with_spans(object, put="queue.put")
 class Queue(QueueCommands[Job]):
     """A work queue, from `kv.queue(name)`. Threads may share it.
 
