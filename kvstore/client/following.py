@@ -150,8 +150,9 @@ class BackgroundWatch(_BaseWatch):
                         forks.check_call(process)
                         self._on_change(change, count)
             except KvError as error:
-                was_restarted = count != self._restart_count  # which has closed the watch
-                if process == forks.process() and not (self._kv.is_closed or was_restarted):
+                if count != self._restart_count:  # `restart` has closed the watch
+                    continue
+                if process == forks.process() and not self._kv.is_closed:
                     self._on_error(error)
                     self._end.wait(PAUSE_S)
 
@@ -195,8 +196,12 @@ class AsyncBackgroundWatch(_BaseWatch):
     def close(self) -> None:
         self._notice_fork()
         self._is_closed = True
-        if self._task is not None:
+        if self._task is None:
+            return
+        if self._task.get_loop() is asyncio._get_running_loop():
             self._task.cancel()
+        elif not self._task.get_loop().is_closed():
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
     @property
     def _is_running(self) -> bool:
@@ -218,6 +223,7 @@ class AsyncBackgroundWatch(_BaseWatch):
 
     async def wait_closed(self) -> None:
         if self._task is not None and not self._task.done():
+            self._kv._root._driver.check_loop()  # another loop would wait forever
             await asyncio.wait([self._task])
 
     async def _run(self, process: int) -> None:

@@ -92,8 +92,10 @@ class Namespace:
             return self.prefix.decode() + name
         return self.prefix + arguments.octets(name, "a name")
 
-    def _compare(self, compare: Compare) -> Compare:
-        return compare._replace(key=self.key(compare.key)) if isinstance(compare, Compare) else compare
+    def _compare(self, compare: object) -> object:
+        if not isinstance(compare, Compare):
+            return compare  # `commit` refuses it
+        return compare._replace(key=self.key(compare.key))
 
     def operation(self, operation: Operation[T]) -> Operation[T]:
         """Return a copy of the operation for the stored key, with a `Pending` of its own."""

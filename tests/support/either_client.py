@@ -36,6 +36,9 @@ class Awaiting:
             self.target.transact, lambda t: asyncio.to_thread(body, Awaiting(self.loop, t)), **keywords
         )
 
+    def lead(self, name, job, **keywords):
+        return self.run(self.target.lead, name, lambda held: asyncio.to_thread(job, held), **keywords)
+
     def __bool__(self):
         return bool(self.target)
 

@@ -44,10 +44,10 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
 
     async def begin(self) -> None:
         """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
-        while not self._is_begun and not self._ready:
-            if self._is_over:
-                raise Unavailable("the watch is closed")
+        while not (self._is_begun or self._ready or self._is_over):
             await self._advance()
+        if self._is_over:
+            raise Unavailable("the watch is closed")
         self._drop_progress()
 
     def close(self) -> None:

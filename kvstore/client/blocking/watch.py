@@ -59,10 +59,10 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
 
     def begin(self) -> None:
         """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
-        while not self._is_begun and not self._ready:
-            if self._closed.is_set():
-                raise Unavailable("the watch is closed")
+        while not (self._is_begun or self._ready or self._closed.is_set()):
             self._advance(math.inf)
+        if self._closed.is_set():
+            raise Unavailable("the watch is closed")
         self._drop_progress()
 
     def close(self) -> None:

@@ -3,7 +3,7 @@
 # ruff: noqa: F811 - fixtures
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
 
@@ -27,6 +27,27 @@ def test_a_long_poll_and_a_watch_end(kv, cluster):
     calls = [lambda: kv.wait_for("k", wait=300), lambda: next(kv.watch(key="k"))]
     found = errors_at_close(kv, calls, lambda: cluster.requests() and cluster.requests(path="/v1/watch"))
     assert found == [Unavailable, Unavailable]
+
+
+def test_a_watch_has_one_reader_whose_wait_ends_when_another_closes_it(kv):
+    with kv.watch(key="k") as changes, ThreadPoolExecutor(2) as threads:
+        readers = [threads.submit(list, changes) for _ in range(2)]
+        refused = next(as_completed(readers))
+        assert "another thread or task" in str(refused.exception())
+        changes.close()
+        assert [each.result() for each in readers if each is not refused] == [[]]
+
+
+def test_a_second_reader_of_a_scan_does_not_get_the_same_page(kv, cluster):
+    kv.put("k", "1")
+    over, scan = threading.Event(), kv.scan()
+    cluster.before = lambda seen: over.wait() and None
+    with ThreadPoolExecutor(2) as threads:
+        readers = [threads.submit(list, scan) for _ in range(2)]
+        refused = next(as_completed(readers))
+        over.set()
+    assert isinstance(refused.exception(), RuntimeError)
+    assert [len(each.result()) for each in readers if each is not refused] == [1]
 
 
 def test_a_pause_between_attempts_ends(kv, cluster):
