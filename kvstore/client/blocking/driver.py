@@ -67,7 +67,7 @@ class Driver(BaseDriver):
         """The connections of `claim`, which are closed before the others."""
         self._claimants: dict[Latch, int] = {}
         """For each running `claim`: a latch that is released at its end, and the id of its thread."""
-        self._closing, self._closed = Latch(), Latch()
+        self._sleepers: set[Latch] = set()
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
 
@@ -98,8 +98,7 @@ class Driver(BaseDriver):
             self.is_closing = True
             claimants = list(self._claimants.items())
         try:
-            self._claims_pool.close()
-            self._closing.release()
+            self._close_pool(self._claims_pool)
             for _, bell in self._threads:
                 bell.release()
             for ended, thread_id in claimants:
@@ -111,8 +110,12 @@ class Driver(BaseDriver):
             if not self.pool.is_closed:
                 self.drive(end_session(self.core))
         finally:
-            self.pool.close()
-            self._closed.release()
+            self._close_pool(self.pool)
+
+    def _close_pool(self, pool: Pool) -> None:
+        pool.close()
+        for bell in self._sleepers.copy():
+            bell.release()
 
     def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
         ended = Latch()
@@ -138,7 +141,17 @@ class Driver(BaseDriver):
 
     def pause(self, seconds: float) -> None:
         self._notice_fork()
-        self._closing.wait(seconds)
+        self._sleep(seconds, self._claims_pool)
+
+    def _sleep(self, seconds: float, pool: Pool) -> None:
+        """Sleep unless the pool is closed. Each sleep has a new latch: one that is older than gevent's patch
+        of `threading` would block all greenlets."""
+        self._sleepers.add(bell := Latch())
+        try:
+            if not pool.is_closed:
+                bell.wait(seconds)
+        finally:
+            self._sleepers.discard(bell)
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Run `work` in a background thread. Closing the client releases `bell` and waits briefly for the
@@ -262,5 +275,5 @@ class Driver(BaseDriver):
             if interrupt.wait(pause_s):
                 raise Unavailable("interrupted")
         elif pause_s:
-            (self._closed if pool is self._pool else self._closing).wait(pause_s)
+            self._sleep(pause_s, pool)
         return event() if isinstance(effect, Sleep) else event(pool.exchange(effect))
