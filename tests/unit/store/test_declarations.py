@@ -21,6 +21,7 @@ from kvstore.store.ops import KEY_CODES, OPS, BaseOp, KeyOp, Runs, Spec, applies
 from kvstore.store.queries import QUERIES, Query, WaitingQuery
 from kvstore.store.quotas.ops import REFUSE
 from kvstore.store.results import LOCKED, OK, Result, RevisionResult
+from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.ops import Get, Prepare
 from kvstore.store.write_batch import WriteBatch
 from tests.compat.test_op_bytes import golden
@@ -46,7 +47,10 @@ def test_every_query_is_registered_and_has_its_methods() -> None:
     assert set(tagged(Query)) == set(QUERIES.values())
     for shape in QUERIES.values():
         assert 0 <= vars(shape)["LEVEL"] <= SUPPORTED
-        assert shape.answer is not Query.answer
+        if issubclass(shape, JournalQuery):
+            assert shape.answer_with is not JournalQuery.answer_with
+        else:
+            assert shape.answer is not Query.answer
         if issubclass(shape, WaitingQuery):
             assert shape.topics is not WaitingQuery.topics
             assert shape.is_met is not WaitingQuery.is_met
