@@ -132,7 +132,52 @@ class Archive(Follower):
             return keys
 
 
-FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive}
+class Standby(Follower):
+    """`kvctl mirror`. The standby's only node is sometimes killed with it. It is promoted at the end."""
+
+    def __init__(self, bank: LocalCluster, options: Options, rng: random.Random) -> None:
+        super().__init__(bank, options, rng)
+        self._cleanup = ExitStack()
+        place, shards = options.directory / "standby", rng.choice((1, 2, 16))
+        self._standby = self._cleanup.enter_context(LocalCluster(place, nodes=1, shards=shards))
+        self._standby.start()
+        self._standby.wait_until_served(WAIT_S)
+        self._client = self._cleanup.enter_context(Client(*self._standby.client.values(), timeout=WAIT_S))
+
+    def arguments(self) -> list[str]:
+        return ["mirror", "--to", ",".join(self._standby.client.values())]
+
+    def has_reached(self, time_ms: float) -> bool:
+        standby = self._client.fetch("GET", "/v1/cluster").get("standby", {})
+        return bool((standby.get("cut_ms") or 0) >= time_ms)
+
+    def kill(self) -> None:
+        super().kill()
+        if self.rng.random() < 0.5:
+            [node] = self._standby.names
+            self._standby.kill(node)
+            self._standby.start(node)
+            self._standby.wait_until_served(WAIT_S)
+
+    def copies(self) -> Iterator[Copy]:
+        time.sleep(self.rng.uniform(0, 2))
+        if self.rng.random() < 0.5:
+            self.kill()
+        command = kvctl_command(self._standby, "cluster", "promote")
+        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=WAIT_S)
+        if done.returncode:
+            raise TargetError(f"the promotion failed: {done.stderr}")
+        if self._process is not None and (code := self._process.wait(WAIT_S)) != 7:
+            raise TargetError(f"the mirror ended with {code} after the promotion; see {self.log}")
+        cut = self._client.fetch("POST", "/v1/cluster/promote", {})
+        yield Copy("the promoted standby", keys_of(self._standby), cut["cut_ms"], cut["until_ms"])
+
+    def close(self) -> None:
+        with self._cleanup:
+            super().kill()
+
+
+FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive, "standby": Standby}
 
 
 def kvctl_command(cluster: LocalCluster, *arguments: str) -> list[str]:

@@ -99,6 +99,14 @@ groups:
         annotations:
           summary: "the backup or mirror {{ $labels.follower }} is behind or has stopped: see its log, or `kvctl cluster followers --retire` it"
 
+      # Seen at the standby's site, so it also fires if the source's site is lost with its Prometheus.
+      - alert: KvstoreStandbyLags
+        expr: time() - max by (job, namespace) (kv_standby_cut_timestamp_seconds and kv_standby == 1) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby has no recent cut: check `kvctl mirror` and the source"
+
       - alert: KvstoreQuotaNearlyFull
         expr: |
           sum by (job, namespace, quota, unit) (kv_quota_used)

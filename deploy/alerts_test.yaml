@@ -145,6 +145,21 @@ tests:
         exp_samples:
           - {labels: '{follower="dead"}', value: 1}
 
+  - name: a standby without cuts, one that follows, and a cluster that is none
+    interval: 1m
+    input_series:
+      - {series: 'kv_standby{job="kvstore", namespace="stale"}', values: "1x10"}
+      - {series: 'kv_standby_cut_timestamp_seconds{job="kvstore", namespace="stale"}', values: "1x10"}
+      - {series: 'kv_standby{job="kvstore", namespace="fresh"}', values: "1x10"}
+      - {series: 'kv_standby_cut_timestamp_seconds{job="kvstore", namespace="fresh"}', values: "0+60x10"}
+      - {series: 'kv_standby{job="kvstore", namespace="source"}', values: "0x10"}
+      - {series: 'kv_standby_cut_timestamp_seconds{job="kvstore", namespace="source"}', values: "0x10"}
+    promql_expr_test:
+      - expr: 'count by (namespace) (ALERTS{alertname="KvstoreStandbyLags", alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{namespace="stale"}', value: 1}
+
   - name: certificates that end
     interval: 1m
     input_series:

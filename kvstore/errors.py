@@ -22,6 +22,8 @@
     │   ├── NotUpgradable       409 not-upgradable        names the outdated or unreachable nodes, or keys
     │   ├── NodeRefused         409 node-refused          a node cannot be added or removed
     │   ├── AccessRefused       409 access-refused        this change to users or roles is not allowed
+    │   ├── ReadOnly            409 read-only             the cluster is a standby
+    │   ├── StandbyRefused      409 standby-refused       no mirror, or no promotion: see `reason`
     │   ├── Compacted           410 compacted
     │   ├── Conflict            412 precondition-failed   `current_revision`
     │   ├── TooLarge            413 too-large             names the limit and the size
@@ -170,6 +172,18 @@ class AccessRefused(NotApplied):
     """This change to users, roles or the authentication switch is not allowed."""
 
     code, http_status, title = "access-refused", 409, "Access can not be changed so"
+
+
+class ReadOnly(NotApplied):
+    """The cluster is a standby, which only its mirror writes."""
+
+    code, http_status, title = "read-only", 409, "Cluster is a standby"
+
+
+class StandbyRefused(NotApplied):
+    """The cluster cannot be fed by this mirror, or cannot be promoted. Field: `reason`."""
+
+    code, http_status, title = "standby-refused", 409, "Not possible as a standby"
 
 
 class Compacted(NotApplied):

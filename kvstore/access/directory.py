@@ -33,11 +33,21 @@ class User(msgspec.Struct, frozen=True):
     """The SHA-256 of each token, by token id. A user without tokens can authenticate by certificate."""
 
 
+class Mirrored(msgspec.Struct, frozen=True):
+    """What a standby has only from its source, as of the cut `mark`."""
+
+    mark: bytes = b""
+    users: frozenset[str] = frozenset()
+    roles: frozenset[str] = frozenset()
+    tokens: frozenset[str] = frozenset()
+
+
 class Directory(msgspec.Struct, frozen=True):
     mode: str = OFF
     users: dict[str, User] = {}
     roles: dict[str, tuple[str, ...]] = {}
     """The grants of each role, as text."""
+    mirrored: Mirrored | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if self.mode not in MODES:
@@ -139,18 +149,9 @@ class Directory(msgspec.Struct, frozen=True):
 
         Raises: AccessRefused, if a user or role exists on both sides with different rights. Choosing either
         side could give a user rights that no administrator intended."""
-        differing = [
-            f"role {name}"
-            for name, grants in backup.roles.items()
-            if {*self.roles.get(name, grants)} != {*grants}
-        ] + [
-            f"user {name}"
-            for name, user in backup.users.items()
-            if {*self.users.get(name, user).roles} != {*user.roles}
-        ]
-        if differing:
+        if differing := self._differing(backup):
             raise AccessRefused(
-                f"this cluster and the backup give different rights to {', '.join(differing[:10])}: "
+                f"this cluster and the backup give different rights to {differing}: "
                 "remove these from this cluster, or set them as in the backup, and restore again"
             )
         users = backup.users | {
@@ -159,6 +160,50 @@ class Directory(msgspec.Struct, frozen=True):
         }
         mode = max(self.mode, backup.mode, key=MODES.index)
         return self._checked(Directory(mode, users, backup.roles | self.roles))
+
+    def following(self, source: Directory, mark: bytes) -> Directory:
+        """Replace what a standby has from its source by the source's users, roles and tokens at a later cut.
+        The standby keeps its own. Raises: as `merged`."""
+        if self.has_followed(mark):
+            return self
+        old = self._last_mirrored()
+        users = {
+            name: User(
+                user.roles, {each: user.tokens[each] for each in user.tokens if each not in old.tokens}
+            )
+            for name, user in self.users.items()
+            if name not in old.users
+        }
+        own = Directory(self.mode, users, {name: self.roles[name] for name in self.roles.keys() - old.roles})
+        if differing := own._differing(source):
+            raise AccessRefused(
+                f"the standby and its source give different rights to {differing}: remove these from the "
+                "standby, or set them as in the source"
+            )
+        added = (source.users.keys() - users, source.roles.keys() - own.roles, source._ids() - own._ids())
+        return replace(own.merged(source), mirrored=Mirrored(mark, *map(frozenset, added)))
+
+    def has_followed(self, mark: bytes) -> bool:
+        return self._last_mirrored().mark >= mark
+
+    def _last_mirrored(self) -> Mirrored:
+        return self.mirrored if isinstance(self.mirrored, Mirrored) else Mirrored()
+
+    def _ids(self) -> set[str]:
+        return {token_id for user in self.users.values() for token_id in user.tokens}
+
+    def _differing(self, other: Directory) -> str:
+        """Names the first users and roles that exist on both sides with different rights."""
+        differing = [
+            f"role {name}"
+            for name, grants in other.roles.items()
+            if {*self.roles.get(name, grants)} != {*grants}
+        ] + [
+            f"user {name}"
+            for name, user in other.users.items()
+            if {*self.users.get(name, user).roles} != {*user.roles}
+        ]
+        return ", ".join(differing[:10])
 
     def _with(self, name: str, user: User) -> Directory:
         return self._checked(replace(self, users=self.users | {name: user}))

@@ -31,6 +31,7 @@ _BY_CLASS: tuple[tuple[tuple[type[errors.KvError], ...], int], ...] = (
     ),
     ((errors.InvalidArgument,), USAGE),
     ((errors.AccessRefused, errors.NodeRefused, errors.NotUpgradable), CHECK_FAILED),
+    ((errors.StandbyRefused,), CHECK_FAILED),
 )
 
 

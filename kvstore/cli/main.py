@@ -28,6 +28,7 @@ _COMMANDS = {
     "export": ("kvstore.cli.keys.export:export", "Export keys as JSON lines."),
     "import": ("kvstore.cli.keys.export:import_", "Import keys from JSON lines."),
     "backup": ("kvstore.cli.backup.commands:backup", "Create, verify and restore backups."),
+    "mirror": ("kvstore.cli.backup.mirror:mirror", "Keep a standby cluster up to date."),
     "demo": ("kvstore.cli.demo.command:demo", "Run a temporary cluster on this machine."),
     "init": ("kvstore.cli.cluster.init:init", "Write a commented cluster.yaml."),
     "cluster": ("kvstore.cli.cluster.commands:cluster", "Inspect, resize, upgrade or recover the cluster."),

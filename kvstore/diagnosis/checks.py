@@ -26,6 +26,7 @@ LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
 QUOTA_SHARE_MAX = 0.9
 BACKUP_AHEAD_S_MAX = 3600.0
+STANDBY_LAG_S = 30.0
 NAMED_MAX = 5
 RECLAIM_LEVEL = 3
 METRICS: Final = (
@@ -139,7 +140,20 @@ def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
             step = "repeat `kvctl cluster recover` with --yes"
         found = f"the store is closed to requests: {closed[0].get('detail')}"
         return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
+    if standby := now.cluster.get("standby"):
+        return _standby(standby)
     return Finding("serving", OK, "the store accepts requests")
+
+
+def _standby(standby: Mapping[str, Any]) -> Finding:
+    found, lag_s = f"a read-only standby of {standby.get('source')}", standby.get("lag_s")
+    if lag_s is None:
+        return Finding("serving", WARNING, f"{found}, without a whole cut", "let `kvctl mirror` end its copy")
+    found += f"; its last cut is {lag_s:.0f} s old"
+    if lag_s > STANDBY_LAG_S:
+        step = "check `kvctl mirror`; if the source is lost, run or repeat: kvctl cluster promote"
+        return Finding("serving", WARNING, found, step)
+    return Finding("serving", OK, found)
 
 
 def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:

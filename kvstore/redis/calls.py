@@ -3,7 +3,7 @@
 from types import GeneratorType, NoneType
 from typing import Final, cast
 
-from kvstore.redis.database import Database
+from kvstore.redis.database import READ_ONLY, Database
 from kvstore.redis.outcomes import PAUSE, Blocked, Outcome, Work
 from kvstore.redis.replies import CommandError, Encoded, Reply, Status, TooLarge, encode, encode_in_pieces
 from kvstore.redis.table import Arguments, lookup
@@ -22,6 +22,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
         command = lookup(words)
         if command.handler is None:
             raise CommandError(f"ERR '{command.name}' belongs to the connection, and is not allowed here")
+        if database.is_standby and "write" in command.flags:
+            raise CommandError(READ_ONLY)
         result = command.handler(database, words[command.name_words :])
         outcome = cast("Outcome", (yield from result) if isinstance(result, GeneratorType) else result)
     except TooLarge:

@@ -13,6 +13,7 @@ from kvstore.redis.records import Record, Records, Row
 from kvstore.redis.replies import CommandError, TooLarge
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+READ_ONLY: Final = "READONLY You can't write against a read only replica: this cluster is a standby"
 
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """Of a hash's field, and of a member of a set: they are part of a record's key."""
@@ -77,6 +78,8 @@ class Database:
         self.is_in_script = False
         self.has_run_script = False
         """In this MULTI."""
+        self.is_standby = False
+        """Commands that write are refused, and overdue keys are hidden but not deleted."""
         self.keeps_scripts = True
         """Only database 0 has the loaded scripts."""
         self.overdue: list[bytes] = []
@@ -124,8 +127,9 @@ class Database:
         self.abandon(value)
 
     def drop_overdue(self, name: bytes, value: bytes) -> None:
-        self.drop(layout.key_of(name), value)
-        self.overdue.append(name)
+        if not self.is_standby:
+            self.drop(layout.key_of(name), value)
+            self.overdue.append(name)
 
     def replace(self, name: bytes, old_value: bytes) -> None:
         """Call this before a key gets a value that owes nothing to its old one."""

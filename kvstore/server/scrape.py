@@ -8,6 +8,7 @@ from kvstore.http.server import HttpServer
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.status import last_cut
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.placement import splits
 from kvstore.runtime.gc_pauses import GcPauses
@@ -76,6 +77,9 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
     metrics.shards_wanted.of().value = splits.goal_of(record, shard_map)
     metrics.shards_splitting.of().value = len(splits.under_way(record, shard_map))
     metrics.replication.of().value = node.cluster_map.settings.replication
+    cut = last_cut(node.host.replicas.values())
+    metrics.standby.of().value = cut is not None
+    metrics.standby_cut_timestamp_seconds.of().value = cut[1] / 1000 if cut else 0
 
 
 def fill_quotas(metrics: NodeMetrics, node: Node) -> None:

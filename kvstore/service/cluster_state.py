@@ -135,6 +135,16 @@ class MovingShard(msgspec.Struct, frozen=True):
     moves: list[Move]
 
 
+class StandbyRow(msgspec.Struct, frozen=True):
+    source: str
+    """The name of the mirrored cluster."""
+    cut_ms: int | None
+    """The standby has every write that the source acknowledged before this Unix time. None until the first
+    copy has ended."""
+    lag_s: float | None
+    """The age of that cut, by the answering node's clock."""
+
+
 class ClusterRow(msgspec.Struct, frozen=True):
     name: str
     id: str | None
@@ -167,6 +177,8 @@ class ClusterRow(msgspec.Struct, frozen=True):
     """What the splits wait for."""
     replication_pending: list[ShardId] = []
     """The shards that have no leader, or another number of voters than `replication`."""
+    standby: StandbyRow | msgspec.UnsetType = msgspec.UNSET
+    """Present while the cluster is a standby, which refuses writes."""
 
 
 class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -12,7 +12,7 @@ from kvstore.errors import NotReady
 from kvstore.node.health import Check
 from kvstore.placement import hash_tag, token_of
 from kvstore.service.backend import Backend
-from kvstore.service.cluster_state import RouteRow, Routes
+from kvstore.service.cluster_state import RouteRow, Routes, StandbyRow
 from kvstore.service.context import Context
 from kvstore.store.locks import ops as lock_ops
 from kvstore.store.locks.queue import ENTRIES_MAX
@@ -52,6 +52,7 @@ class Info(TypedDict, total=False):
     engine: str
     shards: int
     replication: int
+    standby: StandbyRow
 
 
 class Diagnostics(TypedDict):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from msgspec import UNSET, UnsetType
+
 from kvstore.node.features import LEVELS
 from kvstore.node.health import PUT_ASIDE, Check
 from kvstore.node.meta.cluster_map import (
@@ -14,7 +16,7 @@ from kvstore.node.meta.cluster_map import (
 )
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.node import Node
-from kvstore.node.replication.status import newest_leaders
+from kvstore.node.replication.status import last_cut, newest_leaders
 from kvstore.runtime.promises import Promise, sleep
 from kvstore.runtime.protocols import Transport
 from kvstore.service.cluster_state import (
@@ -26,6 +28,7 @@ from kvstore.service.cluster_state import (
     RouteRow,
     Routes,
     ShardRow,
+    StandbyRow,
     Trouble,
 )
 from kvstore.service.route_epoch import epoch_of
@@ -257,7 +260,17 @@ class NodeView:
             splitting=progress.splitting,
             waiting=progress.waiting,
             replication_pending=progress.replication_pending,
+            standby=self._standby(
+                max((each.standby for each in statuses.values() if each.standby), default=None)
+            ),
         )
+
+    def _standby(self, found: tuple[str, int] | None) -> StandbyRow | UnsetType:
+        if found is None:
+            return UNSET
+        source, cut_ms = found
+        lag_s = round(max(0.0, self._host.runtime.wall_s() - cut_ms / 1000), 1)
+        return StandbyRow(source, cut_ms, lag_s) if cut_ms else StandbyRow(source, None, None)
 
     async def shard_rows(self) -> list[ShardRow]:
         """All shards, with the meta shard last."""
@@ -315,6 +328,7 @@ class NodeView:
             "engine": self._config.storage.engine,
             "shards": self._node.shard_map.count,
             "replication": self._map.settings.replication,
+            **({"standby": self._standby(cut)} if (cut := last_cut(self._host.replicas.values())) else {}),
         }
 
 

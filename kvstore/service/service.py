@@ -23,6 +23,7 @@ from kvstore.service.queues import Queues
 from kvstore.service.quotas import Quotas
 from kvstore.service.ranges import Ranges
 from kvstore.service.restore import Restores
+from kvstore.service.standby import Standbys
 from kvstore.service.txn import Txns
 from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
@@ -50,6 +51,7 @@ class Service:
         self.backups = Backups(backend)
         self.changes = Changes(backend)
         self.restores = Restores(backend)
+        self.standbys = Standbys(backend)
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)
         self.overviews = Overviews(backend)

@@ -34,6 +34,7 @@ for _module in (
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
     *("stream.ops", "stream.queries", "stream.rows"),
+    *("standby.apply", "standby.queries"),
     *("quotas.ops", "quotas.queries"),
     "queues.apply",
 ):

@@ -51,6 +51,7 @@ from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
+from kvstore.store.standby.state import Standby
 from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
@@ -168,6 +169,15 @@ class Machine:
     def is_closed(self) -> bool:
         """Whether the shard is being restored from a backup, or recovered from a lost majority."""
         return self._applied_restoring.is_closed
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether only a mirror changes the shard's keys."""
+        return self._applied_restoring.is_standby
+
+    @property
+    def standby(self) -> Standby:
+        return self._applied_restoring.standby
 
     @property
     def is_settling(self) -> bool:
@@ -317,7 +327,7 @@ class Machine:
             self.meters.settle(batch)
         self._sessions.trim()
         self._intents.settle()
-        if keys.RESTORE in pending:
+        if keys.RESTORE in pending or keys.STANDBY in pending:
             self._applied_restoring.reset()
 
     def _check_order(self, entries: Sequence[Entry]) -> None:
@@ -359,7 +369,7 @@ class Machine:
         for command in parts:
             if batch.seal is not None:
                 answer = CommandResult(False, [[SEALED]] * (len(command) - 1))
-            elif restoring.is_closed and restoring.refuses(command[1:]):
+            elif restoring.refuses_some and restoring.refuses(command[1:]):
                 answer = CommandResult(False, [restoring.refusal()] * (len(command) - 1))
             elif command[0] is not None:
                 answer = yield from apply_once(batch, command)

@@ -54,6 +54,8 @@ class Runs(enum.Flag):
     """While transactions are settled after the loss of a majority."""
     WHILE_CLOSED = IN_RESTORE | IN_RECOVERY
     ALWAYS = ON_FULL_DISK | WHILE_CLOSED
+    ON_STANDBY = 8
+    """Not part of `ALWAYS`. Only for a mirror's ops, and for those that cannot change a mirrored key."""
 
 
 class Spec(NamedTuple):

@@ -29,6 +29,7 @@ from kvstore.errors import (
     OutOfRange,
     Overloaded,
     QuotaExceeded,
+    ReadOnly,
     RevisionInFuture,
     ShardSealed,
     TooLarge,
@@ -76,6 +77,8 @@ OTHER_PERMITS: Final = 62
 OVER_QUOTA: Final = 40
 """Followed by the fields of the op `Refuse`."""
 ITEM_LOST: Final = 30
+READ_ONLY: Final = 89
+"""The shard is a standby, and no op was applied. Callers get an error instead of this result."""
 
 Result = list[Any]
 
@@ -143,6 +146,7 @@ def _quota_error(name: str, unit: str, limit: int, used: int, added: int) -> KvE
     return QuotaExceeded(detail, quota=name, limit=f"max_{unit}", max=limit, used=used, size=added)
 
 
+STANDBY_REFUSAL: Final = "this cluster is a read-only standby: use its source, or run `kvctl cluster promote`"
 _RESTORING: Final = "the store is being restored from a backup"
 _RECOVERING: Final = "shards are being recovered from a lost majority; `kvctl cluster recover` completes this"
 _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
@@ -166,6 +170,7 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
         f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size
     ),
     CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
+    READ_ONLY: lambda: ReadOnly(STANDBY_REFUSAL),
     SEALED: lambda: ShardSealed("the shard has split"),
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
     OTHER_PERMITS: lambda permits, asked: InvalidArgument(

@@ -66,6 +66,33 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     `service/restore.py` defines the rows."""
 
 
+class MirrorClaim(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="claim"):
+    """The step with which a mirror begins or resumes. It ends the work of any earlier claim."""
+
+    source_id: Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
+    source: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
+    """The id and the name of the mirrored cluster."""
+    mirror: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
+    """Names the mirror's process, and no other."""
+
+
+class MirrorFeed(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="feed"):
+    """A batch of the source's changes. `store/standby/ops.py` defines the rows and the cut."""
+
+    id: Annotated[bytes, Meta(min_length=1, max_length=64)]
+    epoch: Annotated[int, Meta(ge=1, le=1 << 62)]
+    """Both from the answer to `claim`."""
+    batch: Annotated[int, Meta(ge=1, le=1 << 62)]
+    """Counts the epoch's batches."""
+    rows: list[list[Any]] = []
+    cut: list[Any] | None = None
+    """Given if the batches up to this one are a whole cut."""
+    position: Annotated[bytes, Meta(max_length=1 << 20)] = b""
+    """With a cut: what the next `claim` returns."""
+    records: dict[bytes, bytes] | None = None
+    """With a cut: all of the source's meta records, if they have changed."""
+
+
 def check_fields(request: NewNode | Resize | Recover | Restore) -> None:
     """Enforce the constraints in the annotations, which msgspec checks only when it decodes a struct."""
     try:

@@ -153,6 +153,7 @@ GROWN: list[peer.PeerMessage] = [
         sizes=((SHARD, 1 << 20),),
         seal_refusal=(SHARD, "the end of a backup"),
         measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
+        standby=("paris", 1_800_000_000_000),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(

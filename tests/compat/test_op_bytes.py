@@ -36,6 +36,7 @@ from kvstore.store.redis.ops import Write, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
+from kvstore.store.standby import ops as standby
 from kvstore.store.stream.ops import PinFollower
 from kvstore.store.txn import ops as txn_commands
 from tests.support.sim_files import SimFiles
@@ -224,14 +225,41 @@ OPS = {
     "queue-purge": queue_ops.Purge(b"{q}"),
     "queue-take-empty": queue_ops.Take(b"{q}", SECRET, 1_000),
 }
+FACTS, MARK = (
+    standby.CutFacts(1_800_000_000_000, 70, 9_000, True, 1, 1_800_000_000_020),
+    standby.mark_of(7, 1),
+)
+ROWS = [
+    standby.LeaseRow(b"l", 5_000, b"ann"),
+    standby.KeyRow(b"a", b"1", "a/b", b"l", 2_000),
+    standby.KeyRow(b"_etcd/{etcd}/a", b"2", numbers=(5, 4, 2)),
+    standby.KeyRow(b"gone"),
+]
+STANDBY_OPS: dict[str, commands.Op] = {
+    "standby-begin": standby.BeginStandby(b"id", "paris"),
+    "standby-claim": standby.Claim(b"other", "5f", "paris", "pid 1", 7),
+    "standby-drop": standby.Drain(b"id", standby.mark_of(7, 0), None),
+    "standby-stage": standby.Stage(b"id", MARK, list(enumerate(ROWS))),
+    "standby-commit": standby.Commit(7, 1, FACTS, {b"access": b"{}"}, b"position"),
+    "standby-drain": standby.Drain(b"id", MARK, FACTS),
+    "standby-refuses": commands.put(b"a", b"2"),
+    "standby-promote": standby.Promote(),
+    "standby-adopt": standby.Adopt(b"id", [(b"l", 3), (b"ended", 0)]),
+    "standby-end": standby.EndStandby(b"id", 1 << 40),
+}
+"""These need a tablet without keys."""
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
+    return applied(OPS) | applied(STANDBY_OPS)
+
+
+def applied(sample: dict[str, commands.Op]) -> dict[str, str]:
     tablet = Tablet(MemoryEngines(SimFiles()), "tablet")
     tablet.clock_ms = 5_000
     lines = {}
-    for name, op in OPS.items():
+    for name, op in sample.items():
         command = commands.encode(None, [op])
         [result] = tablet.apply(command)[0].results
         answer = msgspec.msgpack.encode(result).hex()
@@ -259,6 +287,6 @@ def test_the_sample_holds_every_op() -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPS)
+@pytest.mark.parametrize("name", OPS | STANDBY_OPS)
 def test_golden_ops_pass_the_check(name: str) -> None:
     commands.check(bytes.fromhex(golden()[name].partition(":")[0]))

@@ -13,7 +13,7 @@ from kvstore.store.format import keys
 from kvstore.store.leases.ops import Attach, GrantTo, Revoke
 from kvstore.store.locks.ops import Enter
 from kvstore.store.splits.halves import NEITHER, RULES
-from tests.compat.test_op_bytes import OPS
+from tests.compat.test_op_bytes import OPS, STANDBY_OPS
 from tests.support.split_tablets import new_tablet, split
 
 GOLDEN = Path(__file__).with_name("split_records.txt")
@@ -33,7 +33,10 @@ def current() -> dict[str, str]:
     parent.run(OPS["etcd-open"])
     low, high = split(parent)
     lines = {"seal": dict(parent.pairs())[keys.SEAL].hex()}
-    for name, child in (("low", low), ("high", high)):
+    standby = new_tablet()
+    standby.run(*(STANDBY_OPS[f"standby-{name}"] for name in ("begin", "claim", "stage", "commit")))
+    names = ("low", "high", "standby-low", "standby-high")
+    for name, child in zip(names, (low, high, *split(standby)), strict=True):
         lines |= {f"{name}:{key.hex()}": value.hex() or "-" for key, value in child.pairs()}
     return lines
 

@@ -18,7 +18,7 @@ GROUPS = {
     "Work queues": "queue",
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",
-    "Running a cluster": "init cluster node shard explain backup",
+    "Running a cluster": "init cluster node shard explain backup mirror",
     "Finding and repairing faults": "doctor top quota debug wal quarantine aside",
     "Users and certificates": "auth user role cert",
 }
@@ -40,6 +40,7 @@ EXPLAINED_IN = {
     "node": "../operations/nodes.md",
     "shard": "../operations/placement.md",
     "backup": "../operations/backup.md",
+    "mirror": "../operations/standby.md",
     "doctor": "../operations/monitor.md",
     "debug": "../operations/troubleshoot.md#collect-the-facts",
     "quarantine": "../operations/repair.md",

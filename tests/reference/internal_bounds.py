@@ -139,6 +139,7 @@ service.redis.overlay: SCAN_BYTES_MAX
 service.redis.parcel: BATCHES_MAX
 service.redis.script_store: _LOOKUPS_MAX
 service.redis.scripts: START_S_MAX IDLE_S_MAX
+service.standby: ROWS_MAX
 store.counters.apply: LOOK_MS_MIN
 store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX
 store.engine.head_cache: RECORD_BYTES_MAX
@@ -167,6 +168,8 @@ store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
+store.standby.apply: RECORDS_MAX BYTES_MAX
+store.standby.queries: LEASES_MAX
 store.txn.apply: GROUP_MAX
 store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX

@@ -17,7 +17,7 @@ GROUPS = (
     (
         "Backups and imports",
         "http_cluster.md#backups",
-        "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers",
+        "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers /v1/mirror",
     ),
     ("Redis' keys", "http.md#redis-keys", "/v1/redis"),
     ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),

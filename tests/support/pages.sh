@@ -60,3 +60,13 @@ recorded() {
     sleep 1
   done
 }
+
+# found NAME HOST: starts another cluster, of one node, in a directory of its own.
+found() {
+  mkdir "$1"
+  cd "$1"
+  kvctl init --name "$1" --nodes 1 --host "$2"
+  kvstored --config cluster.yaml --node n1 --data n1 2>>n1.log &
+  ready n1
+  cd ..
+}

@@ -14,11 +14,19 @@ from kvstore.types import shard_name
 _FOLLOWERS = ("kvstore.cli.cluster.followers:followers", "List or retire continuous backups and mirrors.")
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
+_PROMOTE = ("kvstore.cli.cluster.promote:promote", "Make a standby writable.")
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
 
 @click.group(
-    cls=LazyGroup, table={"followers": _FOLLOWERS, "reclaim": _RECLAIM, "recover": _RECOVER, "set": _SET}
+    cls=LazyGroup,
+    table={
+        "promote": _PROMOTE,
+        "followers": _FOLLOWERS,
+        "reclaim": _RECLAIM,
+        "recover": _RECOVER,
+        "set": _SET,
+    },
 )
 def cluster() -> None:
     """Show the cluster's status, resize it, raise its feature level, free disk space, or recover it."""
@@ -49,6 +57,11 @@ def status(settings: Settings) -> None:
     if "resizing" in found:
         shown["resizing"] = progress_of(found) or False
         del shown["replication_pending"]
+    if standby := found.get("standby"):
+        from kvstore.cli.cluster.promote import moment
+
+        cut = standby["cut_ms"] and f"last cut {moment(standby['cut_ms'])}, {standby['lag_s']} s ago"
+        shown["standby"] = f"of {standby['source']}, read-only; {cut or 'no whole cut yet'}"
     color = "green" if shown.get("health") in ("ok", "healthy") else "red"
     output.facts(shown, {"health": color} if settings.has_color and output.is_terminal() else None)
 

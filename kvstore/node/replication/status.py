@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -28,6 +28,12 @@ def led_shard(replica: Replica) -> LedShard:
         replica.machine.applied,
         replica.machine.key_count,
     )
+
+
+def last_cut(replicas: Iterable[Replica]) -> tuple[str, int] | None:
+    """The source's name and the Unix time of the newest cut, if some of these replicas are standbys."""
+    machines = (each.machine for each in replicas if each.machine.is_standby and each.machine.seal is None)
+    return max(((each.standby.source, each.standby.cut_ms) for each in machines), default=None)
 
 
 def newest_leaders(statuses: Mapping[NodeId, StatusReply]) -> dict[ShardId, LedShard]:
@@ -100,6 +106,7 @@ class Status:
             tuple((each.shard, each.machine.byte_count()) for each in sized),
             self._seal_refusal(),
             self.measure() if with_measures else None,
+            standby=last_cut(led),
         )
 
     def ask_all(

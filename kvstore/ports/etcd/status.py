@@ -53,6 +53,7 @@ _BY_ERROR: Final[dict[type, tuple[int, str | None]]] = {
     errors.RequestTimeout: (DEADLINE_EXCEEDED, None),
     errors.NotFound: (NOT_FOUND, None),
     errors.Conflict: (FAILED_PRECONDITION, None),
+    errors.ReadOnly: (FAILED_PRECONDITION, None),
     errors.AccessRefused: (FAILED_PRECONDITION, None),
     errors.OutOfRange: (OUT_OF_RANGE, None),
     errors.Unsupported: (UNIMPLEMENTED, None),

@@ -9,7 +9,17 @@ from typing import Final, Protocol
 
 import msgspec
 
-from kvstore.errors import DiskFull, KvError, NotApplied, OutcomeUnknown, TooLarge, TxnConflict, Unavailable
+from kvstore.errors import (
+    DiskFull,
+    KvError,
+    NotApplied,
+    OutcomeUnknown,
+    ReadOnly,
+    TooLarge,
+    TxnConflict,
+    Unavailable,
+)
+from kvstore.redis.database import READ_ONLY
 from kvstore.redis.table import COMMANDS
 from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
@@ -197,6 +207,8 @@ def _parts(jobs: list[Job]) -> Iterator[list[Job]]:
 def reply_for(error: BaseException) -> bytes:
     if isinstance(error, DiskFull):
         return error_reply(OOM)
+    if isinstance(error, ReadOnly):
+        return error_reply(READ_ONLY)
     if isinstance(error, OutcomeUnknown):
         return error_reply(f"ERR outcome unknown: {error}")
     return error_reply(

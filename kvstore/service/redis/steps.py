@@ -188,11 +188,14 @@ class Steps:
         if is_flushing:
             raise Stopped(NotRun.FLUSHING)
         self._database_number = batch.database
+        database: Database
         if batch.database == WINDOW:
             read_only = tuple(self._backend.guard.protected())
-            return WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, read_only)
-        database = Database(overlay, self._limits, batch.protocol)
-        database.keeps_scripts = batch.database == 0
+            database = WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, read_only)
+        else:
+            database = Database(overlay, self._limits, batch.protocol)
+            database.keeps_scripts = batch.database == 0
+        database.is_standby = overlay.snapshot.machine.is_standby
         return database
 
     def _check_put(self, value_bytes: int, ttl_ms: int) -> None:

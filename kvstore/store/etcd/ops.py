@@ -30,7 +30,7 @@ class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
     """Sets how much history the key space keeps, and takes a new shard to revision 1, where etcd begins. It
     makes no key, so a backup can still be restored into the store."""
 
-    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     history_revisions: Count
     history_ms: Count
 

@@ -13,6 +13,8 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mf` | the same, for followers of the change stream |
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
+| `mt`, `mu` | the state of a standby's shard, and the ledger of its cuts (`standby/state.py`) |
+| `g` epoch, batch, place, key | a row that a mirror has staged (`standby/apply.py`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
 | `o` revision, key | a replaced version that is too large for its change record |
@@ -47,6 +49,8 @@ FOLLOWER_PINS: Final = b"mf"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
 SEAL: Final = b"ms"
+STANDBY: Final = b"mt"
+LEDGER: Final = b"mu"
 
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
@@ -66,6 +70,7 @@ QUEUE: Final = b"q"
 CLAIM: Final = b"u"
 COUNTER: Final = b"a"
 COUNTER_ROOM: Final = b"b"
+STAGED: Final = b"g"
 
 TXN: Final = b"p"
 TXN_END: Final = b"q"
@@ -130,6 +135,20 @@ def old(revision: int, key: bytes) -> bytes:
 
 def change(first_revision: int) -> bytes:
     return CHANGE + number(first_revision)
+
+
+def staged(mark: bytes, place: int, key: bytes) -> bytes:
+    """`key` decides the row's shard."""
+    return b"g%b%b%b" % (mark, place.to_bytes(4, "big"), key)
+
+
+def staged_end(mark: bytes) -> bytes:
+    """Follows all rows with this mark."""
+    return b"g%b\xff" % mark
+
+
+def staged_batch(record_key: bytes) -> int:
+    return int.from_bytes(record_key[9:17], "big")
 
 
 def session(session_id: bytes) -> bytes:

@@ -180,7 +180,7 @@ class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
 
 
 class SetLimits(BaseOp, frozen=True, tag=LIMITS):
-    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY)
     limits: StoreLimits
 
 
@@ -209,6 +209,6 @@ class CompactResult(Ok):
 class CompactHistory(BaseOp, frozen=True, tag=COMPACT_HISTORY):
     """Deletes a slice of the history that has ended. It may take a revision, for a change of no key."""
 
-    SPEC = Spec(level=3, result=CompactResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=3, result=CompactResult, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     through: Count
     """The history up to this revision counts as ended, whatever the limits say. Pins still hold."""

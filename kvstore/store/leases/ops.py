@@ -121,7 +121,7 @@ class EndedResult(RevisionResult):
 class Ended(BaseOp, frozen=True, tag=ENDED):
     """Deletes at most `limit` of the shard's keys that are attached to these ended generations."""
 
-    SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     generations: list[EndedGeneration]
     limit: Positive
 
@@ -129,6 +129,6 @@ class Ended(BaseOp, frozen=True, tag=ENDED):
 class ShardDone(BaseOp, frozen=True, tag=SHARD_DONE):
     """Reports that shards have no keys of an ended generation left."""
 
-    SPEC = Spec(level=0, result=Ok, runs=Runs.ALWAYS)
+    SPEC = Spec(level=0, result=Ok, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     done: list[tuple[Positive, Shard]]
     """Pairs of generation and shard."""

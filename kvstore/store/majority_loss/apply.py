@@ -12,12 +12,15 @@ watch positions and cursors are refused.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
 from kvstore.store.restore.ops import StateResult
 from kvstore.store.results import CLOSED, OK, Result
 from kvstore.store.slices import Steps
+from kvstore.store.standby.state import NEEDS_CLAIM
 from kvstore.store.txn.ops import TxnStatus
 from kvstore.store.write_batch import WriteBatch
 
@@ -26,6 +29,8 @@ from kvstore.store.write_batch import WriteBatch
 def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
     restoring = batch.restoring
     current = restoring.current
+    if restoring.is_standby:
+        restoring.write_standby(batch, replace(restoring.standby, need=NEEDS_CLAIM))
     if current.state == SETTLING:
         # A recovery is already running. Keep its stored clock, which shows how recent the surviving data is.
         restoring.write(batch, op.recovery_id, SETTLING, current.clock_ms)

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore.errors import NotReady
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.kv import compaction
@@ -32,8 +33,9 @@ from kvstore.store.restore.ops import (
     RestoreResult,
     StateResult,
 )
-from kvstore.store.results import CLOSED, OK, Result, require_ok
+from kvstore.store.results import CLOSED, OK, READ_ONLY, Result, require_ok
 from kvstore.store.slices import Steps
+from kvstore.store.standby.state import FOLLOWING, Standby, standby_of
 from kvstore.store.write_batch import WriteBatch
 
 OPEN: Final = 0
@@ -65,22 +67,28 @@ def state_of(engine: Engine) -> RestoreState:
 
 
 class Restoring:
-    """Caches the tablet's `RestoreState`."""
+    """Caches the tablet's `RestoreState` and `Standby`, which say what the shard refuses."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.reset()
 
     def reset(self) -> None:
-        self._set(state_of(self._engine))
+        self._set(state_of(self._engine), standby_of(self._engine.get(keys.STANDBY)))
 
-    def _set(self, current: RestoreState) -> None:
-        self.current = current
+    def _set(self, current: RestoreState, standby: Standby) -> None:
+        self.current, self.standby = current, standby
         self.is_closed = current.state in (FILLING, EMPTYING, SETTLING)
+        self.is_standby = standby.phase == FOLLOWING
+        self.refuses_some = self.is_closed or self.is_standby
 
     def write(self, batch: WriteBatch, restore_id: bytes, state: int, clock_ms: int = 0) -> None:
-        self._set(RestoreState(restore_id, state, clock_ms))
+        self._set(RestoreState(restore_id, state, clock_ms), self.standby)
         batch.writes[keys.RESTORE] = _encode(self.current)
+
+    def write_standby(self, batch: WriteBatch, standby: Standby) -> None:
+        self._set(self.current, standby)
+        batch.writes[keys.STANDBY] = _encode(standby)
 
     def is_filled_by(self, restore_id: bytes) -> bool:
         return self.current.state == FILLING and self.current.restore_id == restore_id
@@ -89,17 +97,24 @@ class Restoring:
         return self.current.state == SETTLING and self.current.restore_id == recovery_id
 
     def refuses(self, ops: list[Packed]) -> bool:
+        if self.is_standby and any(Runs.ON_STANDBY not in declared(op[0]).shape.SPEC.runs for op in ops):
+            return True
         needed = Runs.IN_RECOVERY if self.current.state == SETTLING else Runs.IN_RESTORE
         return self.is_closed and any(needed not in declared(op[0]).shape.SPEC.runs for op in ops)
 
     def refusal(self) -> Result:
-        """The result of each op in a command that the closed shard refuses."""
+        """The result of each op in a command that the shard refuses."""
+        if not self.is_closed:
+            return [READ_ONLY]
         return [CLOSED, True] if self.current.state == SETTLING else [CLOSED]
 
     def check_query(self, name: str) -> None:
-        """Raises NotReady if the shard is closed and the query reads keys."""
-        if self.is_closed and name in QUERIES and QUERIES[name].READS_KEYS:
-            require_ok(self.refusal())
+        """Raises NotReady if the query reads keys, and the shard is closed or has only a part of a cut."""
+        if self.refuses_some and name in QUERIES and QUERIES[name].READS_KEYS:
+            if self.is_closed:
+                require_ok(self.refusal())
+            if self.standby.is_torn:
+                raise NotReady("this standby is taking a large cut from `kvctl mirror`", retry_after=1)
 
 
 @applies(PinHistory)

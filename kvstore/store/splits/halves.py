@@ -26,6 +26,7 @@ from kvstore.store.format.records import CHANGE_FIELDS, SAME_REVISION
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.leases.apply import unpack_ended
 from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.store.standby.state import HOME_KEY
 from kvstore.types import ShardId
 
 LOW: Final = 0
@@ -62,6 +63,9 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.LEASE_OWNER: _lease_home,
     keys.COUNTER: home_of_counter,
     keys.ETCD: lambda _: ETCD_PREFIX,
+    keys.STAGED: lambda rest: rest[16 + 4 :],
+    keys.LEDGER: lambda _: HOME_KEY,
+    keys.STANDBY: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

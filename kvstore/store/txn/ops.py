@@ -168,7 +168,9 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
 class Decide(BaseOp, frozen=True, tag=DECIDE):
     """Commits or aborts a prepared transaction."""
 
-    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE, copies=True)
+    SPEC = Spec(
+        level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True
+    )
     txid: Txid
     commit: bool
     branch: bool
@@ -178,7 +180,9 @@ class Decide(BaseOp, frozen=True, tag=DECIDE):
 class Ask(BaseOp, frozen=True, tag=ASK):
     """Asks for the state of a transaction in this shard."""
 
-    SPEC = Spec(level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE, copies=True)
+    SPEC = Spec(
+        level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True
+    )
     txid: Txid
     not_after_ms: Count
     force: bool
@@ -188,7 +192,7 @@ class Ask(BaseOp, frozen=True, tag=ASK):
 class Finish(BaseOp, frozen=True, tag=FINISH):
     """Reports that all participants have committed these transactions."""
 
-    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE)
+    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY)
     txids: list[Txid]
 
 
@@ -202,7 +206,7 @@ class PauseResult(Ok):
 class Pause(BaseOp, frozen=True, tag=PAUSE):
     """Makes the shard vote no to new transactions for `length_ms`, for a backup. 0 ends the pause."""
 
-    SPEC = Spec(level=1, result=PauseResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, result=PauseResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     pause_id: Txid
     length_ms: Annotated[int, Meta(ge=0, le=PAUSE_MS_MAX)]
 

@@ -37,7 +37,7 @@ from kvstore.store.kv.ops import Delete, Incr, Put
 from kvstore.store.locks.ops import VALUE_BYTES_MAX
 from kvstore.store.txn.ops import Compare
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.admin_bodies import NewNode, Recover, Resize, Restore
+from kvstore.wire.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
 from tests.support.api_node import ApiNode, ListStream
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
 from tests.support.users import secured
@@ -173,6 +173,9 @@ CASES: dict[str, Case] = {
     "changes.report": Case("admin", lambda s, c: s.changes.report(c, "a", messages.Report(""))),
     "changes.followers": Case("admin", lambda s, c: s.changes.followers(c)),
     "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
+    "standbys.claim": Case("admin", lambda s, c: s.standbys.claim(c, MirrorClaim("5f", "paris", "pid 1"))),
+    "standbys.feed": Case("admin", lambda s, c: s.standbys.feed(c, MirrorFeed(b"id", 1, 1))),
+    "standbys.promote": Case("admin", lambda s, c: s.standbys.promote(c)),
     "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
     "accounts.own_grants": Case(ANY_USER, lambda s, c: s.accounts.own_grants(c)),
     "accounts.users": Case("admin", lambda s, c: s.accounts.users(c)),

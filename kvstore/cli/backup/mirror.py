@@ -1,0 +1,78 @@
+"""`kvctl mirror`."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+
+import click
+
+from kvstore.cli.backup.mirroring import Mirror
+from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.global_settings import Settings
+
+REQUEST_S = 15.0
+
+
+class _TargetSettings(Settings):
+    def token(self) -> str | None:
+        """The source's token is never sent to the target."""
+        found = os.environ.get("KVCTL_TO_TOKEN") or self._from_context().get("token")
+        return None if found is None else found.strip()
+
+
+@click.command(cls=Command)
+@click.option("--to", "to", metavar="[https://]HOST:PORT,…", help="Nodes of the standby.")
+@click.option("--to-context", metavar="NAME", help="Read the standby's settings from this context.")
+@click.option("--to-ca", metavar="FILE", help="Like --ca, for the standby.")
+@click.option("--to-cert", metavar="FILE", help="Like --cert, for the standby.")
+@click.option("--to-key", metavar="FILE", help="Like --key, for the standby.")
+@click.option(
+    "--recopy",
+    is_flag=True,
+    help="If the source no longer has the changes that the standby lacks, replace the standby's data by a "
+    "new full copy.",
+)
+@pass_settings
+def mirror(
+    settings: Settings,
+    to: str | None,
+    to_context: str | None,
+    to_ca: str | None,
+    to_cert: str | None,
+    to_key: str | None,
+    recopy: bool,
+) -> None:
+    """Copy this cluster into an empty one, and keep that up to date until stopped. The other cluster becomes
+    a standby: it serves reads, and refuses writes until `kvctl cluster promote`.
+
+    The global options are for the source. The standby's token comes from KVCTL_TO_TOKEN or --to-context. Both
+    need the grant `admin`. After a crash, start the same command again, on any machine.
+
+    The exit code is 7 if the target is refused or has been promoted, or if it needs --recopy.
+
+    \b
+    Examples:
+      kvctl mirror --to standby1:7401,standby2:7401
+      kvctl mirror --context paris --to-context lyon
+    """
+    if to is None and to_context is None:
+        raise click.UsageError("name the standby with --to or --to-context")
+    target = _TargetSettings(
+        endpoints=to,
+        timeout_s=settings.timeout_if_given(),
+        context=to_context,
+        ca_file=to_ca,
+        cert_file=to_cert,
+        key_file=to_key,
+        sources={"endpoints": "--to"},
+    )
+    if (to_ca or to_cert or to_key) and not any(
+        each.startswith("https://") for each in target.endpoint_list()
+    ):
+        raise click.UsageError("--to-ca, --to-cert and --to-key are for endpoints that begin with https://")
+    with (
+        closing(settings.driver(REQUEST_S, is_long=True)) as source_driver,
+        closing(target.driver(REQUEST_S, is_long=True)) as target_driver,
+    ):
+        Mirror(source_driver, target_driver, may_recopy=recopy, is_quiet=settings.is_quiet).run()

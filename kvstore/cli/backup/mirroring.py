@@ -1,0 +1,218 @@
+"""Carries a full copy and the change stream from a cluster to its standby. It keeps no state of its own."""
+
+from __future__ import annotations
+
+import io
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Any, NoReturn
+
+from kvstore.backup.blocks import Row
+from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records, StreamLost
+from kvstore.backup.manifest import LEASES, BackupFile, ShardFile
+from kvstore.backup.mirror import Feeder, Step, position_of
+from kvstore.backup.pace import Pace
+from kvstore.cli import exit_codes
+from kvstore.cli.backup.change_stream import ChangeStream
+from kvstore.cli.backup.copying import Copier
+from kvstore.cli.backup.files import PartWriter
+from kvstore.cli.cluster.promote import moment
+from kvstore.cli.failures import Failure, of_error
+from kvstore.cli.progress import Progress
+from kvstore.client import api_calls, codec
+from kvstore.client.blocking.driver import Driver
+from kvstore.client.plan import ApiCall, Kind
+from kvstore.errors import Compacted, DiskFull, KvError, OutcomeUnknown, StandbyRefused, Unauthenticated
+
+LEVEL = 3
+AGAIN_S = 1.0
+_PASSING = (OutcomeUnknown, DiskFull)
+_NEXT_STEPS = {
+    "promoted": "to mirror the other way, see 'Survive the loss of a site' in the manual",
+    "not-empty": "check the direction: --endpoints is the source, and --to must be an empty cluster",
+    "other-mirror": "stop that mirror first",
+}
+
+
+class Mirror:
+    def __init__(self, source: Driver, target: Driver, *, may_recopy: bool, is_quiet: bool) -> None:
+        self._source = source
+        self._target = target
+        self._may_recopy = may_recopy
+        self._progress = Progress("copied", is_quiet=is_quiet)
+        self._follower = ""
+        """This mirror's name at the source."""
+
+    def run(self) -> NoReturn:
+        """Raises: Failure, or an error of the source. Once both clusters have answered, outlasts outages."""
+        claim = self._first_step()
+        lost: str | None = None
+        while True:
+            claimed = self._claim(claim)
+            position, cut_ms = None if lost else claimed.get("position"), claimed.get("cut_ms", 0)
+            if not position and cut_ms:
+                why = lost or "a shard of the standby has lost data with its majority"
+                if not self._may_recopy:
+                    raise _needs_copy(why, cut_ms)
+                self._say(why)
+            feeder, lost = Feeder(claimed["id"], claimed["epoch"], is_full=not position), None
+            try:
+                if position:
+                    self._say(f"resuming after the standby's cut of {moment(cut_ms)}")
+                    with self._stream(position_of(position)) as stream:
+                        self._follow(stream, feeder)
+                else:
+                    self._copy_and_follow(feeder, claim["source_id"])
+            except StreamLost as error:
+                lost = f"the mirror cannot go on from the standby's cut: {error.detail}"
+            except StandbyRefused as error:
+                if error.fields.get("reason") != "superseded":
+                    raise _of_target(error) from error
+            except KvError as error:
+                if not (error.retryable or isinstance(error, (Compacted, *_PASSING))):
+                    raise
+                self._say(f"beginning again: {error.detail}")
+            time.sleep(AGAIN_S)
+
+    def _first_step(self) -> Step:
+        source = self._source.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        try:
+            target = self._target.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        except KvError as error:
+            raise _of_target(error) from error
+        if source.get("standby") and source["id"] != target["id"]:
+            raise Failure(
+                f"the source is itself a standby, of {source['standby']['source']}",
+                exit_codes.CHECK_FAILED,
+                "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
+            )
+        for side, cluster in (("source", source), ("target", target)):
+            if cluster.get("feature_level", 0) < LEVEL:
+                step = "upgrade its nodes, and run `kvctl cluster upgrade`"
+                raise Failure(f"the {side} is below feature level {LEVEL}", exit_codes.CHECK_FAILED, step)
+        self._follower = f"mirror-{target['id'][:8]}"
+        process = f"pid {os.getpid()} on {socket.gethostname()[:100]!a} ({secrets.token_hex(4)})"
+        return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}
+
+    def _claim(self, claim: Step) -> dict[str, Any]:
+        """Waits for the hold of a mirror that has died. One that takes another step is alive."""
+        first_seen_ms = None
+        while True:
+            try:
+                return self._send(claim)
+            except StandbyRefused as error:
+                seen_ms = error.fields.get("seen_ms")
+                if seen_ms is None or first_seen_ms not in (None, seen_ms):
+                    raise _of_target(error) from error
+                first_seen_ms = seen_ms
+            time.sleep(AGAIN_S / 2)
+
+    def _copy_and_follow(self, feeder: Feeder, source_id: str) -> None:
+        self._say("taking a full copy")
+        progress = self._progress
+        copier, begun_ms = Copier(self._source, Pace(), progress, is_partial=False), _now_ms()
+        if copier.cluster["id"] != source_id:
+            # It may be an empty one that has replaced the lost source.
+            raise Failure("another cluster answers at the source's address now", exit_codes.CHECK_FAILED)
+        unfinished = copier.begin()
+        cut = Cut(begun_ms, _now_ms(), Position.of_backup(unfinished))
+        records: list[Row] = []
+
+        def open_part(part: BackupFile) -> PartWriter:
+            if isinstance(part, ShardFile):
+                return _Rows(lambda rows: self._feed(feeder, [Keys(part.shard, part.clock_ms, rows)]))
+            if part.file == LEASES:
+                return _Rows(lambda rows: self._feed(feeder, [Leases(rows)]))
+            return _Rows(records.extend)
+
+        with self._stream(cut.position) as stream:
+            with progress:
+                copied = copier.copy(unfinished, open_part)
+            self._feed(feeder, [Records(records), cut])
+            self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
+            self._follow(stream, feeder)
+
+    def _follow(self, stream: ChangeStream, feeder: Feeder) -> None:
+        for item in stream:
+            self._feed(feeder, [item])
+            if isinstance(item, Cut):
+                stream.confirm(item)
+
+    def _stream(self, position: Position) -> ChangeStream:
+        return ChangeStream(self._source, self._follower, position, self._progress.say)
+
+    def _feed(self, feeder: Feeder, items: Iterable[Item]) -> None:
+        for item in items:
+            for step in feeder.steps(item):
+                self._send(step)
+
+    def _send(self, step: Step) -> dict[str, Any]:
+        """Repeats the step until the standby has done it. Raises: StandbyRefused, Failure."""
+        is_troubled = False
+        while True:
+            headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
+            body = codec.pack(step)
+            call = ApiCall(Kind.REPEATABLE, "POST", "/v1/mirror", codec.content, body, headers, is_long=True)
+            try:
+                answer: dict[str, Any] = self._target.call(call, None)
+            except StandbyRefused:
+                raise
+            except KvError as error:
+                if not (error.retryable or isinstance(error, _PASSING)):
+                    raise _of_target(error) from error
+                if not is_troubled:
+                    self._say(f"waiting for the standby: {error.detail}")
+                is_troubled = True
+                time.sleep(AGAIN_S)
+                continue
+            if answer["done"]:
+                if is_troubled:
+                    self._say("the standby answers again")
+                return answer
+            step = {**step, "rows": []} if "rows" in step else step
+
+    def _say(self, text: str) -> None:
+        self._progress.say(f"kvctl: {text}")
+
+
+class _Rows(PartWriter):
+    """Passes the rows of a backup's file on instead of storing them."""
+
+    def __init__(self, take: Callable[[list[Row]], None]) -> None:
+        self._buffer = io.BytesIO()
+        super().__init__(self._buffer)
+        self._take = take
+
+    def add(self, rows: Sequence[Row]) -> int:
+        self._take(list(rows))
+        self._buffer.seek(0)
+        return super().add(rows)
+
+
+def _now_ms() -> int:
+    return int(datetime.now(UTC).timestamp() * 1000)
+
+
+def _needs_copy(why: str, cut_ms: int) -> Failure:
+    return Failure(
+        f"{why}. The standby keeps its cut of {moment(cut_ms)}",
+        exit_codes.CHECK_FAILED,
+        "if the source's present data is what you want, run the mirror with --recopy",
+    )
+
+
+def _of_target(error: KvError) -> Failure:
+    if not isinstance(error, StandbyRefused):
+        error.detail = f"the target: {error.detail}"
+    failure = of_error(error)
+    if isinstance(error, StandbyRefused):
+        failure.next_step = _NEXT_STEPS.get(error.fields.get("reason", ""))
+    elif isinstance(error, Unauthenticated):
+        failure.next_step = "set KVCTL_TO_TOKEN; a standby also accepts the tokens of its source"
+    elif error.retryable:
+        failure.next_step = "check --to, and that the target's nodes run"
+    return failure

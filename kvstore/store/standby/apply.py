@@ -1,0 +1,311 @@
+"""Applies the ops that feed a standby and promote it.
+
+A cut reaches the shards in three steps. Its rows are *staged* in their shards, where no reader sees them.
+Then one entry in one shard *commits* the cut to the ledger. Only then are the staged rows *drained* into the
+keys. So whenever the mirror stops, every shard can reach the ledger's cut, and none is beyond it.
+
+A mirror works in an *epoch*, which it claims from the ledger. Only the newest epoch can commit, and none
+after `Promote`. Rows that an earlier epoch has not committed are dropped, so late ops do no harm.
+
+A shard refuses reads while it has drained only a part of a cut. Nothing expires on a standby: keys and leases
+go when the source says so. A mirrored lease has no deadline and no registered shards until the promotion.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.store import deadlines
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
+from kvstore.store.kv import attachments, mvcc
+from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
+from kvstore.store.leases import apply as leases
+from kvstore.store.leases.ops import ATTACH
+from kvstore.store.ops import applies, apply_op
+from kvstore.store.results import OK, Result
+from kvstore.store.slices import BYTES_PER_WORK, Steps
+from kvstore.store.standby import state
+from kvstore.store.standby.ops import (
+    Adopt,
+    BeginStandby,
+    Claim,
+    Commit,
+    CutFacts,
+    Drain,
+    EndStandby,
+    KeyRow,
+    LeaseRow,
+    Promote,
+    Row,
+    Stage,
+    mark_of,
+)
+from kvstore.store.standby.state import FOLLOWING, Ledger, Standby, StoredCut, generation_of, ledger_of
+from kvstore.store.write_batch import WriteBatch
+
+HOLD_MS: Final = 5_000
+"""No other mirror gets an epoch for this long after a mirror's step."""
+RECORDS_MAX: Final = 10_000
+BYTES_MAX: Final = 8 << 20
+"""What one op reads of one range."""
+HEADROOM: Final = 1 << 26
+"""The revision jumps this far above the source's whenever that has passed it."""
+
+_decode_row = msgspec.msgpack.Decoder(Row).decode
+
+
+# ---- the ledger ----------------------------------------------------------------------------------
+
+
+@applies(Claim)
+def _apply_claim(batch: WriteBatch, op: Claim) -> Result:
+    ledger = ledger_of(batch.get(keys.LEDGER))
+    if ledger is None and _begin(batch, op.id, op.source):
+        ledger = Ledger(batch.restoring.standby.id, op.source_id, op.source, op.mirror)
+    if ledger is not None and may_claim(ledger, op, batch.clock_ms):
+        epoch = max(ledger.epoch + 1, op.epoch_min)
+        _write_ledger(batch, replace(ledger, mirror=op.mirror, epoch=epoch, seen_ms=batch.clock_ms))
+    return [OK, batch.get(keys.LEDGER)]
+
+
+def may_claim(ledger: Ledger, op: Claim, clock_ms: int) -> bool:
+    is_free = ledger.mirror == op.mirror or ledger.seen_ms + HOLD_MS <= clock_ms
+    return is_free and not ledger.is_promoted and ledger.source_id == op.source_id
+
+
+@applies(Commit)
+def _apply_commit(batch: WriteBatch, op: Commit) -> Result:
+    ledger = ledger_of(batch.get(keys.LEDGER))
+    if ledger is not None and may_commit(ledger, op.epoch):
+        cut, mark = ledger.cut, mark_of(op.epoch, op.batch)
+        if op.facts is not None and (cut is None or cut.mark < mark):
+            cut = StoredCut(mark, CutFacts(*op.facts), op.position, op.records)
+            _pass_clock(batch, cut.facts)
+        _write_ledger(batch, replace(ledger, cut=cut, seen_ms=batch.clock_ms))
+    return [OK, batch.get(keys.LEDGER)]
+
+
+def may_commit(ledger: Ledger, epoch: int) -> bool:
+    return ledger.epoch == epoch and not ledger.is_promoted
+
+
+@applies(Promote)
+def _apply_promote(batch: WriteBatch, op: Promote) -> Result:
+    ledger = ledger_of(batch.get(keys.LEDGER))
+    if ledger is not None and ledger.cut is not None:
+        _write_ledger(batch, replace(ledger, is_promoted=True))
+    return [OK, batch.get(keys.LEDGER)]
+
+
+def _write_ledger(batch: WriteBatch, ledger: Ledger) -> None:
+    batch.writes[keys.LEDGER] = state.pack(ledger)
+
+
+def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
+    """As after a restore, the retry of a write that may be in the cut is too old to be executed again."""
+    batch.clock_ms = max(batch.clock_ms, facts.clock_ms + batch.limits.session_lifetime_ms)
+
+
+# ---- each shard ----------------------------------------------------------------------------------
+
+
+@applies(BeginStandby)
+def _apply_begin(batch: WriteBatch, op: BeginStandby) -> Result:
+    _begin(batch, op.id, op.source)
+    return _result(batch)
+
+
+def _begin(batch: WriteBatch, standby_id: bytes, source: str) -> bool:
+    """Returns whether the shard is a standby now."""
+    own = batch.restoring.standby
+    if own.phase == state.OFF and own.id != standby_id and not (batch.key_count or batch.intents.locks):
+        batch.restoring.write_standby(batch, Standby(standby_id, FOLLOWING, source))
+    return batch.restoring.standby.phase == FOLLOWING
+
+
+def _follows(batch: WriteBatch, standby_id: bytes) -> bool:
+    own = batch.restoring.standby
+    return own.phase == FOLLOWING and own.id == standby_id
+
+
+def _result(batch: WriteBatch, has_more: bool = False) -> Result:
+    return [OK, batch.get(keys.STANDBY), has_more]
+
+
+@applies(Stage)
+def _apply_stage(batch: WriteBatch, op: Stage) -> Steps[Result]:
+    if _follows(batch, op.id) and op.mark > batch.restoring.standby.mark:
+        for place, row in op.rows:
+            packed = state.pack(row)
+            batch.writes[keys.staged(op.mark, place, _decode_row(packed).home)] = packed
+            if batch.spend(2 + len(packed) // BYTES_PER_WORK):
+                yield
+    return _result(batch)
+
+
+@applies(Drain)
+def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
+    own, end = batch.restoring.standby, keys.staged_end(op.mark)
+    if not _follows(batch, op.id) or own.staged_from >= end or op.mark < own.mark:
+        return _result(batch)
+    # The fields of an applied op are plain lists.
+    facts = None if op.facts is None else CutFacts(*op.facts)
+    if op.mark > own.mark:
+        own = _begin_drain(batch, replace(own, mark=op.mark), facts)
+    if own.sweep_from is not None:
+        own = replace(own, sweep_from=(yield from _clear(batch, own.sweep_from)))
+    if own.sweep_from is None:
+        found, following = yield from _page(batch, own.staged_from or keys.STAGED, end)
+        for record_key, record in found:
+            batch.writes[record_key] = None
+            if facts is not None:
+                _apply_row(batch, own.id, record_key, _decode_row(record), facts)
+            if batch.spend():
+                yield
+        own = replace(own, staged_from=following or end)
+    has_more = own.staged_from < end
+    if facts is not None and not has_more:
+        own = replace(own, is_torn=False, cut_ms=facts.time_ms)
+        if facts.is_full:
+            # The change log lacks etcd's keys, so no watch may go on through it.
+            batch.skip_to(batch.revision + 1)
+    batch.restoring.write_standby(batch, own)
+    return _result(batch, has_more)
+
+
+def _begin_drain(batch: WriteBatch, own: Standby, facts: CutFacts | None) -> Standby:
+    if facts is None:
+        return replace(own, need=min(own.need, state.NEEDS_COPY))
+    _pass_clock(batch, facts)
+    if batch.revision <= facts.revision:
+        batch.skip_to(facts.revision + HEADROOM)
+    if facts.is_full:
+        need = state.WHOLE if own.need == state.NEEDS_COPY else own.need
+        return replace(own, is_torn=True, sweep_from=keys.HEAD, need=need)
+    return replace(own, is_torn=True, sweep_from=keys.LEASE if facts.leases_from else None)
+
+
+def _clear(batch: WriteBatch, start: bytes) -> Steps[bytes | None]:
+    """Deletes some keys, and after them some leases. Returns where to go on, or None at the end."""
+    if start < keys.LEASE:
+        found, following = yield from _page(batch, start, keys.HEAD_END)
+        for record_key, head in found:
+            mvcc.remove(batch, record_key[1:], CHANGE_DELETE, head)
+            if batch.spend():
+                yield
+        if found:
+            return following or keys.LEASE
+    found, following = yield from _page(batch, max(start, keys.LEASE), keys.LEASE_END)
+    for record_key, record in found:
+        leases.end(batch, record_key[len(keys.LEASE) :], LeaseRecord.unpack(record), leases.REVOKED)
+        if batch.spend():
+            yield
+    return following
+
+
+def _page(
+    batch: WriteBatch, start: bytes, end: bytes
+) -> Steps[tuple[list[tuple[bytes, bytes]], bytes | None]]:
+    """Returns the first records of a range, and the key of the next one if there is one."""
+    found: list[tuple[bytes, bytes]] = []
+    byte_count = 0
+    for record_key, record in batch.long_scan(start, end):
+        if len(found) == RECORDS_MAX or byte_count >= BYTES_MAX:
+            return found, record_key
+        found.append((record_key, record))
+        byte_count += len(record_key) + len(record)
+        if batch.spend(1):
+            yield
+    return found, None
+
+
+def _apply_row(batch: WriteBatch, standby_id: bytes, record_key: bytes, row: Row, facts: CutFacts) -> None:
+    if isinstance(row, KeyRow):
+        _write_key(batch, standby_id, row, facts.is_full)
+    elif keys.staged_batch(record_key) >= facts.leases_from:
+        _write_lease(batch, standby_id, row)
+
+
+def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool) -> None:
+    """etcd's locks and queues are ordered by revisions. So its keys keep their create revision and version.
+    In a full copy they keep their revision too, and later ones get new revisions in the source's order."""
+    record_key = keys.HEAD + row.key
+    old = batch.head(record_key)
+    if row.value is None:
+        if old is not None:
+            mvcc.remove(batch, row.key, CHANGE_DELETE, old)
+        return
+    lease = row.lease and keys.number(generation_of(standby_id, row.lease)) + row.lease
+    attributes = Attributes(row.content_type, lease, row.ttl_ms and batch.clock_ms + row.ttl_ms)
+    if attributes == NO_ATTRIBUTES:
+        attributes = NO_ATTRIBUTES
+    if row.numbers is None:
+        mvcc.write_head(batch, row.key, old, row.value, attributes)
+        return
+    revision, create_revision, version = row.numbers
+    attributes = Attributes(None, lease, None)
+    if is_full and old is None and revision <= batch.revision:
+        batch.key_count += 1
+        if lease is not None:
+            attachments.attach(batch, lease, row.key)
+    else:
+        revision, own_version = mvcc.write_head(batch, row.key, old, row.value, attributes)
+        if old is not None and version != own_version:
+            # Versions leap, so the rule of every 16th version would not bound a read of the history.
+            batch.keep_old(row.key, b"", revision, True)
+    batch.set_head(record_key, records.pack_head(revision, create_revision, version, row.value, attributes))
+
+
+def _write_lease(batch: WriteBatch, standby_id: bytes, row: LeaseRow) -> None:
+    if (old := find_lease(batch, row.lease_id)) is not None:
+        leases.end(batch, row.lease_id, old, leases.REVOKED)
+    if row.ttl_ms is not None:
+        generation = generation_of(standby_id, row.lease_id)
+        write_lease(batch, row.lease_id, LeaseRecord(generation, row.ttl_ms, 0, False, 0))
+        if row.owner is not None:
+            batch.writes[keys.LEASE_OWNER + row.lease_id] = row.owner
+
+
+# ---- the promotion -------------------------------------------------------------------------------
+
+
+@applies(Adopt)
+def _apply_adopt(batch: WriteBatch, op: Adopt) -> Steps[Result]:
+    for lease_id, shard in op.uses if _follows(batch, op.id) else ():
+        generation = generation_of(op.id, lease_id)
+        if find_lease(batch, lease_id) is None:
+            _start_lease(batch, lease_id, LeaseRecord(generation, 1, 0, False, 0))
+        yield from apply_op(batch, [ATTACH, lease_id, generation, shard])
+    return [OK]
+
+
+@applies(EndStandby)
+def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
+    if not _follows(batch, op.id):
+        return _result(batch)
+    own = batch.restoring.standby
+    if op.revision is None:
+        batch.writes[keys.LEDGER] = None
+        batch.restoring.write_standby(batch, Standby(own.id))
+        return _result(batch)
+    found, following = yield from _page(batch, own.sweep_from or keys.LEASE, keys.LEASE_END)
+    for record_key, record in found:
+        if not (lease := LeaseRecord.unpack(record)).deadline_ms:
+            _start_lease(batch, record_key[len(keys.LEASE) :], lease)
+        if batch.spend():
+            yield
+    if following is None:
+        batch.skip_to(max(op.revision, batch.revision + 1))
+        own = replace(own, phase=state.PROMOTED)
+    batch.restoring.write_standby(batch, replace(own, sweep_from=following))
+    return _result(batch, following is not None)
+
+
+def _start_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
+    due_ms = batch.clock_ms + lease.ttl_ms
+    write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
+    batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
