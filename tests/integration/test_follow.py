@@ -84,10 +84,15 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
                 db.hset("hash", mapping={"a": 1, "b": 2})
                 db.hdel("hash", "b")
                 db.rpush("list", 1, 2)
+                for value in ("done", "waiting"):
+                    kv.queue("jobs").put(value)
+                with next(iter(kv.queue("jobs"))):
+                    pass
                 old.wait_until(lambda: kv.get("expired") is None, 60, "the key has not expired")
                 moment = recorded(old, directory)
                 kv.delete_range("")
                 db.flushdb()
+                kv.queue("jobs").delete()
                 etcd(old, "lease/revoke", ID=lease)
                 done(old, "user", "add", "late", "--role", "shop")
                 recorded(old, directory)
@@ -119,3 +124,6 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
         assert list(map(b64decode, etcd(new, "lease/timetolive", ID=lease, keys=True)["keys"])) == [b"e"]
         assert (db.hgetall("hash"), db.lrange("list", 0, -1)) == ({b"a": b"1"}, [b"1", b"2"])
         assert 2500 < db.ttl("string") <= 3000
+        assert kv.queue("jobs").length() == 1
+        with next(iter(kv.queue("jobs"))) as job:
+            assert job.value == b"waiting"

@@ -5,6 +5,7 @@ Cut number N is at second N. Its change sets `n` and `kN`, and deletes the key o
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,7 +50,7 @@ class _End(Exception):
 
 class Script:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.id = "c1"
+        self.id, self.level = "c1", 3
         self.now = self.oldest = self.confirmed = 0
         """Cuts: the present one, the first that a stream can begin at, and the last that is durable."""
         self.time_ms = lambda number: EPOCH_MS + 1000 * number
@@ -72,6 +73,7 @@ class Script:
         monkeypatch.setattr(following, "Copier", lambda *_, **__: _Copier(self))
         monkeypatch.setattr(following, "ms_of", lambda now: self.time_ms(self.now))
         monkeypatch.setattr(following, "GRACE_S", 0)
+        monkeypatch.setattr(following, "AGAIN_S", 0)
         monkeypatch.setattr(Follower, "_start_full", start_and_wait)
         monkeypatch.setattr(Follower, "_on_cut", end_every_third_file)
         monkeypatch.setattr(Follower, "_is_full_due", is_full_due)
@@ -81,7 +83,11 @@ class Script:
     def follow(self, directory: Path, until: int, keep: int = 9) -> None:
         self.until = until
         directory.mkdir(exist_ok=True)
-        driver = SimpleNamespace(call=lambda *_: {"id": self.id, "name": "shop"}, close=lambda: None)
+
+        def cluster(*_):
+            return {"id": self.id, "name": "shop", "feature_level": self.level}
+
+        driver = SimpleNamespace(call=cluster, close=lambda: None)
         with suppress(_End):
             Follower(directory, Options(None, keep, 3600, 3600, None), lambda: driver, self.told.append).run()
 
@@ -89,10 +95,10 @@ class Script:
 class _Stream:
     def __init__(self, script, position):
         self.script, self.at = script, position.shards[0].revision
-        self.is_stopped = False
+        self.stopped, self.falls_silent = threading.Event(), False
 
     def stop(self):
-        self.is_stopped = True
+        self.stopped.set()
 
     def __enter__(self):
         if self.at < self.script.oldest:
@@ -112,7 +118,7 @@ class _Stream:
                 yield Keys(0, 0, [*rows, [b"k%d" % (number - 3), None]])
             self.at, time_ms = script.now, max(time_ms + 1, script.time_ms(script.now))
             yield Cut(time_ms, time_ms, Position(script.id, (ShardPosition(0, self.at, 0),), b"digest"))
-            if self.is_stopped:
+            if self.stopped.wait(None if self.falls_silent else 0):
                 return
         yield Keys(0, 0, [[b"of no cut", b"v", None, None, None]])
         raise _End

@@ -16,7 +16,7 @@ from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.commands import REQUEST_S, rate_option, require_intact
 from kvstore.cli.backup.following import Follower, Options
 from kvstore.cli.backup.sources import checked
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
@@ -59,6 +59,7 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
         if not settings.is_quiet:
             output.say(f"kvctl: {text}")
 
+    warn_unused("with follow, which only writes messages to stderr", "output")
     with writing_to(directory), graceful_termination(), folder.locked(directory):
         Follower(directory, Options(**options), partial(settings.driver, REQUEST_S, is_long=True), tell).run()
 

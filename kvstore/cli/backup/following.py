@@ -39,6 +39,7 @@ from kvstore.client.blocking.driver import Driver
 from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 
+FEATURE_LEVEL: Final = 3
 FILE_BYTES: Final = 64 << 20
 """A file of changes ends at the first cut beyond this size."""
 GRACE_S: Final = 3600.0
@@ -105,6 +106,11 @@ class Follower:
                 f"{directory} is not empty, and no archive", exit_codes.USAGE, "name another directory"
             )
         cluster = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        if (level := cluster.get("feature_level", 0)) < FEATURE_LEVEL:
+            problem = (
+                f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
+            )
+            raise Failure(problem, next_step="upgrade the nodes, and run `kvctl cluster upgrade`")
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
         name = f"archive-{sha256(place).hexdigest()[:8]}"
         for series in all_series:
@@ -129,9 +135,8 @@ class Follower:
                         is_lost = False
                         self._follow(stream, first, position)
             except StreamLost as error:
-                output.warn(
-                    f"the changes since the last cut are gone: {error.detail}. Starting a new full backup"
-                )
+                output.warn(f"{error.detail}. Starting a new full backup; the moments so far are kept")
+                time.sleep(AGAIN_S)
                 is_lost = True
             except KvError as error:
                 if exit_codes.of_error(error) != exit_codes.UNAVAILABLE:
@@ -176,6 +181,8 @@ class Follower:
 
     @contextmanager
     def _new_series(self, driver: Driver) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
+        # A restored cluster may have taken the place of ours. Its backups must not displace those here.
+        self._identify(driver)
         unfinished = self._copier(driver).begin()
         position = Position.of_backup(unfinished)
         with ChangeStream(driver, self._name, position, say=output.say) as stream:

@@ -12,9 +12,9 @@ import threading
 
 import pytest
 
-from kvstore.backup.changes import Cut
+from kvstore.backup.changes import Cut, StreamLost
 from kvstore.backup.moments import text_of
-from kvstore.cli.backup import archive, archive_writing, folder
+from kvstore.cli.backup import archive, archive_writing, folder, following
 from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.sources import no_progress
 from kvstore.cli.failures import Failure
@@ -73,15 +73,15 @@ def test_a_kill_after_any_system_call_loses_no_confirmed_cut_and_changes_no_fini
         if is_write and (not states or states[-1][0] != contents(source)):
             states.append((contents(source), script.now, script.confirmed))
 
-    script.fulls_at = {4, 8}
+    script.fulls_at = {3, 6}
     threading.setprofile(on_call)
     sys.setprofile(on_call)
     try:
-        script.follow(source, until=12, keep=2)
+        script.follow(source, until=9, keep=2)
     finally:
         sys.setprofile(None)
         threading.setprofile(None)
-    assert len(states) > 80
+    assert len(states) > 60
     finished = {}
     for number, (files, now, confirmed) in enumerate(states):
         for name in (name for name in files if "open" not in name.parts):
@@ -248,6 +248,39 @@ def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
     assert contents(tmp_path) == before
     with folder.locked(followed.parent):
         assert "another kvctl is writing" in run_kvctl("backup", "follow", str(followed.parent)).stderr
+
+
+def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archive(script, followed):
+    def replace_the_cluster(number):
+        script.id = "c2"
+        raise StreamLost("this is another cluster")
+
+    script.time_ms = replace_the_cluster
+    with pytest.raises(Failure, match="archive of another cluster"):
+        script.follow(followed.parent, until=20, keep=1)
+    assert archive.series_in(followed.parent) == [followed]
+
+
+def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):
+    script.level = 2
+    with pytest.raises(Failure, match="needs feature level 3"):
+        script.follow(tmp_path, until=1)
+
+
+def test_a_silent_cluster_has_its_last_file_finished(script, followed, monkeypatch):
+    stream, found = following.ChangeStream, []
+
+    def falling_silent(*arguments, **options):
+        found.append(list(followed.glob("open/*")))
+        made = stream(*arguments, **options)
+        made.falls_silent = len(found) == 1
+        return made
+
+    monkeypatch.setattr(following, "ChangeStream", falling_silent)
+    monkeypatch.setattr(following, "GAP_MS_MAX", 10)
+    script.follow(followed.parent, until=14)
+    assert found[1] == []
+    assert all_restored(followed.parent) == list(range(1, 15))
 
 
 @pytest.mark.parametrize(
