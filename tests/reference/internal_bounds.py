@@ -28,7 +28,7 @@ backup.blocks: BLOCK_BYTES_MAX
 backup.pace: REST_S_MAX ROW_REST_S_MAX
 cache.lfu: USES_MAX
 cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
-cli.backup.commands: RATE_MIN
+cli.backup.options: RATE_MIN
 cli.backup.requests: IN_FLIGHT_MAX
 cli.backup.restoring: CLOCK_RATE_MAX
 cli.backup.reverting: NAMED_MAX

@@ -13,9 +13,9 @@ from kvstore.backup.moments import text_of
 from kvstore.cli import output
 from kvstore.cli.backup import folder
 from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.commands import REQUEST_S, rate_option, require_intact
 from kvstore.cli.backup.following import Follower, Options
-from kvstore.cli.backup.sources import checked
+from kvstore.cli.backup.options import REQUEST_S, rate_option
+from kvstore.cli.backup.sources import checked, require_intact
 from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import writing_to

@@ -22,8 +22,10 @@ from kvstore.cli.backup import archive, folder, sources
 from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.copying import Copier, write_directory
 from kvstore.cli.backup.files import PartWriter
+from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.backup.requests import restore_step
 from kvstore.cli.backup.restoring import Restorer
+from kvstore.cli.backup.sources import require_intact
 from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure, writing_to, writing_whole
@@ -35,10 +37,7 @@ from kvstore.client.item import Item
 from kvstore.errors import Corrupt, InvalidArgument, NoLeader, OutcomeUnknown, ReadTimeout
 from kvstore.reserved import ETCD
 
-REQUEST_S = 30.0
-"""Default of --timeout: long enough that a node restart or a change of leader does not abort the run."""
 ABORT_S = 600.0
-RATE_MIN = 1e-6
 STDIO = "-"
 
 
@@ -50,17 +49,6 @@ class _Place(LocalDirectory):
 
 
 _SOURCE = _Place(is_written=False, may_be_file=True)
-
-
-def _checked_rate(context: click.Context, option: click.Parameter, rate: float | None) -> float | None:
-    if rate is not None and not rate >= RATE_MIN:
-        raise click.BadParameter(f"expected a number of at least {RATE_MIN:f}")
-    return rate
-
-
-rate_option = click.option(
-    "--rate", type=float, callback=_checked_rate, metavar="MB", help="Maximum rate in MB/s."
-)
 
 
 _FOLLOW = ("kvstore.cli.backup.archive_commands:follow", "Record every change, to restore any moment.")
@@ -328,15 +316,6 @@ def verify(settings: Settings, source: Path | str) -> None:
     require_intact(damaged)
     _warn_if_partial(found.manifest)
     settings.hint(f"intact: {progress.text()}")
-
-
-def require_intact(damaged: list[str]) -> None:
-    if damaged:
-        raise Failure(
-            "\n  ".join(["damaged:", *damaged]),
-            exit_codes.CHECK_FAILED,
-            "fetch it again, or use another backup",
-        )
 
 
 @backup.command("inspect")

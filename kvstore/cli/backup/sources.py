@@ -121,5 +121,14 @@ def checked(read: Callable[[], _Read]) -> _Read:
         raise Failure(str(error), exit_codes.CHECK_FAILED) from error
 
 
+def require_intact(damaged: list[str]) -> None:
+    if damaged:
+        raise Failure(
+            "\n  ".join(["damaged:", *damaged]),
+            exit_codes.CHECK_FAILED,
+            "fetch it again, or use another backup",
+        )
+
+
 def no_progress(row_count: int, byte_count: int) -> None:
     """The `OnBlock` of files that do not count as progress."""
