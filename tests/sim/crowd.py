@@ -124,7 +124,7 @@ def locks(stage: Stage) -> Sequence[Caller]:
 
 def queues(stage: Stage) -> Sequence[Caller]:
     """Producers and workers of the same few work queues."""
-    rng = stage.rng_of("queues")
+    rng = stage.rng_of("work queues")
     if not stage.has_queues or stage.omits(rng, 0.6):
         return ()
     names = [f"jobs{number}" for number in range(rng.choice((1, 2)))]

@@ -25,7 +25,7 @@ from kvstore.store.write_batch import WriteBatch
 PURGED_MAX: Final = 1000
 """The most items that one op deletes. It also stops at `mvcc.RANGE_BYTES_MAX`."""
 
-_encode = msgspec.msgpack.Encoder().encode
+_encode = msgspec.json.Encoder().encode
 
 
 class StoredQueue:

@@ -8,7 +8,8 @@ the change log carry them like any others. The hash tag keeps those of one queue
 | `_queues/h/{NAME}/ID` | the `Hold` of an item that has been taken at least once |
 | `_queues/d/{NAME}/DUE/ID` | empty; orders the holds by their deadlines |
 
-Numbers have 16 hexadecimal digits, so that they sort.
+The records are JSON, so that tools which show keys can show them. In keys, numbers have 16 hexadecimal
+digits, so that they sort.
 """
 
 from __future__ import annotations
@@ -83,6 +84,6 @@ def due_parts(due_key: bytes) -> tuple[int, int]:
 def decoded(value: bytes | None, kind: type[_Record]) -> _Record | None:
     """None for a value that no queue has written. A restore may bring one, and it must not halt a replica."""
     try:
-        return None if value is None else msgspec.msgpack.decode(value, type=kind)
-    except msgspec.DecodeError:
+        return None if value is None else msgspec.json.decode(value, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
