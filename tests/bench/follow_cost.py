@@ -38,6 +38,7 @@ def main() -> int:
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=6.0, help="of each measurement")
+    parser.add_argument("--per-s", type=int, default=1000, help="puts that are offered while the lag counts")
     parser.add_argument("--shards", type=int, default=16)
     parser.add_argument("--connections", type=int, default=32)
     options = parser.parse_args()
@@ -48,7 +49,7 @@ def main() -> int:
         cluster.start()
         cluster.wait_until_served(120)
         with following(cluster, Path(scratch, "steady")) as follower:
-            rate, lags_s = put_steadily(cluster, 2 * options.seconds)
+            rate, lags_s = put_steadily(cluster, options.per_s, 2 * options.seconds)
             print(
                 f"at {rate:,.0f} puts/s the lag is {median(lags_s):.2f} s, at most {max(lags_s):.2f} s; "
                 f"the follower has {peak_mib(follower)} MiB"
@@ -91,15 +92,15 @@ def following(cluster: LocalCluster, directory: Path) -> Iterator[int]:
         ask(cluster, "DELETE", f"/v1/followers/{name}")
 
 
-def put_steadily(cluster: LocalCluster, seconds: float) -> tuple[float, list[float]]:
-    """Like `put`, at 1,000 puts a second."""
+def put_steadily(cluster: LocalCluster, per_s: int, seconds: float) -> tuple[float, list[float]]:
+    """Like `put`, at a fixed rate."""
 
     async def run() -> float:
         async with AsyncClient(*cluster.client.values(), timeout=30) as client, asyncio.TaskGroup() as puts:
             begun = time.monotonic()
-            for number in range(count := int(1000 * seconds)):
+            for number in range(count := int(per_s * seconds)):
                 if number % 10 == 0:
-                    await asyncio.sleep(begun + number / 1000 - time.monotonic())
+                    await asyncio.sleep(begun + number / per_s - time.monotonic())
                 puts.create_task(client.put(f"steady/{number}", bytes(64)))
         return count / (time.monotonic() - begun)
 
