@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, ShardSealed
+from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, ShardSealed, Unsupported
 from kvstore.raft import membership
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
 from kvstore.store import answer_size, commands, queries
@@ -414,6 +414,9 @@ class Machine:
             return [None if use is None else [use.bytes, use.keys] for use in map(self.use_of, query[1])]
         unpacked = queries.unpack(query)
         if isinstance(unpacked, JournalQuery):
+            if self.is_standby:
+                # Its shards take a cut at different times, and not by transactions.
+                raise Unsupported("a standby has no change stream: follow its source")
             return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
         return unpacked.answer(self._engine, self._meta)
 

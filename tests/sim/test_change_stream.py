@@ -25,6 +25,8 @@ from tests.sim.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.recovering import lose, recover
 from tests.sim.redis_stages import RedisScript
 from tests.sim.script import N1, N2, N3, Script
+from tests.sim.standby import Standby
+from tests.sim.standby import cut as cut_of_source
 from tests.sim.stream_clients import PACKED, Copy, Follower, full_backup
 from tests.support.etcd_calls import LocalCall
 
@@ -309,6 +311,19 @@ def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:
     script.start()
     refused = script.ask(N1, "POST", "/v1/changes", b'{"cluster_id": ""}', JSON)
     assert (refused.status, b"feature level 3" in refused.body) == (501, True)
+
+
+def test_a_standby_refuses_to_be_followed_and_can_retire_a_follower() -> None:
+    standby = Standby()
+    follower = followed(standby)
+    follower.caught_up()
+    follower.kill()
+    standby.claim()
+    standby.feed(Leases([], is_reset=True), cut_of_source(1))
+    body = msgspec.json.encode({"cluster_id": follower.cuts[0][0].position.cluster_id})
+    refused = standby.ask(N1, "POST", "/v1/changes", body, JSON)
+    assert (refused.status, b"a standby has no change stream" in refused.body) == (501, True)
+    assert standby.ask(N1, "DELETE", "/v1/followers/follower").status == 200
 
 
 def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> None:

@@ -17,7 +17,7 @@ PIN_FOLLOWER: Final = 80
 class PinFollower(BaseOp, frozen=True, tag=PIN_FOLLOWER):
     """Keeps the changes after a revision for `length_ms`, in place of the follower's earlier pin."""
 
-    SPEC = Spec(level=3, result=Ok, runs=Runs.ALWAYS)
+    SPEC = Spec(level=3, result=Ok, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     name: Annotated[bytes, Meta(max_length=64)]
     """Empty to release the pins of all followers."""
     revision: Count
