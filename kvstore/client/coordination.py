@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
-import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -226,11 +224,6 @@ class ClaimQueue(NamedTuple):
 
     def leader(self) -> ApiCall[Leader | None]:
         return ApiCall(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
-
-
-def holder_name() -> bytes:
-    """Return the default value of a lock or a leadership."""
-    return os.fsencode(f"{socket.gethostname()}:{os.getpid()}")
 
 
 def _json_bytes(name: str, value: bytes) -> dict[str, str]:

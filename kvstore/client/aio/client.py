@@ -19,8 +19,9 @@ from kvstore.client.aio.lock import Lock
 from kvstore.client.aio.txn import Transaction
 from kvstore.client.aio.watch import Observed, Watch
 from kvstore.client.base.client import TTL_S_DEFAULT, BaseClient, BaseScan, Commands
+from kvstore.client.base.lock import holder_name
 from kvstore.client.batch import Batch, send
-from kvstore.client.coordination import ClaimQueue, holder_name
+from kvstore.client.coordination import ClaimQueue
 from kvstore.client.item import Item
 from kvstore.client.plan import prepare
 from kvstore.client.telemetry import with_spans

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from kvstore.client import arguments
 from kvstore.client.base.coordination import BaseHeld, log
 from kvstore.client.base.driver import BaseDriver
-from kvstore.client.coordination import ClaimOptions, ClaimQueue, holder_name
+from kvstore.client.coordination import ClaimOptions, ClaimQueue
 from kvstore.errors import DiskFull, InvalidArgument, KvError, Locked, LockLost, OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -104,3 +106,8 @@ class BaseLock(Generic[Held]):
             raise error
         if is_first:
             log.warning("the campaign for the leadership of %r failed, and goes on: %s", self._name, error)
+
+
+def holder_name() -> bytes:
+    """Return the default value of a lock or a leadership."""
+    return os.fsencode(f"{socket.gethostname()}:{os.getpid()}")
