@@ -45,6 +45,8 @@ from kvstore.wire.admin_bodies import MirrorClaim, MirrorFeed
 
 WORK_S: Final = 1.0
 """A step begins no further round of ops after this time."""
+SHARDS_AT_ONCE: Final = 8
+"""Each op may hold megabytes while it is applied."""
 ROWS_MAX: Final = 10_000
 REVISIONS_PER_S: Final = 1 << 20
 """More than any shard can issue."""
@@ -271,8 +273,14 @@ class _AllShards:
                     return None
             return standby_of(result.standby)
 
-        found = (await ask_shards(self._router, self._router.shards(), until_done)).values()
-        return None if None in found else [each for each in found if each is not None]
+        shards, states = list(self._router.shards()), list[Standby]()
+        for first in range(0, len(shards), SHARDS_AT_ONCE):
+            found = await ask_shards(self._router, shards[first : first + SHARDS_AT_ONCE], until_done)
+            for each in found.values():
+                if each is None:
+                    return None
+                states.append(each)
+        return states
 
     async def write_ledger(self, op: commands.Op) -> Ledger | None:
         result = await self._write(self._router.shard_of(HOME_KEY), op, HOME_KEY)

@@ -72,6 +72,8 @@ ADMIN_ROUTES = {
     "report_follower": ("/v1/followers/a", {"cluster_id": ""}),
     "retire_follower": ("/v1/followers/a", None),
     "restore": ("/v1/restore", None),
+    "mirror": ("/v1/mirror", None),
+    "promote": ("/v1/cluster/promote", None),
     "debug": ("/v1/debug", None),
     "auth": ("/v1/auth", None),
     "auth_put": ("/v1/auth", {"mode": "on"}),
