@@ -9,7 +9,6 @@ manifest.
     messages.py     the requests and answers by which that stream is read
     reader.py       which of those requests to send, and when
     change_files.py the files in which `kvctl backup follow` stores that stream
-    moments.py      which of their cuts stands for a time
 
 The package is pure: files and times are arguments.
 """

@@ -10,18 +10,29 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from io import BytesIO
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from kvstore.backup import blocks
 from kvstore.backup.changes import Cut, Item, Position
-from kvstore.backup.moments import Span
 from kvstore.errors import Corrupt, Unsupported
 
 FORMAT: Final = 1
+GAP_MS_MAX: Final = 10_000
+"""A cut stands for the times up to this long after it. Cuts that are further apart have a gap between."""
 _TIMES: Final = struct.Struct(">QQ")
 _Decoded = TypeVar("_Decoded")
+
+
+class Span(NamedTuple):
+    """The first and the last of some cuts whose times rise without a gap."""
+
+    first_ms: int
+    last_ms: int
+
+    def goes_on_at(self, time_ms: int) -> bool:
+        return 0 < time_ms - self.last_ms <= GAP_MS_MAX
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):

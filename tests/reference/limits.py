@@ -182,7 +182,7 @@ GROUPS = {
             "backup.reader:COPY_S_MAX",
             "the changes since its start are no longer kept for it",
         ),
-        ("the time from a cut to the `--at` that takes it", "backup.moments:GAP_MS_MAX", "exit code 7"),
+        ("the time from a cut to the `--at` that takes it", "backup.change_files:GAP_MS_MAX", "exit code 7"),
         ("shards", "placement.hashing:SHARDS_MAX", "the number is refused"),
         (
             "shards with `shards: auto`",

@@ -20,10 +20,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.backup import change_files
-from kvstore.backup.change_files import TRAILER_BYTES, Reader
+from kvstore.backup.change_files import TRAILER_BYTES, Reader, Span
 from kvstore.backup.changes import Position
 from kvstore.backup.manifest import MANIFEST, Manifest
-from kvstore.backup.moments import Span
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.backup.sources import OnBlock

@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
-from kvstore.backup.moments import text_of
 from kvstore.cli import output
 from kvstore.cli.backup import folder
 from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.following import Follower, Options
+from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.backup.sources import checked, require_intact
 from kvstore.cli.command import Command, pass_settings, warn_unused
@@ -92,7 +92,12 @@ def verify(settings: Settings, directory: Path) -> None:
     settings.show_on_request({"whole": is_whole, "damaged": catalog.problems, "moments": _moments(catalog)})
     catalog.require_moments()
     if catalog.problems:
-        require_intact([*catalog.problems, *(f"still restores {span}" for span in catalog.spans)])
+        require_intact(
+            [
+                *catalog.problems,
+                *(f"still restores {each['from']} to {each['to']}" for each in _moments(catalog)),
+            ]
+        )
     settings.hint(f"intact: {progress.text()}")
 
 

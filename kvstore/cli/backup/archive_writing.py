@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.backup import change_files
-from kvstore.backup.change_files import Header
+from kvstore.backup.change_files import Header, Span
 from kvstore.backup.changes import Cut, Item, Position
 from kvstore.backup.manifest import MANIFEST
-from kvstore.backup.moments import Span
 from kvstore.cli.backup import archive
 from kvstore.cli.backup.archive import OPEN, SERIES_FORMAT, ChangeFile, Full
 from kvstore.errors import Corrupt

@@ -14,11 +14,11 @@ from typing import Any
 
 import click
 
-from kvstore.backup import moments, stream
+from kvstore.backup import stream
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes, output
-from kvstore.cli.backup import archive, folder, sources
+from kvstore.cli.backup import archive, folder, moments, sources
 from kvstore.cli.backup import files as backup_files
 from kvstore.cli.backup.copying import Copier, write_directory
 from kvstore.cli.backup.files import PartWriter

@@ -13,12 +13,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backup import moments
 from kvstore.backup.blocks import Row
 from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records
 from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.cli import exit_codes
-from kvstore.cli.backup import files, scratch
+from kvstore.cli.backup import files, moments, scratch
 from kvstore.cli.backup.archive import Catalog, ChangeFile, Restorable
 from kvstore.cli.backup.sources import OnBlock, checked, no_progress
 from kvstore.cli.failures import Failure

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.backup.change_files import GAP_MS_MAX
 from kvstore.backup.changes import Cut, Position, Records, StreamLost
 from kvstore.backup.manifest import MANIFEST, Manifest
-from kvstore.backup.moments import GAP_MS_MAX, Span, ms_of, text_of
 from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup import archive, archive_writing, files
@@ -31,6 +31,7 @@ from kvstore.cli.backup.archive_writing import ChangeWriter
 from kvstore.cli.backup.change_stream import ChangeStream
 from kvstore.cli.backup.copying import Copier, write_directory
 from kvstore.cli.backup.folder import LOCK
+from kvstore.cli.backup.moments import ms_of, text_of
 from kvstore.cli.backup.sources import checked
 from kvstore.cli.failures import Failure
 from kvstore.cli.progress import Progress
@@ -243,7 +244,7 @@ class Follower:
                 "change is lost. For a time that occurs twice, a restore takes the first"
             )
         elif last_ms is not None and cut.time_ms - last_ms > GAP_MS_MAX:
-            output.warn(f"there are no moments to restore from {Span(last_ms, cut.time_ms)}")
+            output.warn(f"there are no moments to restore from {text_of(last_ms)} to {text_of(cut.time_ms)}")
         if self._full is not None and self._full.has_ended():
             self._end_full(self._full, writer)
         elif self._full is None and self._is_full_due():

@@ -73,8 +73,8 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
 
 def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Finding:
     """Checks the directory of `kvctl backup follow`, as `kvctl backup inspect` does."""
-    from kvstore.backup.moments import text_of
     from kvstore.cli.backup.archive import Catalog
+    from kvstore.cli.backup.moments import text_of
     from kvstore.cli.backup.sources import checked
 
     catalog, verify = checked(lambda: Catalog(directory)), f"kvctl backup verify {directory}"

@@ -13,9 +13,9 @@ import threading
 import pytest
 
 from kvstore.backup.changes import Cut, StreamLost
-from kvstore.backup.moments import text_of
 from kvstore.cli.backup import archive, archive_writing, folder, following
 from kvstore.cli.backup.archive import Catalog
+from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.sources import no_progress
 from kvstore.cli.failures import Failure
 from kvstore.files import OsFile, OsFiles

@@ -5,28 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Final
 
+from kvstore.backup.change_files import Span
 from kvstore.errors import InvalidArgument, NotFound
 from kvstore.units import seconds_of
 
-GAP_MS_MAX: Final = 10_000
-"""A cut stands for the times up to this long after it. Cuts that are further apart have a gap between."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
-
-
-class Span(NamedTuple):
-    """The first and the last of some cuts whose times rise without a gap."""
-
-    first_ms: int
-    last_ms: int
-
-    def goes_on_at(self, time_ms: int) -> bool:
-        return 0 < time_ms - self.last_ms <= GAP_MS_MAX
-
-    def __str__(self) -> str:
-        return f"{text_of(self.first_ms)} to {text_of(self.last_ms)}"
 
 
 def spans_for(spans: Sequence[Span], time_ms: int) -> list[int]:
