@@ -175,16 +175,20 @@ def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     signature = inspect.signature(method)
     is_range = "start" in signature.parameters
 
+    def shown(view: Any, result: Any) -> Any:
+        # The result of `transact` is that of the caller's own function.
+        return result if name == "transact" else view._namespace.shown(result)
+
     def call(view: Any, *args: Any, **keywords: Any) -> Any:
         bound = signature.bind(view._root, *args, **keywords)
         view._namespace.move(bound.arguments, is_range=is_range)
         return getattr(view._root, name)(*bound.args[1:], **bound.kwargs)
 
     def blocking(view: Any, /, *args: Any, **keywords: Any) -> Any:
-        return view._namespace.shown(call(view, *args, **keywords))
+        return shown(view, call(view, *args, **keywords))
 
     async def awaiting(view: Any, /, *args: Any, **keywords: Any) -> Any:
-        return view._namespace.shown(await call(view, *args, **keywords))
+        return shown(view, await call(view, *args, **keywords))
 
     # The result of `grant` is also a context manager, which an `async def` around it would hide.
     return wraps(method)(awaiting if inspect.iscoroutinefunction(method) and name != "grant" else blocking)

@@ -4,6 +4,7 @@
 
 import subprocess
 import sys
+from dataclasses import dataclass
 
 import pytest
 
@@ -50,6 +51,18 @@ def test_batches_and_transactions_stay_inside(kv):
         assert keys(t.get_all("a", "b", "c")) == [b"a", b"b", b"c"]
     shop.transact(lambda t: t.put("d", t.get("c").value))
     assert keys(kv.scan()) == [b"shop/eu/a", b"shop/eu/b", b"shop/eu/c", b"shop/eu/d"]
+
+
+def test_transact_returns_the_result_of_its_function_untouched(kv):
+    @dataclass
+    class Order:
+        key: str
+
+    shop = kv.namespace("shop/")
+    shop.put("a", "1")
+    assert shop.transact(lambda t: t.get("a")).key == b"a"
+    for own in (Order("7"), [1]):
+        assert shop.transact(lambda t, own=own: own) is own
 
 
 @pytest.mark.parametrize("what", [{"prefix": ""}, {"key": "a"}, {"keys": ["a", "b"]}])
