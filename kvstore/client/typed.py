@@ -68,9 +68,8 @@ class BaseTyped(Generic[T]):
             options: dict[str, Any] = {"if_revision": item.revision if item else 0}
             if item is not None:
                 old = self._value_of(item)
-                if item.lease is not None:
-                    options["lease"] = item.lease
-                elif item.ttl_s is not None:
+                options["lease"] = item.lease
+                if item.ttl_s is not None:
                     options["ttl"] = max(item.ttl_s, 0.001)
             elif default is not None:
                 old = self.decode(self.encode(default))  # a copy, because `change` may modify its argument
@@ -127,8 +126,8 @@ class Typed(BaseTyped[T]):
         default: T | None = None,
         timeout: Duration | None = None,
     ) -> T:
-        """Replace the value with `change(value)`, and return that. The key keeps its lease, or the time that
-        it had left to live. If another client writes the key meanwhile, `change` is called again.
+        """Replace the value with `change(value)`, and return that. The key keeps its lease, and the time
+        that it had left to live. If another client writes the key meanwhile, `change` is called again.
 
         Args:
             default: the value to change if the key does not exist. Without it, that raises KeyNotFound.

@@ -150,11 +150,13 @@ async def test_an_update_is_repeated_after_a_conflict_and_keeps_the_time_to_live
         await done(values.update("k", lambda old: None))
 
 
-def test_an_update_keeps_the_lease(other):
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_an_update_keeps_the_lease_and_the_time_to_live(other, ttl):
     lease, values = other.grant(60), other.typed(AsDataclass)
-    values.put("k", AsDataclass(), lease=lease.id)
+    values.put("k", AsDataclass(), lease=lease.id, ttl=ttl)
     values.update("k", lambda old: replace(old, size=2))
-    assert other.get("k").lease == lease.id
+    item = other.get("k")
+    assert (item.lease, item.ttl_s is None) == (lease.id, ttl is None)
 
 
 async def test_a_live_value_follows_good_values_and_outlasts_bad_ones(kv, other, caplog):
@@ -209,7 +211,10 @@ async def test_a_live_value_that_was_not_awaited_says_so(cluster):
 
 def test_a_live_value_that_is_dropped_ends_its_thread(other):
     before = set(threading.enumerate())
-    assert other.typed(int).live("k", default=4).value == 4
-    gc.collect()
+    live = other.typed(int).live("k", default=4)
+    assert live.value == 4
+    with live._watch._end._cond:  # the collector may run in the watch's thread, while that holds this lock
+        del live
+        gc.collect()
     while any(each.name == "kvstore-following" for each in set(threading.enumerate()) - before):
         time.sleep(0.002)
