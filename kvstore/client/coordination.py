@@ -410,7 +410,7 @@ class Claim:
         try:
             ttl_s = yield from execute(core, self._renewal, timeout_s, start)
         except NotFound as error:
-            self.gone(error)
+            self.gone(self.why_lost if self._is_over else error)  # the holder's own release is no loss
             raise
         if not self._is_over:
             self.renewed(sent_at, ttl_s)

@@ -119,9 +119,8 @@ def all_queues(
         queues, cursor = fields.get("queues"), fields.get("next")
         if not isinstance(queues, list):
             raise Garbled("expected queues")
-        return [_info(each, namespace.decode()) for each in queues], cursor if isinstance(
-            cursor, str
-        ) else None
+        infos = [_info(each, namespace.decode()) for each in queues]
+        return infos, cursor if isinstance(cursor, str) else None
 
     found: list[QueueInfo] = []
     event, cursor = start, None

@@ -172,6 +172,15 @@ def test_a_claim_survives_failures_that_end_in_time() -> None:
     assert not claim.is_lost
 
 
+def test_a_renewal_that_the_own_ack_or_revoke_has_overtaken_is_no_loss() -> None:
+    stage, claim = keeping(9.0)
+    stage.wake()
+    claim.gone()
+    stage.problem(404, "lease-not-found")
+    assert stage.is_over
+    assert not claim.is_lost
+
+
 def test_a_claim_that_the_store_does_not_know_is_lost_at_once() -> None:
     stage, claim = keeping()
     stage.wake()
