@@ -101,6 +101,10 @@ class Granting(Coroutine[Any, Any, Lease]):
     def __init__(self, granting: Coroutine[Any, Any, Lease]) -> None:
         self._granting = granting
 
+    def __getattr__(self, name: str) -> Any:
+        """Libraries read attributes like `cr_frame` of the coroutine that a task runs."""
+        return getattr(self._granting, name)
+
     def __await__(self) -> Generator[Any, None, Lease]:
         return self._granting.__await__()
 

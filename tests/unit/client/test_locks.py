@@ -4,6 +4,7 @@
 
 import asyncio
 import gc
+import inspect
 import os
 import socket
 import threading
@@ -185,7 +186,9 @@ async def test_a_grant_is_a_block_and_a_coroutine(akv):
     async with akv.grant(60) as lease:
         await akv.put("alive", "1", lease=lease.id)
     assert await akv.get("alive") is None
-    assert await (await asyncio.create_task(akv.grant(60))).revoke()
+    task = asyncio.create_task(akv.grant(60))
+    assert inspect.getcoroutinestate(task.get_coro()) == inspect.CORO_CREATED  # as anyio asks
+    assert await (await task).revoke()
     await create_autospec(AsyncClient, instance=True).grant(60)
 
 
