@@ -141,3 +141,32 @@ def test_a_tls_context_from_before_gevents_patch_blocks_no_worker(tmp_path):
         variables = {"STORE": cluster.endpoints[0], "CA": made.ca, "USER_NAME": "ann"}
         with served(tmp_path, GEVENT, APP, **variables) as get:
             assert [get(f"{number}")["variant"] for number in range(6)] == ["a"] * 6
+
+
+WAITS = """
+import sys
+from kvstore.client import Client
+
+kv = Client(sys.argv[1], timeout=3600)
+kv.get("a")
+
+from gevent import monkey; monkey.patch_all()
+import gevent
+
+pause = gevent.spawn(kv._driver.pause, 3600)
+with kv.lock("jobs"):
+    second = gevent.spawn(kv.lock("jobs").acquire)
+    while not kv.fetch("GET", "/v1/locks/jobs")["waiting"]:
+        gevent.sleep(0.01)
+held = second.get()
+worker = gevent.spawn(list, kv.queue("q"))
+gevent.sleep(0)
+kv.close()
+print(pause.get(), worker.get(), held.is_held)
+"""
+
+
+def test_the_waits_of_a_client_from_before_gevents_patch_block_no_greenlet_and_end_at_close():
+    with LiveCluster(1) as cluster:
+        command = [sys.executable, "-c", WAITS, cluster.endpoints[0]]
+        assert subprocess.check_output(command, cwd=ROOT, text=True, timeout=120) == "None [] False\n"
