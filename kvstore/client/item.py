@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.client import arguments
 
+
+@arguments.warns_if_compared(str | bytes, "`value` or `text`")
 @dataclass(frozen=True, slots=True)
 class Item:
     """A key with its value and metadata."""

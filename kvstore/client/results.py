@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.client import arguments
 from kvstore.client.item import Item
 
 
@@ -21,6 +22,7 @@ class LeaseInfo:
     """The keys that are attached to it."""
 
 
+@arguments.warns_if_compared(str | bytes, "`value` or `text`")
 @dataclass(frozen=True, slots=True)
 class Leader:
     """The leader of an election."""
@@ -52,6 +54,7 @@ class PutResult:
     """True if an earlier attempt of this call had already been applied."""
 
 
+@arguments.warns_if_compared(int, "`deleted`")
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of `delete`. It is true if a key was deleted."""
@@ -69,6 +72,7 @@ class DeleteResult:
         return self.deleted > 0
 
 
+@arguments.warns_if_compared(int, "`value`")
 @dataclass(frozen=True, slots=True)
 class IncrResult:
     """The result of `incr`."""
@@ -81,6 +85,7 @@ class IncrResult:
     """True if an earlier attempt of this call had already been applied."""
 
 
+@arguments.warns_if_compared(int, "`touched`")
 @dataclass(frozen=True, slots=True)
 class TouchResult:
     """The result of `touch`. It is true in an `if` when the key existed."""

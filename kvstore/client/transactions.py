@@ -116,6 +116,7 @@ def when(key: str | bytes) -> When:
     return When(key)
 
 
+@arguments.warns_if_compared(int, "`succeeded`")
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The result of a transaction. It is true if it `succeeded`."""

@@ -9,7 +9,7 @@ from kvstore.client.base.driver import BaseDriver
 from kvstore.client.item import Item
 from kvstore.client.plan import ApiCall, Plan, execute
 from kvstore.client.transactions import Committed, OptimisticTxn, read_all
-from kvstore.errors import Conflict, KvError, NotApplied
+from kvstore.errors import Conflict, KvError, NotApplied, OutcomeUnknown
 
 _COMMITTED = "has been committed"
 
@@ -38,6 +38,13 @@ class BaseTransaction(OptimisticTxn):
         happened."""
         if self._end != _COMMITTED:
             self._check_open()
+
+    def _check_unapplied(self, error: NotApplied) -> None:
+        """Replace an error of the function of `transact` that would make its caller repeat a commit."""
+        if self._writes and (self._end == _COMMITTED or isinstance(self._failure, OutcomeUnknown)):
+            raise OutcomeUnknown(
+                f"the transaction {self._end}, and then its function failed: {error}"
+            ) from error
 
     def _committing(self, call: ApiCall[Committed] | None) -> Plan[None]:
         if self._failure is not None:

@@ -2,9 +2,12 @@
 
 # ruff: noqa: F811, PT012 - fixtures; what the end of a block raises is what these are about
 
+import warnings
+from dataclasses import replace
+
 import pytest
 
-from kvstore.client import Client, Conflict, NotApplied, OutcomeUnknown, op, when
+from kvstore.client import Client, Conflict, Leader, NotApplied, OutcomeUnknown, op, when
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 
@@ -26,6 +29,18 @@ def test_a_commit_inside_transact_is_applied_once_and_its_conflict_is_retried(kv
     for ended in runs:
         with pytest.raises(RuntimeError, match="the transaction has"):
             ended.delete("account")
+
+
+def test_a_function_that_fails_after_its_commit_is_not_reported_as_not_applied(kv):
+    def pay(t):
+        t.put("paid", "30")
+        t.commit()
+        kv.put("paid", "receipt", if_absent=True)
+
+    with pytest.raises(OutcomeUnknown, match="has been committed") as caught:
+        kv.transact(pay)
+    assert isinstance(caught.value.__cause__, Conflict)
+    assert kv.get("paid").version == 1
 
 
 def test_a_conflict_that_the_block_swallows_is_raised_again_at_its_end(kv):
@@ -81,3 +96,19 @@ def test_what_is_no_answer_warns_in_an_if(kv):
     for question in (missing, kv.scan(), when("a").exists(), op.delete("a")):
         with pytest.warns(RuntimeWarning, match="always true"):
             assert question
+
+
+def test_a_result_that_is_compared_with_a_plain_value_warns(kv):
+    count, item = kv.incr("a"), kv.get("a")
+    pairs = [
+        *((count, 1), (item, "1"), (item, b"1"), (Leader(b"ann", 1), "ann")),
+        *((kv.touch("a", None), True), (kv.commit([when("a").exists()]), True), (kv.delete("a"), 1)),
+    ]
+    for result, plain in pairs:
+        with pytest.warns(RuntimeWarning, match="never equals") as caught:
+            assert result != plain
+        assert caught[0].filename == __file__
+    with warnings.catch_warnings(action="error"):
+        for result, _ in pairs:
+            assert result == replace(result) not in (None, Leader(b"bob", 2))
+        assert item in {replace(item)}
