@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from kvstore.backup.messages import FOLLOWER_NAME
 from kvstore.cli import output
 from kvstore.cli.backup import folder
 from kvstore.cli.backup.archive import Catalog
@@ -25,8 +26,8 @@ from kvstore.cli.progress import Progress
 
 
 def _checked_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
-    if name is not None and not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name):
-        raise click.BadParameter("expected 1 to 64 of the characters A-Z a-z 0-9 . _ -")
+    if name is not None and not re.fullmatch(FOLLOWER_NAME, name):
+        raise click.BadParameter("expected a letter or digit, and up to 63 more of A-Z a-z 0-9 . _ -")
     return name
 
 

@@ -151,15 +151,18 @@ def abandon(series: Path) -> None:
 def prune(directory: Path, keep: int, grace_s: float) -> list[Full]:
     """Deletes everything before the newest `keep` intact full backups, and returns the deleted backups.
 
-    A backup counts only once it is `grace_s` old. A copy of the directory that began before it was finished
-    does not have it, and needs the time to fetch the one before it."""
+    A backup counts only with the files of changes that lead to its first moment, and only once it is
+    `grace_s` old. A copy of the directory that began before it was finished does not have it, and needs the
+    time to fetch the one before it."""
     all_series, now_s = archive.series_in(directory), datetime.now(UTC).timestamp()
     fulls = [full for series in all_series for full in archive.fulls_in(series)]
     counted = []
     for full in fulls:
         with suppress(Corrupt):
             full.manifest()
-            if abs(now_s - (full.path / MANIFEST).stat().st_mtime) >= grace_s:
+            is_old = abs(now_s - (full.path / MANIFEST).stat().st_mtime) >= grace_s
+            needed = range(full.replays_from, full.restores_from + 1)
+            if is_old and all(ChangeFile(full.series, number).path.exists() for number in needed):
                 counted.append(full)
     if len(counted) < keep:
         return []

@@ -204,6 +204,16 @@ def test_a_young_or_incomplete_backup_displaces_none(followed):
     assert archive_writing.prune(followed.parent, 1, grace_s=0) == []
 
 
+@pytest.mark.parametrize("missing", [{3}, {4, 5}], ids=["a file is lost", "the stream ended with the backup"])
+def test_a_backup_that_restores_no_moment_displaces_none(followed, missing):
+    for file in archive.changes_in(followed):
+        if file.number in missing:
+            file.path.unlink()
+    before = all_restored(followed.parent)
+    archive_writing.prune(followed.parent, 1, grace_s=0)
+    assert all_restored(followed.parent) == before != []
+
+
 def test_a_clock_that_steps_back_loses_nothing_and_the_first_time_counts(script, tmp_path, capsys):
     script.time_ms = lambda number: at(number if number < 8 else number - 4)
     script.follow(tmp_path, until=14)
