@@ -29,7 +29,7 @@ from kvstore.client import op
 from kvstore.client.blocking.client import Client
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.errors import Conflict, KeyNotFound, LeaseNotFound, TooLarge
+from kvstore.errors import Conflict, KeyNotFound, LeaseNotFound, QuotaExceeded, TooLarge
 from kvstore.reserved import RESERVED
 
 _SCHEMA: Final = """
@@ -55,6 +55,7 @@ KINDS: Final = {
     "reserved": "not restored: only their own routes or ports write them",
     "raced": "not written: changed since the comparison",
     "too_large": "not restored: above this cluster's limits",
+    "over_quota": "not restored: a quota is full",
 }
 _DONE: Final = {"create": "created", "overwrite": "overwritten", "delete": "deleted"}
 _PROTECTED: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
@@ -119,6 +120,11 @@ def revert(settings: Settings, source: Source, choices: Choices, timeout_s: floa
     if count := done.counts["too_large"]:
         problem = f"{count:,} key(s) are too large for this cluster"
         raise Failure(problem, exit_codes.CHECK_FAILED, "raise its `limits`, and run it again")
+    if count := done.counts["over_quota"]:
+        problem = f"{count:,} key(s) do not fit into a quota"
+        raise Failure(
+            problem, exit_codes.CHECK_FAILED, "make room or raise it (`kvctl quota ls`), and run it again"
+        )
 
 
 def _confirm(count: int) -> None:
@@ -231,30 +237,38 @@ class _Reverter:
         return is_alive
 
     def write(self, progress: Progress) -> None:
+        """Deletions go first, because they make room in quotas."""
+        for kind in reversed(WRITES):
+            self._write_all(kind, progress)
+
+    def _write_all(self, kind: str, progress: Progress) -> None:
         rate = self._choices.rate
-        pending: list[tuple[str, Operation[Any]]] = []
+        pending: list[Operation[Any]] = []
         size = 0
-        query = "SELECT kind, revision, key, value, content_type, lease, deadline_s FROM plan"
-        for kind, revision, *row in self._tables.execute(f"{query} LEFT JOIN saved USING (key)"):
+        query = "SELECT revision, key, value, content_type, lease, deadline_s FROM plan"
+        for revision, *row in self._tables.execute(
+            f"{query} LEFT JOIN saved USING (key) WHERE kind = ?", (kind,)
+        ):
             then = _Saved(*row)
             if (operation := _operation(kind, revision, then)) is None:
                 self.done.add("expired", then.key)
                 continue
-            pending.append((kind, operation))
+            pending.append(operation)
             size += operation.bytes_count
             if len(pending) == BATCH_KEYS or size >= BATCH_BYTES:
-                self._send(pending, progress)
+                self._send(kind, pending, progress)
                 time.sleep(0 if rate is None else size / (rate * 1e6))
                 pending, size = [], 0
-        self._send(pending, progress)
+        self._send(kind, pending, progress)
 
-    def _send(self, pending: list[tuple[str, Operation[Any]]], progress: Progress) -> None:
+    def _send(self, planned: str, pending: list[Operation[Any]], progress: Progress) -> None:
         with self._client.batch(check=False, timeout=self._timeout_s) as batch:
-            for _, operation in pending:
+            for operation in pending:
                 batch.add(operation)
-        for kind, operation in pending:
+        for operation in pending:
             match error := operation.pending.error:
                 case None:
+                    kind = planned
                     progress.add(1, operation.bytes_count)
                 case Conflict() | KeyNotFound():
                     kind = "raced"
@@ -262,6 +276,8 @@ class _Reverter:
                     kind = "lease_ended"
                 case TooLarge():
                     kind = "too_large"
+                case QuotaExceeded():
+                    kind = "over_quota"
                 case _:
                     raise error
             self.done.add(kind, operation.key)

@@ -80,6 +80,18 @@ def test_an_interrupted_run_is_finished_by_the_next(run, kv, cluster, backup, mo
     assert counts(revert(run, backup, "--yes")) == {"created": 1, "same": 2, "keep_new": 1}
 
 
+def test_a_full_quota_holds_up_no_other_key_and_deletions_make_room_first(run, kv, backup, monkeypatch):
+    monkeypatch.setattr("kvstore.node.meta.access.IN_FORCE_S", 0.06)
+    run("quota", "set", "u", "--prefix", "u/", "--keys", "3")
+    done = revert(run, backup, "--yes")
+    assert "1  not restored: a quota is full: u/gone" in done.stderr
+    assert (done.exit_code, counts(done)) == (
+        7,
+        {"overwritten": 1, "same": 1, "keep_new": 1, "over_quota": 1},
+    )
+    assert counts(revert(run, backup, "--yes", "--delete-new")) == {"created": 1, "deleted": 1, "same": 2}
+
+
 def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypatch):
     for lease in ("alive", "ended"):
         run("lease", "grant", "1h", "--id", lease)
