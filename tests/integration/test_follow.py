@@ -75,6 +75,7 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
                 kv.put("leased", "v", lease="held")
                 done(old, "role", "set", "shop", "read shop/")
                 done(old, "user", "add", "ann", "--role", "shop")
+                done(old, "quota", "set", "timed", "--prefix", "timed/", "--keys", "1")
                 kv.fetch("PUT", "/v1/limits/policies/p", {"by": "user", "rate": "1/hour"})
                 lease = etcd(old, "lease/grant", TTL=3000)["ID"]
                 for value in (b"1", b"2"):
@@ -94,6 +95,7 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
                 db.flushdb()
                 kv.queue("jobs").delete()
                 etcd(old, "lease/revoke", ID=lease)
+                done(old, "quota", "rm", "timed")
                 done(old, "user", "add", "late", "--role", "shop")
                 recorded(old, directory)
                 assert (
@@ -120,6 +122,7 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
         users = done(new, "user", "ls")
         assert ("ann" in users, "late" in users) == (True, False)
         assert kv.fetch("GET", "/v1/limits/policies/p")
+        assert [each["name"] for each in kv.fetch("GET", "/v1/quotas")["quotas"]] == ["timed"]
         assert etcd(new, "kv/range", key=b"e")["kvs"] == of_etcd
         assert list(map(b64decode, etcd(new, "lease/timetolive", ID=lease, keys=True)["keys"])) == [b"e"]
         assert (db.hgetall("hash"), db.lrange("list", 0, -1)) == ({b"a": b"1"}, [b"1", b"2"])

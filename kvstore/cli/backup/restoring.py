@@ -17,7 +17,7 @@ from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
 from kvstore.backup.manifest import BackupFile, encode
 from kvstore.cli import exit_codes
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, records, redis_records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, records, redis_records, restore_step
 from kvstore.cli.backup.sources import Source, no_progress
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
@@ -25,7 +25,7 @@ from kvstore.cli.progress import Progress
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.reserved import ELECTIONS, LOCKS, REDIS
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS, RESERVED
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
@@ -35,6 +35,8 @@ PLAIN_ROW_FIELDS = 5
 """The row of one of etcd's keys is longer."""
 USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
+QUOTAS_KEY = b"quotas"
+QUOTAS_LEVEL = 3
 
 
 class Restorer:
@@ -51,9 +53,9 @@ class Restorer:
         checks that `stored`, the cluster's current keys, still match it.
 
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
-        self._check_format()
         leases = list(filter(None, self._source.rows_of(self._manifest.leases, no_progress)))
         backup_records = list(self._rows(self._manifest.records))
+        self._check_level(dict(backup_records))
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
         begun = self._begin()
@@ -87,12 +89,19 @@ class Restorer:
         if kept:
             self._progress.say(f"kvctl: this cluster also keeps its own {', '.join(kept)}")
 
-    def _check_format(self) -> None:
-        if self._manifest.format > 1 and not has_etcd(
-            self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
-        ):
+    def _check_level(self, backup_records: dict[bytes, bytes]) -> None:
+        if backup_records.get(QUOTAS_KEY, b"{}") != b"{}":
+            what, level = "has quotas, which need", QUOTAS_LEVEL
+        elif self._manifest.format > 1:
+            what, level = (
+                "is of a cluster that uses the etcd or Redis port, which needs",
+                RESERVED[ETCD].level,
+            )
+        else:
+            return
+        if self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None).get("feature_level", 0) < level:
             raise Failure(
-                "the backup is of a cluster that uses the etcd or Redis port, which needs feature level 2",
+                f"the backup {what} feature level {level}",
                 exit_codes.CHECK_FAILED,
                 "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
             )
