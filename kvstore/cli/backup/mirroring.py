@@ -119,7 +119,7 @@ class Mirror:
             # It may be an empty one that has replaced the lost source.
             raise Failure("another cluster answers at the source's address now", exit_codes.CHECK_FAILED)
         unfinished = copier.begin()
-        cut = Cut(begun_ms, _now_ms(), Position.of_backup(unfinished))
+        position = Position.of_backup(unfinished)
         records: list[Row] = []
 
         def open_part(part: BackupFile) -> PartWriter:
@@ -129,10 +129,11 @@ class Mirror:
                 return _Rows(lambda rows: self._feed(feeder, [Leases(rows)]))
             return _Rows(records.extend)
 
-        with self._stream(cut.position) as stream:
+        with self._stream(position) as stream:
             with progress:
                 copied = copier.copy(unfinished, open_part)
-            self._feed(feeder, [Records(records), cut])
+            # Leases and records are copied as they are now, so the cut's time comes after them.
+            self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position)])
             self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
             self._follow(stream, feeder)
 
