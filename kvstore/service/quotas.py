@@ -175,12 +175,17 @@ def _largest(groups: dict[bytes, Use], count: int) -> list[tuple[bytes, Use]]:
     return nlargest(count, groups.items(), key=lambda item: item[1].bytes)
 
 
+def quotas_in(stored: bytes, whose: str) -> dict[str, Quota]:
+    """Decodes another cluster's record. Raises: InvalidArgument."""
+    try:
+        return record.decode(stored)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"the {whose} quotas cannot be read: {error}") from None
+
+
 async def restore_quotas(backend: Backend, backed_up: bytes, deadline: float) -> None:
     """Adds a backup's quotas. Where the cluster has one of the same name or keys, it keeps its own."""
-    try:
-        restored = record.decode(backed_up)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"the backup's quotas cannot be read: {error}") from None
+    restored = quotas_in(backed_up, "backup's")
 
     def merged(stored: bytes | None) -> bytes:
         quotas = record.decode(stored)

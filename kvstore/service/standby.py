@@ -16,12 +16,12 @@ from kvstore.access import directory
 from kvstore.access.directory import EMPTY, ON, Directory
 from kvstore.access.grants import ADMIN
 from kvstore.errors import InvalidArgument, StandbyRefused
-from kvstore.node.features import ACCESS_KEY
-from kvstore.node.meta.cluster_map import IN_BACKUPS
+from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.quotas import quotas_in
 from kvstore.store import commands
 from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.store.results import Result, require_ok
@@ -114,6 +114,7 @@ class Standbys:
         mark = mark_of(step.epoch, step.batch)
         if step.records is not None:
             self._backend.access.directory.following(_users_in(step.records), mark)
+            quotas_in(step.records.get(QUOTAS_KEY, b""), "source's")
         is_staged = await shards.stage(step.id, mark, rows)
         commit = ops.Commit(step.epoch, step.batch, facts if is_staged else None, step.records, step.position)
         ledger = await shards.write_ledger(commit)
@@ -235,12 +236,9 @@ class _AllShards:
         before = directory.decode(await stored.get(ACCESS_KEY, self._deadline) or b"{}")
         if before.has_followed(mark):
             return
-        for key in IN_BACKUPS:
-            if key != ACCESS_KEY and (value := records.get(key)) != await stored.get(key, self._deadline):
-                if value is None:
-                    await stored.delete(key, self._deadline)
-                else:
-                    await stored.replace(key, partial(_instead, value), self._deadline)
+        # The record is emptied and never deleted, because the nodes' maps would not notice that.
+        quotas = records.get(QUOTAS_KEY, b"{}")
+        await stored.replace(QUOTAS_KEY, lambda own: None if own == quotas else quotas, self._deadline)
         users = _users_in(records)
         after = await access.change(lambda current: current.following(users, mark), self._deadline)
         if after.mode == ON != before.mode:
@@ -339,10 +337,6 @@ def _not_empty(why: str) -> StandbyRefused:
 
 def _are_whole(shards: Sequence[Standby]) -> bool:
     return all(each.need == WHOLE for each in shards)
-
-
-def _instead(value: bytes, stored: bytes | None) -> bytes | None:
-    return None if stored == value else value
 
 
 def _users_in(records: dict[bytes, bytes]) -> Directory:

@@ -20,7 +20,7 @@ from kvstore.store.standby.ops import DRAIN
 from kvstore.store.standby.state import HOME_KEY
 from kvstore.wire import peer
 from tests.sim.access_clients import bearer, hashes
-from tests.sim.bank import OPENING, Bank, incr, put
+from tests.sim.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.redis_stages import NIL, OK, bulk
 from tests.sim.script import N1, N2, N3, Script
 from tests.sim.standby import SOURCE_CLOCK_MS, Mirror, Standby, cut, keys
@@ -147,6 +147,16 @@ def test_a_new_full_copy_replaces_the_old_cut_only_once_it_is_whole() -> None:
     assert [each["lease"] for each in standby.json("GET", "/v1/leases")["leases"]] == ["last"]
 
 
+def test_no_watch_goes_on_through_a_full_copy_that_has_only_etcds_keys() -> None:
+    standby = Standby(nodes=1, shards=1)
+    standby.claim()
+    standby.feed(cut(1))
+    wanted = standby.replica(N1).machine.revision + 1
+    standby.claim(is_full=True)
+    standby.feed(keys([PREFIX + b"a", b"1", None, None, None, 90, 80, 3]), cut(2))
+    assert standby.replica(N1).machine.compacted > wanted, "a watch misses a key"
+
+
 def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_time() -> None:
     standby = Standby(nodes=1, shards=2)
     standby.claim()
@@ -258,6 +268,29 @@ def test_a_standby_follows_the_users_of_its_source_and_keeps_its_own() -> None:
     assert standby.promote()["cut_ms"] == cut(3).begun_ms
 
 
+def test_a_standby_has_the_quotas_of_its_source_and_they_hold_after_the_promotion() -> None:
+    standby = Standby(nodes=1, shards=2)
+    standby.json("PUT", "/v1/quotas/own", {"prefix": "own/", "max_keys": 0})
+    standby.claim()
+    standby.feed(Records([]), cut(1))
+    assert standby.json("GET", "/v1/quotas")["quotas"] == []
+    assert not standby.process(N1).node.router.quotas, "a quota holds that is not listed"
+    standby.feed(Records([[b"quotas", b'{"k": {"prefix": "k", "max_keys": 3}}']]), cut(2))
+    standby.feed(all_at("1"), cut(3))
+    standby.promote()
+    standby.run(0.5)
+    [quota] = standby.json("GET", "/v1/quotas")["quotas"]
+    assert (quota["name"], quota["used_keys"]) == ("k", len(NAMES))
+    assert [standby.put(N1, key, "2").status for key in ("k0", "k-new", "own/1")] == [200, 507, 201]
+
+
+def test_quotas_that_a_standby_cannot_read_are_refused_before_their_cut() -> None:
+    standby = copied()
+    [step] = standby.steps(Records([[b"quotas", b'{"q": {"of_a_later_release": 1}}']]), cut(2))
+    assert "quotas cannot be read" in standby.step(step).get("detail", "")
+    assert standby.promote()["cut_ms"] == cut(1).begun_ms
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.soak if seed else pytest.mark.slow) for seed in range(12)]
 )
@@ -290,6 +323,8 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
         run(rng.uniform(0.1, 1.0))
         script.restart(name)
 
+    quota = msgspec.json.encode({"prefix": "t", "max_keys": 10_000})
+    assert source.ask(N1, "PUT", "/v1/quotas/receipts", quota, JSON).status == 200
     run(0.5)
     mirror.restart()
     run(1.5)
@@ -317,4 +352,5 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
         OPENING + sum((transfers[each][1] == at) - (transfers[each][0] == at) for each in present)
         for at in range(3)
     ]
+    assert [each["used_keys"] for each in standby.json("GET", "/v1/quotas")["quotas"]] == [len(present)]
     standby.check()

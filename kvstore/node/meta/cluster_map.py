@@ -48,7 +48,7 @@ from kvstore.types import NodeId, ShardId
 log = logging.getLogger(__name__)
 
 IN_BACKUPS: Final[tuple[bytes, ...]] = (ACCESS_KEY, QUOTAS_KEY)
-"""Prefixes of the meta shard's keys that go into backups. The restore service must handle each of them."""
+"""Prefixes of the meta shard's keys that go into backups. A restore and a standby must handle each."""
 
 JOINING: Final = "joining"
 """The node has been added but has not announced itself yet. It gets no replicas."""

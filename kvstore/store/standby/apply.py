@@ -171,8 +171,8 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
     if facts is not None and not has_more:
         own = replace(own, is_torn=False, cut_ms=facts.time_ms)
         if facts.is_full:
-            # The change log lacks etcd's keys, so no watch may go on through it.
-            batch.skip_to(batch.revision + 1)
+            # The change log lacks etcd's keys, so no watch may go on, not even from the next revision.
+            batch.skip_to(batch.revision + 2)
     batch.restoring.write_standby(batch, own)
     return _result(batch, has_more)
 
