@@ -13,7 +13,8 @@ EXPERIMENTS: Final = b"_experiments/"
 GATEWAY: Final = b"_gateway/"
 LIMITS: Final = b"_limits/"
 LOCKS: Final = b"_locks/"
-QUEUES: Final = b"_queues/"
+QUEUES: Final = b"_kvstore/queues/"
+"""Not `_queues/`, which programs of earlier releases may well use for queues of their own."""
 REDIS: Final = b"_redis/"
 
 ETCD_KEYS: Final = ETCD + b"{etcd}/"
@@ -43,9 +44,9 @@ RESERVED: Final = {
     ETCD: Reservation("etcd-read", 2, purpose="are reserved for the etcd protocol"),
     EXPERIMENTS: Reservation("experiment", 1, "/v1/experiments", "describe experiments"),
     GATEWAY: Reservation("gateway", 1),
+    QUEUES: Reservation("admin", 3, "/v1/queues", "hold the items of queues"),
     LIMITS: Reservation("limit", 1, "/v1/limits/policies", "describe rate limits"),
     LOCKS: Reservation("lock", 0, "/v1/locks", "show who holds a lock"),
-    QUEUES: Reservation("admin", 3, "/v1/queues", "hold the items of queues"),
     REDIS: Reservation("admin", 2, purpose="are reserved for the Redis protocol"),
 }
 """In byte order. Every prefix begins with an underscore, which the paths of put and get test first."""

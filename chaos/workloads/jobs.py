@@ -61,7 +61,7 @@ async def _left(name: str, caller: Caller) -> None:
         assert page["next"] is None, "more items are left than one page holds"
         return [item["value"] for item in page["items"]]
 
-    target = "/v1/kv?prefix=" + quote(f"_queues/i/{{{name}}}/")
+    target = "/v1/kv?prefix=" + quote(f"_kvstore/queues/i/{{{name}}}/")
     await caller.call("jobs_left", name, None, "GET", target, values, is_write=False)
 
 

@@ -268,7 +268,7 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
 
     assert script.ask(N1, "DELETE", "/v1/kv?prefix=folder/&confirm=*").status == 200
     assert script.ask(N1, "DELETE", "/v1/leases/old").status == 200
-    assert any(key.startswith(b"_queues/") for key in copy.rows)
+    assert any(key.startswith(b"_kvstore/queues/") for key in copy.rows)
     assert script.ask(N1, "DELETE", "/v1/queues/print").status == 200
     script.run(10.0)
     copy = assert_like_a_backup(follower)

@@ -185,11 +185,12 @@ def test_below_the_feature_level_queues_are_refused_and_their_prefix_is_free() -
     script.cluster.machines[N1].supported = 2
     script.start()
     assert script.ask(N1, "POST", f"{PATH}/items", b"a").status == 501
-    assert script.put(N1, "_queues/mine", "v").status in (200, 201)
+    assert script.put(N1, "_kvstore/queues/mine", "v").status in (200, 201)
 
 
 @pytest.mark.parametrize(
-    ("level", "key", "status"), [(SUPPORTED, b"_queues/mine", 400), (2, b"_queues/q/{mail}", 501)]
+    ("level", "key", "status"),
+    [(SUPPORTED, b"_kvstore/queues/mine", 400), (2, b"_kvstore/queues/q/{mail}", 501)],
 )
 def test_a_restore_refuses_keys_below_the_prefix_that_the_level_would_misread(level, key, status) -> None:
     script = Script(nodes=1)

@@ -65,7 +65,7 @@ def ls(settings: Settings, directory: str) -> None:
 def export(directory: str, name: str, prefix: str) -> None:
     """Write the keys of the replica NAME that begin with PREFIX to stdout, in the format of `kvctl export`.
     Locks and elections are left out. The records of the etcd and Redis ports and of queues are written, as
-    they are stored, only if PREFIX begins with _etcd/, _redis/ or _queues/.
+    they are stored, only if PREFIX begins with _etcd/, _redis/ or _kvstore/queues/.
 
     The values may be older or newer than the cluster's, and `kvctl import` overwrites: filter the lines.
 

@@ -3,10 +3,10 @@ the change log carry them like any others. The hash tag keeps those of one queue
 
 | key | value |
 |---|---|
-| `_queues/q/{NAME}` | the `Summary`. It exists while the queue has items |
-| `_queues/i/{NAME}/ID` | an item's value, which is written once |
-| `_queues/h/{NAME}/ID` | the `Hold` of an item that has been taken at least once |
-| `_queues/d/{NAME}/DUE/ID` | empty; orders the holds by their deadlines |
+| `_kvstore/queues/q/{NAME}` | the `Summary`. It exists while the queue has items |
+| `_kvstore/queues/i/{NAME}/ID` | an item's value, which is written once |
+| `_kvstore/queues/h/{NAME}/ID` | the `Hold` of an item that has been taken at least once |
+| `_kvstore/queues/d/{NAME}/DUE/ID` | empty; orders the holds by their deadlines |
 
 The records are JSON, so that tools which show keys can show them. In keys, numbers have 16 hexadecimal
 digits, so that they sort.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 from typing import Any
 
@@ -105,7 +106,11 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
         script.ask(N1, "PUT", f"/v1/caches/pages/{key}")
         script.ask(N1, "GET", f"/v1/caches/pages/{key}")
         script.ask(N1, "GET", f"/v1/caches/pages/{key}/none")
+    report = {"cluster_id": json.loads(script.ask(N1, "GET", "/v1/cluster").body)["id"], "lag_ms": 5}
+    script.ask(N1, "PUT", "/v1/followers/archive", json.dumps(report).encode())
+    script.ask(N1, "PUT", "/v1/quotas/small", b'{"prefix": "small/", "max_bytes": 1}')
     script.run(2.0)
+    assert script.put(N1, "small/a", "too much").status == 507
     for name in (N1, N2, N3):
         script.process(name).api.metrics.exposition()
     unfed = {

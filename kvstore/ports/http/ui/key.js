@@ -23,7 +23,7 @@ const COMMANDS = new Map([
   ["_caches/", "kvctl cache"],
   ["_locks/", "kvctl lock"],
   ["_elections/", "kvctl elect"],
-  ["_queues/", "kvctl queue"],
+  ["_kvstore/queues/", "kvctl queue"],
 ]);
 
 export function key(page) {
