@@ -3,6 +3,7 @@ libraries' rules. It imports pydantic only for a type of pydantic's."""
 
 from __future__ import annotations
 
+import dataclasses
 from codecs import BOM_UTF8
 from collections.abc import Callable
 from functools import lru_cache
@@ -54,11 +55,10 @@ class JsonCodec(Generic[T]):
             stored = self._dump(value)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidValue(f"this {self.name} cannot be written as JSON: {error}") from None
-        read = self.decode(stored)
-        if self._adapter is not None and self._plain(read) != self._plain(value):
+        if (place := _difference(value, self.decode(stored))) is not None:
             raise InvalidValue(
-                f"this {self.name} would be read back with other values: a SecretStr, for example, is "
-                "written as stars unless its field has a serializer"
+                f"this {self.name} would be read back with another value or type at `${place:.200}`, because "
+                "its JSON does not have all that is needed"
             )
         return stored
 
@@ -80,9 +80,6 @@ class JsonCodec(Generic[T]):
         stored: bytes = self._adapter.dump_json(value, by_alias=True, round_trip=True, warnings=False)
         return stored
 
-    def _plain(self, value: T) -> object:
-        return self._adapter.dump_python(value, round_trip=True, warnings=False)
-
 
 def codec_of(kind: Any) -> JsonCodec[Any]:
     """Raises TypeError for a type that JSON cannot hold."""
@@ -101,6 +98,40 @@ def _has_pydantic(kind: Any) -> bool:
 def _is_model(kind: Any) -> bool:
     marks = ("__dataclass_fields__", "__struct_fields__", "__pydantic_validator__")
     return isinstance(kind, type) and any(hasattr(kind, mark) for mark in marks)
+
+
+def _difference(written: Any, read: Any) -> str | None:
+    """The path of the first field or item that JSON has changed, or None. A tuple may become a list."""
+    if (fields := _fields(written)) is not None:
+        if _unparametrized(type(written)) is not _unparametrized(type(read)):
+            return ""
+        written, read = fields, _fields(read)
+    if isinstance(written, dict) and isinstance(read, dict) and written.keys() == read.keys():
+        parts = [(f".{name}", each, read[name]) for name, each in written.items()]
+    elif isinstance(written, list | tuple) and isinstance(read, list | tuple) and len(written) == len(read):
+        parts = [(f"[{index}]", each, read[index]) for index, each in enumerate(written)]
+    else:
+        kind: Any = type(written)
+        is_comparable = kind is not type(read) or kind.__eq__ is not object.__eq__
+        return "" if is_comparable and (written == read) is False else None
+    return next((step + rest for step, *pair in parts if (rest := _difference(*pair)) is not None), None)
+
+
+def _fields(value: Any) -> dict[str, Any] | None:
+    """The fields of a model by name. None for any other value."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind) if each.compare}
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if hasattr(kind, "__pydantic_validator__"):
+        return {name: getattr(value, name, None) for name in kind.model_fields} | (value.model_extra or {})
+    return None
+
+
+def _unparametrized(kind: type) -> type:
+    """pydantic makes a class of its own for `Page[Item]`."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
 def _reason(error: Exception) -> str:

@@ -122,3 +122,19 @@ def test_the_keys_of_a_dict_in_the_arguments_differ_by_type():
     assert len({key_of("f", (), {"a": [each]}) for each in dicts}) == len(dicts)
     assert key_of("f", ({1: 1, 2: 2},), {}) == key_of("f", ({2: 2, 1: 1},), {})
     assert key_of("f", ({"b": (1,), "a": Point(1, 2)},), {}) == 'f[[{"a":[1,2],"b":[1]}],{}]'
+
+
+def test_a_model_that_its_json_does_not_identify_is_neither_an_argument_nor_a_result():
+    class Filter(pydantic.BaseModel):
+        pass
+
+    class ByUser(Filter):
+        user: str
+
+    class Query(pydantic.BaseModel):
+        where: Filter
+
+    with pytest.raises(TypeError, match=r"at `\$.where`"):
+        key_of("f", (Query(where=ByUser(user="ann")),), {})
+    with pytest.raises(TypeError, match="give the cache a serializer"):
+        dumps(Query(where=ByUser(user="ann")))

@@ -78,6 +78,7 @@ async def until(condition):
         (list[AsModel], [AsModel(Size=2)]),
         (dict[str, AsDataclass], {"a": AsDataclass(2)}),
         (int, 0),
+        (pydantic.RootModel[list[int]], pydantic.RootModel[list[int]]([1])),
     ],
 )
 async def test_a_value_comes_back_as_its_type(kv, other, kind, value):
@@ -91,6 +92,19 @@ async def test_a_value_comes_back_as_its_type(kv, other, kind, value):
         await done(values.put("k", value, if_absent=True))
 
 
+class Pay(pydantic.BaseModel):
+    cents: int = 1
+
+
+class Card(Pay):
+    pass
+
+
+class Order(pydantic.BaseModel):
+    pay: list[Pay]
+    note: str = pydantic.Field("", exclude=True)
+
+
 class WithSecret(pydantic.BaseModel):
     password: pydantic.SecretStr
 
@@ -102,7 +116,11 @@ class WithSecret(pydantic.BaseModel):
         (AsDataclass, {"size": 2}, "expected a AsDataclass, got a dict"),
         (AsDataclass, AsDataclass(tags=[object()]), "cannot be written as JSON"),
         (AsModel, AsModel.model_construct(Size="ten"), r"at `\$.Size`"),
-        (WithSecret, WithSecret(password="hunter2"), "read back with other values"),
+        (WithSecret, WithSecret(password="hunter2"), r"another value or type at `\$.password`"),
+        (Order, Order(pay=[Card()]), r"at `\$.pay\[0\]`"),
+        (Order, Order(pay=[], note="secret"), r"at `\$.note`"),
+        (dict[str, float | None], {"a": float("nan")}, r"at `\$.a`"),
+        (dict, {"a": NOON}, r"at `\$.a`"),
     ],
 )
 def test_a_value_that_could_not_be_read_back_is_not_written(other, kind, value, reason):
