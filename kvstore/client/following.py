@@ -221,9 +221,15 @@ class AsyncBackgroundWatch(_BaseWatch):
         self._restart_count += 1
         self._task.get_loop().call_soon_threadsafe(replace_task)
 
-    async def wait_closed(self) -> None:
+    def check_loop(self) -> None:
+        """Raise RuntimeError if the task runs in another event loop, where this one cannot wait for it."""
+        self._notice_fork()
         if self._task is not None and not self._task.done():
-            self._kv._root._driver.check_loop()  # another loop would wait forever
+            self._kv._root._driver.check_loop()
+
+    async def wait_closed(self) -> None:
+        self.check_loop()
+        if self._task is not None and not self._task.done():
             await asyncio.wait([self._task])
 
     async def _run(self, process: int) -> None:

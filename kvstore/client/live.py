@@ -185,6 +185,8 @@ class AsyncLive(BaseLive[T]):
 
     async def close(self) -> None:
         """Stop following the key. Closing the client does that too."""
+        if self._watch is not None:
+            self._watch.check_loop()
         self._is_closed = True
         if self._watch is not None:
             self._watch.close()
