@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.diagnosis import checks
 from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.node.quotas import ledger
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.server.scrape import fill_quotas
+from kvstore.store.quotas.use import Use
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId, ShardId
 from tests.sim.redis_stages import OK, RedisScript, multi
@@ -100,6 +103,21 @@ def test_a_redis_database_is_held_exactly_and_can_be_emptied() -> None:
     assert script.replies(script.begin(N2, "DEL list", "SET b v")) == [b":1\r\n", OK]
     script.run(2.0)
     assert _used(script) == (2 * (len(prefix_of(0)) + 10), 2)
+
+
+def test_moves_work_in_a_full_redis_database_but_cannot_grow_it_without_bound() -> None:
+    script = RedisScript()
+    script.replies(script.begin(N2, "RPUSH jobs" + " j" * 20, "SADD set a b"))
+    _set(script, redis=0, max_keys=2, max_bytes=(full := 1000))
+    assert script.say(N2, "RPUSH more j").startswith(b"-OOM")
+    moves = ("RPOPLPUSH jobs a", "lmove jobs b LEFT LEFT", "BLMOVE jobs c LEFT LEFT 1", "SMOVE set d a")
+    for move in (*moves, multi("RPOPLPUSH jobs e"), f"RENAME a {'a' * full}"):
+        assert not script.say(N2, move).startswith(b"-"), move
+    assert script.say(N2, multi("RPOPLPUSH jobs f", "SET new v")).startswith(b"-OOM")
+    with patch.object(ledger, "MOVE_SLACK", Use(3000, 100)):
+        replies = [script.say(N2, f"RPOPLPUSH jobs {number:0500}") for number in range(8)]
+    assert (replies[0], replies[-1][:31]) == (b"$1\r\nj\r\n", b"-OOM quota q allows 1000 bytes:")
+    assert full < _used(script)[0] <= 1.1 * full + 3000
 
 
 def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> None:

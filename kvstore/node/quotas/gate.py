@@ -210,13 +210,13 @@ class QuotaGate:
 
     # ---- groups of Redis commands ------------------------------------------------------------------
 
-    def admit_step(self, replica: Replica, group: object, growth: Growth) -> Refuse | bool:
+    def admit_step(self, replica: Replica, group: object, growth: Growth, is_move: bool) -> Refuse | bool:
         """True admits one step of a group, and False means to try it again. Call `end_group` afterwards."""
         books, since = self._books_of(replica), self._survey_count
         for ledger in (self._ledger(books, prefix) for prefix in growth):
             if ledger.survey is not None and self._runtime.now() - ledger.surveyed_at_s < RECENT_S:
                 since = min(since, ledger.survey.number - 1)
-        refusals = self._decide(books, group, [growth], since)
+        refusals = self._decide(books, group, [growth], since, is_move)
         return refusals is not None and (refusals[0] or True)
 
     def end_group(self, replica: Replica, group: object) -> None:
@@ -227,7 +227,7 @@ class QuotaGate:
     # ---- decisions -------------------------------------------------------------------------------
 
     def _decide(
-        self, books: _Books, holder: object, growths: Sequence[Growth], since: int
+        self, books: _Books, holder: object, growths: Sequence[Growth], since: int, is_move: bool = False
     ) -> list[Refuse | None] | None:
         """Returns the refusal of each op that does not fit, and charges the others to `holder`. Returns None
         if they must wait."""
@@ -247,7 +247,8 @@ class QuotaGate:
         for growth in growths:
             refusal = None
             for prefix, use in growth.items():
-                if (refusal := ledgers[prefix].refusal(used[prefix] + wanted[prefix], use)) is not None:
+                refusal = ledgers[prefix].refusal(used[prefix] + wanted[prefix], use, is_move)
+                if refusal is not None:
                     if ledgers[prefix].is_fresh(since):
                         break
                     self._survey(books, prefix, ledgers[prefix])
@@ -258,7 +259,9 @@ class QuotaGate:
         for prefix, ledger in ledgers.items():
             if not ledger.is_within(0.5, wanted[prefix]):
                 self._survey(books, prefix, ledger)
-        if not all(ledgers[each].may_admit(used[each], use, since) for each, use in wanted.items() if use):
+        if not all(
+            ledgers[each].may_admit(used[each], use, since, is_move) for each, use in wanted.items() if use
+        ):
             return None
         for prefix, use in wanted.items():
             ledgers[prefix].admitted += use

@@ -20,6 +20,8 @@ from kvstore.store.quotas.ops import Refuse
 from kvstore.store.quotas.use import NOTHING, Use
 
 SLACK: Final = 0.1
+MOVE_SLACK: Final = Use(bytes=16 << 10, keys=100)
+"""Redis' moves may exceed a quota by this and by `SLACK`, so that a worker can drain a full database."""
 
 
 class Survey(NamedTuple):
@@ -46,12 +48,13 @@ class Ledger:
         """Why the last survey has failed."""
         self._share = share
 
-    def refusal(self, used: Use, growth: Use) -> Refuse | None:
+    def refusal(self, used: Use, growth: Use, is_move: bool = False) -> Refuse | None:
         """`used` is the use in this shard. The answer is final only if `is_fresh`."""
         assert self.survey is not None
         total = self.survey.others + used
         for unit, limit, added in self._limits(growth):
-            if getattr(total, unit) + added > limit:
+            spare = getattr(MOVE_SLACK, unit) + int(SLACK * limit) if is_move else 0
+            if getattr(total, unit) + added > limit + spare:
                 return Refuse(self.name, unit, limit, getattr(total, unit), added)
         return None
 
@@ -59,9 +62,9 @@ class Ledger:
         """Whether the survey began after the one with the number `since`."""
         return self.is_alone or (self.survey is not None and self.survey.number > since)
 
-    def may_admit(self, used: Use, growth: Use, since: int) -> bool:
+    def may_admit(self, used: Use, growth: Use, since: int, is_move: bool) -> bool:
         """False means that the write must wait for a survey, or for earlier writes."""
-        if self.refusal(used + self.admitted - self.applied, growth) is not None:
+        if self.refusal(used + self.admitted - self.applied, growth, is_move) is not None:
             return False
         return self.is_alone or self.is_within(1.0, growth) or (self.is_fresh(since) and not self._spent)
 

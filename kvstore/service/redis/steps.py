@@ -42,6 +42,8 @@ WAITED_KEYS_MAX: Final = 10_000
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
 _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {STEP_BYTES_MAX} bytes"
+_MOVES: Final = frozenset(b"lmove blmove rpoplpush brpoplpush smove rename renamenx".split())
+"""They carry data that is stored already, but the target's name and header take room."""
 
 T = TypeVar("T")
 Overrun = Callable[[float], str | None]
@@ -51,6 +53,11 @@ Overrun = Callable[[float], str | None]
 def error_reply(text: str) -> bytes:
     """`text` begins with the code, such as `ERR`."""
     return encode(Error(text.encode()), 2)
+
+
+def _only_moves(step: Step) -> bool:
+    commands = step.commands if isinstance(step, Multi) else (step,)
+    return all(isinstance(words, bytes) or words[0].lower() in _MOVES for words in commands)
 
 
 def _never(ran_s: float) -> str | None:
@@ -256,15 +263,16 @@ class Steps:
             overlay.undo(mark)
             reply = error_reply(OOM)
         elif self._quotas is not None and overlay.mark() > mark:
-            reply = self._over_quota(self._quotas, mark) or reply
+            is_move = self._database_number != WINDOW and _only_moves(step)
+            reply = self._over_quota(self._quotas, mark, is_move) or reply
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
 
-    def _over_quota(self, quotas: QuotaGate, mark: int) -> bytes | None:
+    def _over_quota(self, quotas: QuotaGate, mark: int, is_move: bool) -> bytes | None:
         """Undoes a step that does not fit into a quota, and returns its error."""
         overlay = self.overlay
         growth = gains_of(overlay.changes_of_use(mark, quotas.prefixes), quotas.prefixes)
-        verdict = quotas.admit_step(overlay.snapshot.replica, self, growth) if growth else True
+        verdict = quotas.admit_step(overlay.snapshot.replica, self, growth, is_move) if growth else True
         if verdict is True:
             return None
         overlay.undo(mark)
