@@ -27,8 +27,8 @@ class HotKeyRow(InSpace, total=False):
 
 
 class SlowRequestRow(TypedDict, total=False):
-    """`status` is that of HTTP or gRPC; on the Redis port it is OK or ERR. Only a request for a single key
-    has `space` and `key`."""
+    """`status` is HTTP's number or gRPC's name; on the Redis port it is OK, OOM or ERR. Only a request for a
+    single key or a queue has `space` and `key`."""
 
     node: Required[str]
     port: Required[str]

@@ -6,12 +6,13 @@ from typing import Any, NamedTuple, Required, TypedDict
 
 from kvstore.access.caller import Caller
 from kvstore.reserved import ETCD_KEYS
+from kvstore.store.queues.layout import SUMMARIES, name_in
 from kvstore.store.redis.space import PREFIXES, database_of
 from kvstore.wire.bodies import named_bytes
 
 
 class InSpace(TypedDict, total=False):
-    """`space` is keys, etcd or redis. Only the last has a `database`."""
+    """`space` is keys, etcd, queue or redis. Only the last has a `database`."""
 
     space: Required[str]
     database: int
@@ -24,6 +25,9 @@ class Place(NamedTuple):
 
 
 def place_of(stored: bytes) -> Place:
+    """The key of a queue's summary stands for the queue."""
+    if stored.startswith(SUMMARIES):
+        return Place("queue", None, name_in(stored))
     if (database := database_of(stored)) is not None:
         return Place("redis", database, stored.removeprefix(PREFIXES[database]))
     return Place("etcd" if stored.startswith(ETCD_KEYS) else "keys", None, stored.removeprefix(ETCD_KEYS))
@@ -40,5 +44,7 @@ def fields_of(stored: bytes, field: str) -> Any:
 def may_read(caller: Caller, stored: bytes) -> bool:
     if caller.is_observed:
         return True
-    database = database_of(stored)
+    space, database, name = place_of(stored)
+    if space == "queue":
+        return caller.rights.may_queue(name)
     return caller.rights.may_read(stored) if database is None else caller.rights.may_use_database(database)

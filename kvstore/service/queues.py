@@ -138,6 +138,7 @@ class Queue:
                 return count
 
     async def counts(self) -> Counts:
+        self.backend.activity.note(self.keys.summary, False)
         return await self.counted(await self.read(self.keys.summary, self.context.deadline))
 
     async def counted(self, stored: bytes | None) -> Counts:
@@ -169,6 +170,7 @@ class Queue:
         self, op: ops.QueueOp, identity: commands.RequestIdentity | None, deadline: float
     ) -> Promise[Answer]:
         router, key = self.backend.router, self.keys.summary
+        self.backend.activity.note(key, True)
         may_repeat = identity is not None or isinstance(op, ops.Extend)
         return router.write(router.shard_of(key), commands.encode(identity, (op,)), may_repeat, deadline, key)
 

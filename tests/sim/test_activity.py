@@ -68,6 +68,15 @@ def test_the_redis_port_reports_keys_and_no_other_arguments() -> None:
     assert "secret" not in str(found)
 
 
+def test_a_slow_redis_write_that_a_quota_refused_has_the_status_oom() -> None:
+    script = _started()
+    script.ask(N1, "PUT", "/v1/quotas/q", b'{"redis":0,"max_keys":0}', {"Content-Type": "application/json"})
+    client = PortClient(RedisPort(script.process(N2).api.service), lambda: script.run(0.2))
+    with patch("kvstore.ports.redis.pipeline.SLOW_S", 0.0):
+        client.send("SET k v")
+    assert [row["status"] for row in _activity(script)["slow_requests"]] == ["OOM"]
+
+
 def test_below_level_3_a_node_shows_only_its_own() -> None:
     script = _started(level=2)
     script.put(N1, "k", "v")

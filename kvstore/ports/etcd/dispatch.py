@@ -16,6 +16,7 @@ from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Handler
 from kvstore.ports.etcd.status import (
     DEADLINE_EXCEEDED,
+    NAMES,
     RESOURCE_EXHAUSTED,
     UNAVAILABLE,
     UNIMPLEMENTED,
@@ -95,7 +96,7 @@ class EtcdPort:
         if seconds >= SLOW_S and not call.method.is_open_ended and hasattr(call, "caller"):
             key = ETCD_KEYS + call.key if call.key else None
             self._backend.activity.note_slow(
-                "etcd", call.method.name, str(code), seconds, call.caller.name, key
+                "etcd", call.method.name, NAMES[code], seconds, call.caller.name, key
             )
 
     def sweep(self) -> None:

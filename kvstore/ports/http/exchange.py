@@ -22,6 +22,7 @@ from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
 from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
+from kvstore.store.queues.layout import Layout
 from kvstore.types import ShardId
 from kvstore.wire import api, bodies
 
@@ -182,12 +183,14 @@ class Exchange:
             self._note_slow(response.status, seconds)
 
     def _note_slow(self, status: int, seconds: float) -> None:
-        """Keeps nothing of the target but a key, because other paths may hold tokens."""
+        """Keeps nothing of the target but a key or a queue's name, because other paths may hold tokens."""
         key = None
         with suppress(KvError):
             path = api.split_target(self.request.target)[0]
             if path.startswith("/v1/kv/"):
                 key = api.percent_decoded(path.removeprefix("/v1/kv/"), "the key")
+            elif path.startswith("/v1/queues/"):
+                key = Layout(api.percent_decoded(path.split("/")[3], "the name")).summary
         self.service.backend.activity.note_slow(
             "http", self.route, str(status), seconds, self.caller.name, key
         )

@@ -106,7 +106,9 @@ class Pipeline:
         if not self.is_blocked:
             port.durations.observe(seconds)
             if seconds >= SLOW_S and replies:
-                status = "ERR" if any(reply[:1] == b"-" for reply in replies) else "OK"
+                # Other codes are not shown, because a script can put a value in their place.
+                error = next((reply for reply in replies if reply[:1] == b"-"), None)
+                status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
                 name, key = _summary_of(database, steps[: len(replies)])
                 activity.note_slow("redis", name, status, seconds, context.caller.name, key)
         return replies

@@ -73,7 +73,13 @@ class Layout:
 
 
 def name_in(summary_key: bytes) -> bytes:
-    return unquote_to_bytes(summary_key[len(SUMMARIES) : -1])
+    """Of a key that was cut short, this gives the beginning of the name."""
+    return unquote_to_bytes(summary_key[len(SUMMARIES) :].removesuffix(b"}"))
+
+
+def summary_of(queue_key: bytes) -> bytes:
+    """The key of the summary of the queue that has written this key."""
+    return SUMMARIES + queue_key[queue_key.index(b"{") + 1 : queue_key.index(b"}") + 1]
 
 
 def due_parts(due_key: bytes) -> tuple[int, int]:

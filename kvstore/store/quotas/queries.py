@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.reserved import ETCD_KEYS
+from kvstore.reserved import ETCD_KEYS, is_queue_key
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
 from kvstore.store.ops import Key, Packed
 from kvstore.store.queries import Query, since_level
+from kvstore.store.queues.layout import summary_of
 from kvstore.store.quotas.use import NOTHING, Use, page_of
 from kvstore.store.redis.space import database_of, prefix_of
 from kvstore.store.results import Fields
@@ -34,7 +35,7 @@ class SizePage(Fields):
 @since_level(3)
 class Sizes(Query, frozen=True, tag="sizes"):
     """Adds up a page of the keys under `prefix`, by their part up to the next delimiter. Keys without one
-    count for `prefix` itself. etcd's keys, and each Redis database, are one group among the others."""
+    count for `prefix` itself. etcd's keys, each Redis database and each queue are one group."""
 
     READS_KEYS = True
     prefix: bytes
@@ -54,5 +55,7 @@ class Sizes(Query, frozen=True, tag="sizes"):
             return prefix_of(database)
         if key.startswith(ETCD_KEYS) and not self.prefix.startswith(ETCD_KEYS):
             return ETCD_KEYS
+        if is_queue_key(key):
+            return summary_of(key)
         at = key.find(self.delimiter, len(self.prefix))
         return self.prefix if at < 0 else key[: at + len(self.delimiter)]

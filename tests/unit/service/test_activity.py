@@ -47,7 +47,20 @@ def test_batches_transactions_and_the_etcd_port_are_sampled() -> None:
         (row["space"], row.get("key") or row["key_b64"], row["writes_per_s"]) for row in found["hot_keys"]
     }
     assert rows == {("keys", "bulk", 1), ("keys", "batch", 0), ("keys", "txn", 1), ("etcd", "/w==", 1)}
-    assert [(row["operation"], row["key_b64"]) for row in found["slow_requests"]] == [("Put", "/w==")]
+    [slow] = found["slow_requests"]
+    assert (slow["operation"], slow["key_b64"], slow["status"]) == ("Put", "/w==", "OK")
+
+
+def test_a_queue_is_shown_by_its_name_and_only_with_its_grant() -> None:
+    node = secured(ann="queue a/", bob=["queue b", "read "])
+    with patch("kvstore.ports.http.exchange.SLOW_S", 0.0):
+        assert node.ask("POST", "/v1/queues/a%2F%7Bb%7D/items", **as_user("ann")).status == 201
+
+    def seen(user: str) -> list:
+        found = json.loads(node.ask("GET", "/v1/activity", **as_user(user)).body)
+        return [(row["space"], row["key"]) for row in found["hot_keys"] + found["slow_requests"]]
+
+    assert (seen("ann"), seen("bob")) == ([("queue", "a/{b}")] * 2, [])
 
 
 def test_a_user_sees_only_the_keys_that_it_may_read_and_no_other_user() -> None:
