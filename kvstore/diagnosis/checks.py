@@ -87,7 +87,7 @@ def _quotas(now: ClusterSample) -> list[Finding]:
         if used[name, unit] >= QUOTA_SHARE_MAX * limit
     ]
     if full:
-        step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set"
+        step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set NAME"
         return [Finding("quotas", WARNING, f"full or nearly full: {_first_few(full)}", step)]
     return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
 

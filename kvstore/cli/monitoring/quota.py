@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from base64 import b64decode
 from contextlib import closing
 from typing import Any
@@ -18,6 +19,8 @@ from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
 
 _SCOPES = ("prefix", "etcd", "redis", "queue")
+_LIMITS = ("max_bytes", "max_keys")
+_NO_LIMIT = "none"
 USAGE_S = 120.0
 """Default of --timeout for `usage`, which reads every key."""
 
@@ -27,11 +30,16 @@ def quota() -> None:
     """See which prefixes take the space, and limit their bytes and keys."""
 
 
-def _size(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
-    size = None if text is None else units.bytes_of(text)
-    if text is not None and size is None:
-        raise click.BadParameter(f"expected a size like 4096, 64MiB or 2GiB, got {text!r}")
-    return size
+def _limit(context: click.Context, parameter: click.Parameter, text: str | None) -> int | str | None:
+    if text is None or text == _NO_LIMIT:
+        return text
+    if parameter.name == "max_keys":
+        limit, expected = int(text) if re.fullmatch("[0-9]{1,19}", text) else None, "a number like 1000"
+    else:
+        limit, expected = units.bytes_of(text), "a size like 4096, 64MiB or 2GiB"
+    if limit is None:
+        raise click.BadParameter(f"expected {expected}, or {_NO_LIMIT}, got {text!r}")
+    return limit
 
 
 @quota.command("set")
@@ -40,23 +48,33 @@ def _size(context: click.Context, parameter: click.Parameter, text: str | None) 
 @click.option("--etcd", metavar="P", help="Cover etcd's keys with this prefix; '' is all of them.")
 @click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Cover this Redis database.")
 @click.option("--queue", metavar="NAME", help="Cover the items of this work queue.")
-@click.option("--bytes", "max_bytes", callback=_size, metavar="SIZE", help="The most bytes, like 64MiB.")
-@click.option("--keys", "max_keys", type=click.IntRange(0), metavar="N", help="The most keys.")
+@click.option(
+    "--bytes", "max_bytes", callback=_limit, metavar="SIZE", help="The most bytes, like 64MiB, or none."
+)
+@click.option("--keys", "max_keys", callback=_limit, metavar="N", help="The most keys, or none.")
 @pass_settings
 def set_(settings: Settings, name: str, **fields: Any) -> None:
-    """Create or replace a quota. Writes that would exceed it are refused; deletes always work.
+    """Create or change a quota. Writes that would exceed it are refused; deletes always work.
+
+    An existing quota keeps what you do not name. The value `none` removes one of its limits.
 
     \b
     Examples:
       kvctl quota set logs --prefix logs/ --bytes 2GiB
       kvctl quota set sessions --redis 1 --keys 100000
+      kvctl quota set logs --bytes none --keys 5000
     """
-    body = {field: value for field, value in fields.items() if value is not None}
-    if len(body.keys() & _SCOPES) != 1 or not body.keys() & {"max_bytes", "max_keys"}:
-        raise click.UsageError(
-            "give one of --prefix, --etcd, --redis and --queue, and --bytes, --keys or both"
-        )
+    given = {field: value for field, value in fields.items() if value is not None}
     with settings.client() as client:
+        old = next((row for row in client.fetch("GET", "/v1/quotas")["quotas"] if row["name"] == name), {})
+        kept = _LIMITS if given.keys() & _SCOPES else (*_SCOPES, *_LIMITS)
+        merged = {field: old.get(field) for field in kept} | given
+        body = {field: value for field, value in merged.items() if value is not None}
+        body = {field: value for field, value in body.items() if field in _SCOPES or value != _NO_LIMIT}
+        if len(body.keys() & _SCOPES) != 1:
+            raise click.UsageError("give one of --prefix, --etcd, --redis and --queue")
+        if not body.keys() & _LIMITS:
+            raise click.UsageError("a quota needs --bytes, --keys or both; `kvctl quota rm` removes a quota")
         row = client.fetch("PUT", _route(name), body)
     if settings.form() == "table":
         _table([row])
@@ -145,7 +163,7 @@ def _group(row: dict[str, Any]) -> str:
     if "database" in row:
         return f"(redis {row['database']})"
     text = output.printable(b64decode(row["prefix_b64"]) if "prefix_b64" in row else row["prefix"].encode())
-    return f"(etcd) {text}" if row["space"] == "etcd" else text or "(no prefix)"
+    return (text or "(no prefix)") if row["space"] == "keys" else f"({row['space']}) {text}"
 
 
 def _bytes(count: int | None) -> str | None:

@@ -25,10 +25,10 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     """Covers one of: a `prefix` of ordinary keys, a prefix of `etcd`'s keys, a `redis` database, or the items
     of a `queue`. It needs at least one of the two limits."""
 
-    prefix: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARS_MAX)] | None = None
+    prefix: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     etcd: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     redis: Annotated[int, msgspec.Meta(ge=0, lt=REDIS_DATABASES)] | None = None
-    queue: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARS_MAX)] | None = None
+    queue: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     max_bytes: _Limit | None = None
     max_keys: _Limit | None = None
 
@@ -61,6 +61,13 @@ def with_quota(quotas: Mapping[str, Quota], name: str, quota: Quota) -> dict[str
         raise InvalidArgument("a quota needs exactly one of prefix, etcd, redis and queue")
     if quota.max_bytes is None and quota.max_keys is None:
         raise InvalidArgument("a quota needs max_bytes, max_keys or both")
+    if quota.prefix == "":
+        raise InvalidArgument(
+            "the prefix of a quota must not be empty, because it would cover the reserved keys too: "
+            "set a quota for each top-level prefix"
+        )
+    if quota.queue == "":
+        raise InvalidArgument("the name of a quota's queue must not be empty")
     prefix = quota.stored_prefix()
     for reserved, owner in RESERVED.items() if quota.prefix else ():
         if owner.is_protected and (prefix.startswith(reserved) or reserved.startswith(prefix)):

@@ -44,6 +44,25 @@ def test_a_quota_is_set_refuses_and_is_removed(run: Run) -> None:
     assert json.loads(run("quota", "ls", "-o", "json").stdout) == {"quotas": []}
 
 
+def test_set_keeps_what_is_not_named_and_none_removes_a_limit(run: Run) -> None:
+    def changed(*arguments: str) -> tuple:
+        row = json.loads(run("quota", "set", "q", *arguments, "-o", "json").stdout)
+        return row.get("prefix"), row["max_bytes"], row["max_keys"]
+
+    assert changed("--prefix", "none", "--bytes", "1KiB", "--keys", "2") == ("none", 1024, 2)
+    assert changed("--keys", "0") == ("none", 1024, 0)
+    assert changed("--redis", "0", "--bytes", "9") == (None, 9, 0)
+    assert changed("--bytes", "none") == (None, None, 0)
+    assert "kvctl quota rm" in run("quota", "set", "q", "--keys", "none").output
+
+
+def test_usage_has_a_row_for_each_queue(run: Run) -> None:
+    for name in ("a/{b}", "a/{b}", "mail"):
+        assert run("queue", "put", name, "item").exit_code == 0
+    lines = run("quota", "usage").stdout.splitlines()
+    assert [line.split()[:2] for line in lines[1:3]] == [["(queue)", "a/{b}"], ["(queue)", "mail"]]
+
+
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
@@ -51,6 +70,9 @@ def test_a_quota_is_set_refuses_and_is_removed(run: Run) -> None:
         ("q --prefix a --redis 1 --keys 1", "give one of"),
         ("q --prefix a --bytes much", "expected a size"),
         ("q --prefix _ --keys 1", "must not overlap the reserved"),
+        ("q --prefix= --keys 1", "must not be empty, because"),
+        ("q --queue= --keys 1", "must not be empty"),
+        ("q --prefix a --keys -1", "expected a number"),
         ("a/b --prefix a --keys 1", "a quota's name"),
     ],
 )
