@@ -9,10 +9,12 @@ import shutil
 from pathlib import Path
 from urllib.parse import quote
 
+import msgspec
 import pytest
 from playwright.sync_api import expect
 
 from kvstore.access import tokens
+from kvstore.service.cluster_state import StandbyRow
 from tests.support.balancers import haproxy, nginx
 from tests.support.console import LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.gateway_process import service
@@ -213,6 +215,41 @@ def test_a_folder_is_deleted_only_with_the_count_that_was_shown(page, api):
     assert [item["key"] for item in api("GET", "/v1/kv?prefix=old")["items"]] == ["older"]
 
 
+def test_every_key_of_a_large_deleted_folder_can_be_restored(page, api):
+    api(
+        "POST",
+        "/v1/batch",
+        {"ops": [{"op": "put", "key": f"lots/{n:03}", "value": f"v{n}"} for n in range(130)]},
+    )
+    # The list's own watch sees none of the deletions.
+    page.route("**/v1/watch?prefix=*", lambda route: route.fulfill(body='{"type":"start"}\n'))
+    page.goto("#/keys?prefix=lots/")
+    press(page, "Delete folder")
+    expect(page.get_by_role("dialog")).to_contain_text("no way back")
+    press(page, "Delete 130 keys")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    page.goto("#/key?key=lots/129")
+    press(page, "Restore this version")
+    save(page)
+    assert stored(api, b"lots/129")["value"] == b"v129"
+
+
+def test_a_protected_folder_offers_no_writes(page):
+    page.goto("#/keys?prefix=_limits/")
+    expect(page.locator("tbody a").first).to_be_visible()
+    expect(page.get_by_role("button", name=re.compile("Delete folder|New key"))).to_have_count(0)
+
+
+def test_a_search_ignores_outer_spaces_and_the_dot_of_an_i(page, api):
+    put(api, "towns/İstanbul".encode(), b"")
+    page.goto("#/keys?prefix=towns/")
+    page.get_by_label("Search").fill("istanbul ")
+    press(page, "Show")
+    expect(page).to_have_url(re.compile("find=istanbul$"))
+    expect(page.get_by_role("button", name="Delete folder")).to_have_count(0)
+    expect(page.locator("tbody a")).to_have_text(["İstanbul"])
+
+
 def test_an_earlier_or_deleted_value_comes_back_and_broken_json_needs_a_second_look(page, api):
     api("PUT", "/v1/kv/back", b'{"good": 1.0}')
     api("PUT", "/v1/kv/back", b"mistake", "text/plain")
@@ -280,7 +317,10 @@ def test_activity_shows_hot_keys_slow_requests_and_quotas_as_text(page):
     activity = {
         "slow_ms": 100,
         "missing": ["n3"],
-        "hot_keys": [{"space": "redis", "database": 0, "key": "scores", **rates}],
+        "hot_keys": [
+            {"space": "redis", "database": 0, "key": "scores", **rates},
+            {"space": "queue", "key": "mail", **rates},
+        ],
         "slow_requests": [slow | {"space": "keys", "key": MARKUP}],
     }
     quota = {"name": "logs", "prefix": "logs/", "max_bytes": 1024, "max_keys": None}
@@ -288,14 +328,14 @@ def test_activity_shows_hot_keys_slow_requests_and_quotas_as_text(page):
     used = quota | {"used_bytes": 1000, "used_keys": 7}
     page.route("**/v1/quotas", lambda route: route.fulfill(json={"quotas": [used]}))
     page.goto("#/activity")
-    for text in ("did not answer: n3", "nearly full", "1,000 B of 1 KiB", MARKUP, "130 ms"):
+    for text in ("did not answer: n3", "nearly full", "1,000 B of 1 KiB", MARKUP, "130 ms", "queue mail"):
         shows(page, text)
     page.get_by_role("link", name="scores").click()
     shows(page, "12.5")
 
 
 def test_a_standby_has_a_banner_until_it_is_promoted(page, api):
-    info = api("GET", "/v1/info") | {"standby": {"source": MARKUP, "cut_ms": 1, "lag_s": 1.5}}
+    info = api("GET", "/v1/info") | {"standby": msgspec.to_builtins(StandbyRow(MARKUP, 1, 1.5))}
     page.route("**/v1/info", lambda route: route.fulfill(json=info))
     page.goto("#/leases")
     expect(page.locator("#standby")).to_contain_text(f"standby of {MARKUP}, 1.5 s behind")
@@ -643,7 +683,8 @@ def test_another_site_can_neither_write_nor_frame_the_console(page, cluster, api
 
 
 def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster, api):
-    for user, grants in (("root", ["admin"]), ("ann", ["read config/", "read users/a", "redis 2"])):
+    reading = ["read config/", "read users/a", "redis 2"]
+    for user, grants in (("root", ["admin"]), ("ann", [*reading, "write config/mail"])):
         api("PUT", f"/v1/roles/{user}", {"grants": grants})
         hashes = {tokens.id_of(token_of(user)): tokens.hash_of(token_of(user))}
         api("PUT", f"/v1/users/{user}", {"roles": [user], "tokens": hashes})
@@ -676,8 +717,12 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
             shows(page, f"lacks the grant {grant}.")
         expect(page.locator(".offers a")).to_have_text(["Keys config/", "Keys users/a", "Redis' database 2"])
         page.get_by_role("link", name="Keys config/").click()
-        page.get_by_role("link", name="mail").click()
+        page.get_by_role("link", name="checkout").click()
+        shows(page, "may not change this key")
+        expect(page.get_by_role("button", name=re.compile("Edit|Delete"))).to_have_count(0)
+        page.goto("#/key?key=config/mail")
         edit(page, "2")
+        own("PUT", "/v1/roles/ann", {"grants": reading})
         press(page, "Save")
         expect(page.get_by_role("dialog")).to_contain_text("lacks the grant write config/mail")
         assert page.context.cookies() == []

@@ -46,6 +46,7 @@ function keyCell(row) {
   if (!("key" in row || "key_b64" in row)) return "";
   const key = field(row, "key");
   const link = (page, query) => h("a", { href: address(page, query) }, name(key, 60));
+  if (row.space === "queue") return [muted("queue "), name(key, 60)];
   if (row.space === "etcd") return [muted("etcd "), link("key", { key: ETCD + key })];
   if (row.space !== "redis") return link("key", { key });
   return [muted(`Redis ${row.database} `), link("redisKey", { database: `${row.database}`, key })];

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { fromText } from "./bytes.js";
-import { ETCD, baseOf } from "./spaces.js";
+import { ETCD, baseOf, isProtected } from "./spaces.js";
 
 /** Pairs of kind and scope. Null if everything is allowed, or if the grants are not known yet. */
 let grants = null;
@@ -29,3 +29,15 @@ export function ownPrefixes(verb, base) {
 
 export const may = (verb, prefix) =>
   !isLimited() || ownPrefixes(verb, baseOf(prefix)).some((each) => prefix.startsWith(each));
+
+/** Whether to offer writes to a key, or to all keys of a folder. Two reserved folders have grants of their own. */
+export function mayChange(key) {
+  if (isProtected(key)) return false;
+  if (isLimited() && key.startsWith("_gateway/")) return scopesOf("gateway").length > 0;
+  if (isLimited() && key.startsWith("_cached/")) return scopesOf("cache").length > 0;
+  return may("write", key);
+}
+
+/** Whether the user may create any key with this prefix. */
+export const mayCreate = (prefix) =>
+  mayChange(prefix) || ownPrefixes("write", "").some((each) => each.startsWith(prefix));

@@ -2,29 +2,21 @@
 
 import { readKey } from "./api.js";
 import { field } from "./bytes.js";
-import { deletionOf, noteDeletion, removeKey } from "./deletions.js";
+import { deletionOf, noteDeletion, recallDeletion, removeKey } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
 import { size } from "./format.js";
+import { mayChange } from "./grants.js";
 import { follow } from "./live.js";
 import { metadataFacts } from "./metadata.js";
 import * as parts from "./parts.js";
 import { trail } from "./places.js";
-import { baseOf, folderOf, ownName } from "./spaces.js";
+import { baseOf, commandOf, folderOf, ownName } from "./spaces.js";
 import { viewer } from "./value.js";
 
 const { button, card, muted } = parts;
 const VERSIONS_AT_ONCE = 5;
 const VERSIONS_MAX = 50;
-/** The reserved keys that a put cannot write, by their first segment, and what changes them. */
-const COMMANDS = new Map([
-  ["_limits/", "kvctl limit apply"],
-  ["_experiments/", "kvctl experiment apply"],
-  ["_caches/", "kvctl cache"],
-  ["_locks/", "kvctl lock"],
-  ["_elections/", "kvctl elect"],
-  ["_kvstore/queues/", "kvctl queue"],
-]);
 
 export function key(page) {
   const { key = "" } = page.query;
@@ -41,15 +33,16 @@ export function key(page) {
       draw();
     };
     const earlier = shown() === item ? null : shown();
-    const command = COMMANDS.get(key.slice(0, key.indexOf("/") + 1));
+    const command = commandOf(key);
     const verb = earlier ? "Restore this version" : item ? "Edit" : "Create";
     patch(
       actions,
       command && muted("Only ", h("code", command), " and its routes change this key."),
       baseOf(key) && muted("Only etcd's clients change this key."),
-      !command && !baseOf(key) && button(verb, () => edit(key, item, onSaved, earlier), "primary"),
+      !command && !baseOf(key) && !mayChange(key) && muted("Your token may not change this key."),
+      mayChange(key) && button(verb, () => edit(key, item, onSaved, earlier), "primary"),
       item && earlier && button("Show the current version", choose(item)),
-      item && !earlier && !command && !baseOf(key) && button("Delete", () => removeKey(key, item)),
+      item && !earlier && mayChange(key) && button("Delete", () => removeKey(key, item)),
     );
     value.element.hidden = !shown();
     if (shown()) value.show(field(shown(), "value"));
@@ -127,6 +120,9 @@ export function key(page) {
     return true;
   };
   follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange, onState });
+  recallDeletion(key, page.signal)
+    .then((isFound) => isFound && load(page.signal))
+    .catch((error) => page.signal.aborted || error.code === "compacted" || page.report(error));
   const timer = setInterval(drawFacts, 1000);
   page.signal.addEventListener("abort", () => clearInterval(timer));
   return [

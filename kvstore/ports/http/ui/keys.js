@@ -6,7 +6,7 @@ import { noteDeletion, removeFolder } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
 import { clock, duration, size } from "./format.js";
-import { may, ownPrefixes } from "./grants.js";
+import { may, mayChange, mayCreate, ownPrefixes } from "./grants.js";
 import { ROWS_MAX, listed, readPreviews, searched } from "./listing.js";
 import { follow, once } from "./live.js";
 import * as parts from "./parts.js";
@@ -28,12 +28,12 @@ export function keys(page) {
   const isBrowsing = !find && !own.length;
   if (find) search(page, own.length ? own : [prefix], listing);
   else if (own.length) patch(listing, ownTable(page, own));
-  const isFolder = !isEtcd && isBrowsing && prefix.endsWith("/") && may("write", prefix);
+  const isFolder = isBrowsing && prefix.endsWith("/") && mayChange(prefix);
   return [
     keysHeading(
       isEtcd ? "etcd" : "Store",
       isFolder && button("Delete folder", () => removeFolder(prefix)),
-      !isEtcd && button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary"),
+      mayCreate(prefix) && button("New key", () => edit(prefix, null, (key) => parts.go("key", { key })), "primary"),
     ),
     searchForm(
       page,

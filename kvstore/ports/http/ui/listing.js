@@ -41,10 +41,12 @@ export async function* listed(prefix, start, isFlat, signal) {
   }
 }
 
+/** Without case. Turkish has an i with and without a dot, and Greek a second sigma for the end of a word. */
+const lower = (bytes) => (toText(bytes) ?? bytes).toLowerCase().replace(/i\u0307|ı/g, "i").replaceAll("ς", "σ");
+
 /** Like `listed`, for the keys below any of the sorted `prefixes` that contain `find` after their first `skipped`
     bytes, in upper or lower case. `searched` counts the names that it has read. */
 export async function* searched(prefixes, skipped, find, start, signal) {
-  const lower = (bytes) => (toText(bytes) ?? bytes).toLowerCase();
   const [rows, wanted] = [[], lower(find)];
   let [next, scans, count] = [start, 0, 0];
   for (const prefix of prefixes.filter((each) => each >= start || start.startsWith(each))) {

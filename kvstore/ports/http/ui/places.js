@@ -48,7 +48,7 @@ export function searchForm(page, ...more) {
     more,
   ];
   return form("bar", content, (fields) =>
-    go(page.name, { ...rest, prefix: baseOf(prefix) + unescaped(fields.prefix), find: unescaped(fields.find) }),
+    go(page.name, { ...rest, prefix: baseOf(prefix) + unescaped(fields.prefix), find: unescaped(fields.find.trim()) }),
   );
 }
 

@@ -7,3 +7,16 @@ export const baseOf = (key) => (key.startsWith(ETCD) ? ETCD : "");
 /** A key as its own clients know it. */
 export const ownName = (key) => key.slice(baseOf(key).length);
 export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
+
+/** The reserved keys that a put cannot write, by their prefix, and what changes them. */
+const COMMANDS = new Map([
+  ["_limits/", "kvctl limit apply"],
+  ["_experiments/", "kvctl experiment apply"],
+  ["_caches/", "kvctl cache"],
+  ["_locks/", "kvctl lock"],
+  ["_elections/", "kvctl elect"],
+  ["_kvstore/queues/", "kvctl queue"],
+]);
+export const commandOf = (key) => [...COMMANDS].find(([prefix]) => key.startsWith(prefix))?.[1];
+/** Whether puts and deletes are refused for this key or prefix, whatever the grants. */
+export const isProtected = (key) => Boolean(commandOf(key)) || /^_(etcd|redis)\//.test(key);
