@@ -6,6 +6,13 @@ rule_files:
   - alerts.yaml
 scrape_configs:
   - job_name: kvstore
+    # With authentication on, give the token of a user with the grant `metrics`:
+    # authorization:
+    #   credentials_file: /etc/prometheus/kvstore.token
+    # With TLS:
+    # scheme: https
+    # tls_config:
+    #   ca_file: /etc/prometheus/kvstore-ca.crt
     static_configs:
       - targets: ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"]
   - job_name: kvgateway
