@@ -66,7 +66,7 @@ def set_(settings: Settings, name: str, **fields: Any) -> None:
     """
     given = {field: value for field, value in fields.items() if value is not None}
     with settings.client() as client:
-        old = next((row for row in client.fetch("GET", "/v1/quotas")["quotas"] if row["name"] == name), {})
+        old = {row["name"]: row for row in client.fetch("GET", "/v1/quotas")["quotas"]}.get(name, {})
         kept = _LIMITS if given.keys() & _SCOPES else (*_SCOPES, *_LIMITS)
         merged = {field: old.get(field) for field in kept} | given
         body = {field: value for field, value in merged.items() if value is not None}
