@@ -27,6 +27,7 @@ from kvstore.store import commands
 from kvstore.store.locks import ops
 from kvstore.store.locks.ops import EnterRefused, LeaveResult, LockResult
 from kvstore.store.locks.queries import ClaimAnswer, HolderAnswer
+from kvstore.store.locks.queue import AHEAD_MS_MAX
 from kvstore.store.results import REFUSED, require_ok
 from kvstore.types import ShardId
 from kvstore.wire import api
@@ -222,6 +223,9 @@ class Taking:
             if result[0] != REFUSED:
                 return LockResult(*require_ok(result))
             floor_ms, clock_ms = EnterRefused(*result).floor_ms, answer.clock_ms
+            # After an attempt with a much longer wait, the shard accepts a deadline above the floor only from
+            # an op that also waits long. This request still ends at `_wait_until`.
+            self._wait_ms = max(self._wait_ms, min(floor_ms + 1 - clock_ms - AHEAD_MS_MAX, ops.WAIT_MS_MAX))
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 
     async def _wait(self) -> LockResult:
