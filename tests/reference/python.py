@@ -239,7 +239,10 @@ def is_property(node):
 def is_awaited(kind, name):
     member = inspect.getattr_static(kind, name)
     code = getattr(member, "__code__", None)
-    return code is not None and bool(code.co_flags & inspect.CO_COROUTINE)
+    if code is None:
+        return False
+    is_declared = str(member.__annotations__.get("return")).startswith("Coroutine[")
+    return is_declared or bool(code.co_flags & inspect.CO_COROUTINE)
 
 
 def is_error(thing):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
+from kvstore.client.aio.awaited import returns_coroutine
 from kvstore.client.aio.coordination import Held, acquire
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock
+from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock, calling_frame
 from kvstore.client.coordination import ClaimOptions
 from kvstore.client.telemetry import with_spans
-from kvstore.errors import KvError, Locked
+from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -32,40 +34,53 @@ class Lock(BaseLock[Held]):
 
     _driver: Driver
 
-    @staticmethod
-    def _caller() -> asyncio.Task[Any] | None:
-        try:
-            return asyncio.current_task()
-        except RuntimeError:  # A forked child leaves its parent's blocks without a running loop.
-            return None
-
-    @staticmethod
-    def _has_ended(owner: asyncio.Task[Any]) -> bool:
-        return owner.done()
+    # `acquire` and `release` note their caller before they are awaited, because `wait_for`, `shield` and
+    # `gather` await them in a task of their own.
 
     @overload
-    async def acquire(self, blocking: Literal[True] = True, *, wait: Duration | None = None) -> Held: ...
+    def acquire(
+        self, blocking: Literal[True] = True, *, wait: Duration | None = None
+    ) -> Coroutine[Any, Any, Held]: ...
     @overload
-    async def acquire(self, blocking: bool) -> Held | None: ...
-    async def acquire(self, blocking: bool = True, *, wait: Duration | None = None) -> Held | None:
+    def acquire(self, blocking: bool) -> Coroutine[Any, Any, Held | None]: ...
+    @returns_coroutine
+    def acquire(
+        self, blocking: bool = True, *, wait: Duration | None = None
+    ) -> Coroutine[Any, Any, Held | None]:
         """Like `Lock.acquire`."""
+        return self._acquire_for(_task(), blocking, wait)
+
+    @returns_coroutine
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Like `Lock.release`."""
+        return self._release_for(_task())
+
+    async def _acquire_for(self, caller: object, blocking: bool, wait: Duration | None) -> Held | None:
+        caller = caller or _task()
         try:
-            held = await self._acquire(self._before_acquire(blocking, wait))
+            held = await self._acquire(self._before_acquire(caller, blocking, wait))
         except Locked:
             if blocking:
                 raise
             return None
-        return self._remember(held, is_block=False)
+        self._owners[held] = caller
+        return held
 
-    async def release(self) -> None:
-        """Like `Lock.release`."""
-        await self._forget(is_block=False).release()
+    async def _release_for(self, caller: object) -> None:
+        await self._forget(caller or _task()).release()
 
     async def __aenter__(self) -> Held:
-        return self._remember(await self._acquire(self._options), is_block=True)
+        caller = calling_frame()
+        return self._blocks.enter(await self._acquire(self._options), caller)
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        await self._forget(is_block=True).__aexit__(kind, error, trace)
+        over, loss = self._end_block(calling_frame())
+        with suppress(LockLost):
+            async with AsyncExitStack() as stack:
+                for held in over:
+                    stack.push_async_exit(held)
+        if loss is not None and error is None:
+            raise loss
 
     def __call__(self, function: F) -> F:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(inspect.unwrap(function)):
@@ -105,6 +120,13 @@ class Lock(BaseLock[Held]):
             except (KvError, TimeoutError):
                 if not held.lost.is_set():
                     raise
+
+
+def _task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # No loop runs in this thread.
+        return None
 
 
 async def _cancel_at_loss(held: Held, scope: asyncio.Timeout) -> None:

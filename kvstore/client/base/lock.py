@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+import sys
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvstore.client import arguments
+from kvstore.client.base.blocks import Blocks
 from kvstore.client.base.coordination import BaseHeld, log
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.coordination import ClaimOptions, ClaimQueue
@@ -17,14 +20,10 @@ if TYPE_CHECKING:
 
 Held = TypeVar("Held", bound=BaseHeld[Any])
 
+TTL_RANGE_S: Final = (1, 86_400)
+"""The nodes' bounds, checked here because their refusal speaks of the request's JSON."""
 CAMPAIGN_PAUSE_S: Final = 1.0
 """The pause of `lead` after a campaign has failed."""
-
-
-class _Hold(NamedTuple):
-    owner: Any
-    """The thread or task that acquired it."""
-    is_block: bool
 
 
 class BaseLock(Generic[Held]):
@@ -34,20 +33,16 @@ class BaseLock(Generic[Held]):
     def __init__(
         self, driver: BaseDriver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes
     ) -> None:
+        low_s, high_s = TTL_RANGE_S
+        if not low_s <= round(options.ttl_s, 3) <= high_s:
+            raise InvalidArgument(f"ttl must be from {low_s} to {high_s} seconds, got {options.ttl_s:g}")
         self._driver, self._queue, self._options, self._name = driver, queue, options, name
-        self._holds: dict[Held, _Hold] = {}
+        self._blocks: Blocks[Held] = Blocks()
+        self._owners: dict[Held, object] = {}
+        """For each result of `acquire`: the thread or task that called it."""
 
     def __repr__(self) -> str:
         return f"<{self._queue.what} {self._name!r}>"
-
-    @staticmethod
-    def _caller() -> Any:
-        """Return the current thread or task."""
-        raise NotImplementedError
-
-    @staticmethod
-    def _has_ended(owner: Any) -> bool:
-        raise NotImplementedError
 
     def _named_queue(self) -> ClaimQueue:
         """The default name of the holder is found for each claim, because the process may have forked."""
@@ -55,49 +50,46 @@ class BaseLock(Generic[Held]):
             return self._queue
         return self._queue._replace(value=holder_name())
 
-    def _before_acquire(self, blocking: bool, wait: Duration | None) -> ClaimOptions:
+    def _before_acquire(self, caller: object, blocking: bool, wait: Duration | None) -> ClaimOptions:
         """Check a call of `acquire`, and return its options."""
         if not isinstance(blocking, bool):
             raise TypeError("blocking must be True or False; for a time, write acquire(wait=SECONDS)")
         if not blocking and wait is not None:
             raise InvalidArgument("give either blocking=False or wait")
-        caller, is_exclusive = self._caller(), self._queue.permits == 1
-        for held, hold in list(self._holds.items()):
-            is_own = is_exclusive and hold.owner is caller
+        for held, owner in list(self._owners.items()):
+            is_own = self._queue.permits == 1 and owner is caller
             if is_own and held.is_held and blocking:
                 raise RuntimeError(f"{self!r} is not reentrant, and this thread or task already holds it")
-            if not hold.is_block and (held._is_released or (is_own and not held.is_held)):
-                self._holds.pop(held, None)
+            if held._is_released or (is_own and not held.is_held):
+                self._owners.pop(held, None)
         if wait is None:
             return self._options if blocking else self._options._replace(wait_s=0.0)
         wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
         return self._options._replace(wait_s=wait_s)
 
-    def _remember(self, held: Held, *, is_block: bool) -> Held:
-        self._holds[held] = _Hold(self._caller(), is_block)
-        return held
-
-    def _forget(self, *, is_block: bool) -> Held:
-        """Remove and return the hold that the caller gives up: its own latest.
-
-        Failing that, a block takes the oldest, since frameworks enter and leave one block in different
-        threads. `release` takes only one whose owner has ended, like the task of `asyncio.wait_for`.
-        Otherwise a `finally` after a failed `acquire` would free another caller's lock."""
-        caller = self._caller()
-        holds = [
-            (held, hold.owner)
-            for held, hold in list(self._holds.items())
-            if hold.is_block == is_block and (is_block or not held._is_released)
-        ]
-        own = [held for held, owner in reversed(holds) if owner is caller]
-        others = [held for held, owner in holds if is_block or self._has_ended(owner)]
-        for held in (*own, *others):
-            if self._holds.pop(held, None) is not None:
+    def _forget(self, caller: object) -> Held:
+        """Remove and return the caller's latest hold. It never takes that of another thread or task, even one
+        that has ended: a `finally` after a failed `acquire` would free a lock that is in use."""
+        for held, owner in list(self._owners.items())[::-1]:
+            if owner is caller and not held._is_released:
+                self._owners.pop(held, None)
                 return held
         raise RuntimeError(
             f"this thread or task has not acquired {self!r} with this object's acquire(), or has released it "
             "already. To release it elsewhere, call release() of what acquire() returned"
         )
+
+    def _end_block(self, caller: FrameType | None) -> tuple[list[Held], KvError | None]:
+        """Return the holds to release at the end of a block, and the error if it may have lost its own."""
+        possible, over = self._blocks.leave(caller)
+        if not over:
+            log.warning(
+                "%r stays held until its other open blocks end, because it cannot tell which one has ended: "
+                "give each wrapper of __enter__ and __exit__ a lock object of its own",
+                self,
+            )
+        losses = (held._renewer.lost_error() for held in possible if held._renewer.claim.is_lost)
+        return over, next(losses, None)
 
     def _check_campaign(self, error: KvError, *, is_first: bool) -> None:
         """Raise the error of a campaign unless another one may succeed. The first of a series is logged."""
@@ -106,6 +98,11 @@ class BaseLock(Generic[Held]):
             raise error
         if is_first:
             log.warning("the campaign for the leadership of %r failed, and goes on: %s", self._name, error)
+
+
+def calling_frame() -> FrameType | None:
+    """Return the frame that has called or awaited the caller of this function."""
+    return sys._getframe(1).f_back
 
 
 def holder_name() -> bytes:

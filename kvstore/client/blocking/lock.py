@@ -5,16 +5,17 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from kvstore.client import arguments
-from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock
+from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock, calling_frame
 from kvstore.client.blocking.coordination import Held, acquire
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.coordination import ClaimOptions
 from kvstore.client.telemetry import with_spans
-from kvstore.errors import KvError, Locked
+from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -32,11 +33,6 @@ class Lock(BaseLock[Held]):
     call of a function, or a generator from its first item to its end. It refuses an `async def`."""
 
     _driver: Driver
-    _caller = staticmethod(threading.current_thread)
-
-    @staticmethod
-    def _has_ended(owner: threading.Thread) -> bool:
-        return not owner.is_alive()
 
     @overload
     def acquire(self, blocking: Literal[True] = True, *, wait: Duration | None = None) -> Held: ...
@@ -52,14 +48,16 @@ class Lock(BaseLock[Held]):
         Raises:
             Locked: the lock was not acquired within `wait`.
         """
+        caller = threading.current_thread()
         try:
-            held = self._acquire(self._before_acquire(blocking, wait))
+            held = self._acquire(self._before_acquire(caller, blocking, wait))
         except Locked:
             if blocking:
                 raise
             return None
         held._renewer.holder = held
-        return self._remember(held, is_block=False)
+        self._owners[held] = caller
+        return held
 
     def release(self) -> None:
         """Release what this thread or task got from `acquire`.
@@ -68,13 +66,21 @@ class Lock(BaseLock[Held]):
             LockLost: the lock was not held throughout.
             RuntimeError: there is nothing to release.
         """
-        self._forget(is_block=False).release()
+        self._forget(threading.current_thread()).release()
 
     def __enter__(self) -> Held:
-        return self._remember(self._acquire(self._options), is_block=True)
+        held = self._acquire(self._options)
+        with self._driver.lock:
+            return self._blocks.enter(held, calling_frame())
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._forget(is_block=True).__exit__(kind, error, trace)
+        with self._driver.lock:
+            over, loss = self._end_block(calling_frame())
+        for held in over:
+            with suppress(LockLost):
+                held.__exit__(kind, error, trace)
+        if loss is not None and error is None:
+            raise loss
 
     def __call__(self, function: F) -> F:
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):

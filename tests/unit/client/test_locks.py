@@ -9,7 +9,7 @@ import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from unittest.mock import create_autospec
 
 import pytest
@@ -24,6 +24,8 @@ from kvstore.client import (
     LockLost,
     Unavailable,
 )
+from kvstore.client.base.lock import TTL_RANGE_S
+from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 from tests.support.processes import until
@@ -41,6 +43,12 @@ async def akv(cluster):
         yield client
 
 
+@pytest.fixture
+def one_task(monkeypatch):
+    """The fixture `kv` makes each call in a new task."""
+    monkeypatch.setattr("kvstore.client.aio.lock._task", threading.current_thread)
+
+
 def take_away(client, held, path="/v1/locks/jobs"):
     """Ends a claim behind its holder's back. The holder notices at its next renewal."""
     return client.fetch("DELETE", f"{path}/{held.token}")
@@ -50,7 +58,7 @@ def is_taken(client):
     return client.get("_locks/jobs") is not None
 
 
-def test_one_lock_object_serves_blocks_and_calls_again_and_again(kv):
+def test_one_lock_object_serves_blocks_and_calls_again_and_again(kv, one_task):
     lock, fences = kv.lock("jobs"), []
     for _ in range(2):
         with lock as held:
@@ -80,7 +88,7 @@ def test_a_lock_stays_held_although_its_objects_are_dropped(kv):
     assert kv.fetch("PUT", f"/v1/locks/jobs/{token}/keepalive")
 
 
-def test_a_loss_is_logged_once_and_raised_by_release(kv, caplog):
+def test_a_loss_is_logged_once_and_raised_by_release(kv, one_task, caplog):
     lock = kv.lock("jobs", ttl=1)
     held = lock.acquire()
     take_away(kv, held)
@@ -130,6 +138,150 @@ def test_threads_that_share_a_lock_wait_for_each_other_and_release_only_their_ow
         assert second.result().is_held
         lock.__exit__(None, None, None)  # A framework may leave a block in another thread.
     assert not is_taken(blocking)
+
+
+def test_only_the_thread_that_acquired_can_release_even_after_its_end(blocking):
+    lock = blocking.lock("jobs")
+    with ThreadPoolExecutor(1) as thread:
+        held = thread.submit(lock.acquire).result()
+    with ThreadPoolExecutor(1) as thread, pytest.raises(RuntimeError, match="has not acquired"):
+        thread.submit(lock.release).result()
+    held.release()
+
+
+async def test_only_the_task_that_called_acquire_can_release(akv):
+    lock = akv.lock("jobs")
+
+    async def acquire():
+        return await lock.acquire()
+
+    held = await asyncio.create_task(acquire())
+    with pytest.raises(RuntimeError, match="has not acquired"):
+        await lock.release()
+    await held.release()
+    await asyncio.wait_for(lock.acquire(), 60)
+    await asyncio.shield(lock.release())
+    assert await akv.get("_locks/jobs") is None
+
+
+async def test_a_cancelled_long_wait_is_asked_for_again_and_leaves_the_queue(akv, cluster):
+    async def queue_length():
+        return (await akv.fetch("GET", "/v1/locks/jobs"))["waiting"]
+
+    async with akv.lock("jobs"):
+        async with AsyncClient(*cluster.endpoints, timeout=60) as other:
+            waiting = asyncio.create_task(other.lock("jobs").acquire(wait=300))
+            while not await queue_length():
+                pass
+            waiting.cancel()
+            await asyncio.wait([waiting])
+        assert cluster.requests("POST", "/v1/locks/jobs")[2].response.status == 409
+        assert await queue_length() == 0
+
+
+def in_statement(lock):
+    with lock as held:
+        yield held
+
+
+def in_stack(lock):
+    with ExitStack() as stack:
+        held = stack.enter_context(lock)
+        moved = stack.pop_all()
+    with moved:
+        yield held
+
+
+def in_wrapper(lock):
+    class Wrapper:
+        def __enter__(self):
+            return lock.__enter__()
+
+        def __exit__(self, *error):
+            lock.__exit__(*error)
+
+    return in_statement(Wrapper())
+
+
+def held_states(holds):
+    return [held.is_held for held in holds]
+
+
+@pytest.mark.parametrize("block", [in_statement, in_stack])
+def test_a_block_releases_its_own_permit_in_any_order_and_thread(blocking, block):
+    pool = blocking.semaphore("pool", 3)
+    blocks = [block(pool) for _ in range(3)]
+    holds = [next(each) for each in blocks]
+    next(blocks[1], None)
+    assert held_states(holds) == [True, False, True]
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(next, blocks[2], None).result()
+    assert held_states(holds) == [True, False, False]
+    next(blocks[0], None)
+    assert blocking.get("_locks/pool") is None
+
+
+async def test_an_async_block_releases_its_own_permit(akv):
+    pool = akv.semaphore("pool", 4)
+
+    async def statement():
+        async with pool as held:
+            yield held
+
+    async def stack():
+        async with AsyncExitStack() as entered:
+            yield await entered.enter_async_context(pool)
+
+    blocks = [statement(), stack(), statement(), stack()]
+    holds = [await anext(each) for each in blocks]
+    for number, block in enumerate(blocks):
+        await anext(block, None)
+        assert held_states(holds) == [other > number for other in range(4)]
+
+
+@pytest.mark.parametrize("block", [in_statement, in_stack, in_wrapper])
+def test_a_block_that_has_lost_the_lock_learns_it_and_leaves_the_next_holder_alone(blocking, block):
+    lock = blocking.lock("jobs", ttl=60)
+    first, second = block(lock), block(lock)
+    lost = next(first)
+    take_away(blocking, lost)
+    lost._renewer.claim.gone(LockLost("taken away"))
+    held = next(second)
+    with pytest.raises(LockLost):
+        next(first)
+    assert (held.is_held, is_taken(blocking)) == (True, True)
+    second.close()
+    assert not is_taken(blocking)
+
+
+def test_blocks_that_cannot_be_told_apart_keep_their_permits_until_all_have_ended(blocking, caplog):
+    pool = blocking.semaphore("pool", 3)
+    blocks = [in_wrapper(pool), in_statement(pool), in_statement(pool)]
+    holds = [next(blocks[0]), next(blocks[1])]
+    next(blocks[0], None)
+    holds.append(next(blocks[2]))
+    assert (held_states(holds), "cannot tell" in caplog.text) == ([True] * 3, True)
+    next(blocks[1], None)
+    assert held_states(holds) == [False, False, True]
+    next(blocks[2], None)
+
+    def worker():
+        result = None
+        while True:
+            method, arguments = yield result
+            result = method(*arguments)
+
+    next(calls := worker())
+    holds = [calls.send((pool.__enter__, ())) for _ in range(2)]
+    for expected in (True, False):
+        calls.send((pool.__exit__, (None,) * 3))
+        assert held_states(holds) == [expected] * 2
+
+
+def test_a_ttl_beyond_the_bounds_of_the_nodes_is_refused_in_seconds(kv):
+    assert TTL_RANGE_S == (TTL_MS_MIN / 1000, TTL_MS_MAX / 1000)
+    with pytest.raises(InvalidArgument, match=r"ttl must be from 1 to 86400 seconds, got 0\.6"):
+        kv.lock("jobs", ttl=0.6)
 
 
 def test_a_decorator_guards_functions_and_generators(blocking):

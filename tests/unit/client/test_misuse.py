@@ -233,7 +233,8 @@ class Forgetful(Awaiting):
 AWAITED = [
     name
     for name in ROWS
-    if inspect.iscoroutinefunction(
+    if name in ("Lock.acquire", "Lock.release")  # plain functions that return a coroutine
+    or inspect.iscoroutinefunction(
         getattr(getattr(client, "Async" + name.partition(".")[0], None), name.partition(".")[2], None)
     )
 ]

@@ -1,0 +1,77 @@
+"""Tells which hold the end of a `with` block gives up, when several blocks share one lock object.
+
+Threads and tasks cannot tell: one thread interleaves generators, and frameworks leave a block in another
+thread than they entered it in. But a `with` statement enters and leaves from the same frame, and an
+`ExitStack` with the same list of callbacks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from types import FrameType
+from typing import Generic, NamedTuple, TypeVar
+
+Held = TypeVar("Held")
+
+
+class _Place(NamedTuple):
+    """Where `__enter__` or `__exit__` is called."""
+
+    scope: object
+    instruction: int | None = None
+
+    @classmethod
+    def of(cls, frame: FrameType | None) -> _Place:
+        if frame is None:
+            return cls(object())
+        if frame.f_globals is vars(contextlib):
+            # Not the stack itself, because `pop_all` moves the callbacks to another one.
+            return cls(getattr(frame.f_locals.get("self"), "_exit_callbacks", frame))
+        return cls(frame, frame.f_lasti)
+
+    def ends(self, entry: _Place) -> bool:
+        """One instruction that calls both methods is the loop of a worker, which serves many blocks."""
+        is_loop = self.instruction is not None and self.instruction == entry.instruction
+        return self.scope is entry.scope and not is_loop
+
+
+class Ending(NamedTuple, Generic[Held]):
+    possible: list[Held]
+    """The holds of which one is the block's own."""
+    over: list[Held]
+    """The holds whose blocks have certainly ended."""
+
+
+class Blocks(Generic[Held]):
+    """The open blocks of one lock object. It is not thread-safe."""
+
+    def __init__(self) -> None:
+        self._open: dict[Held, _Place] = {}
+        self._doubtful: set[Held] = set()
+        """The holds that were open at an end that matched no entry."""
+        self._unmatched_count = 0
+        """How many of the doubtful holds' blocks have ended."""
+
+    def enter(self, held: Held, caller: FrameType | None) -> Held:
+        self._open[held] = _Place.of(caller)
+        return held
+
+    def leave(self, caller: FrameType | None) -> Ending[Held]:
+        """An end that matches no entry, like that of a wrapper's `__exit__`, may belong to any open block. So
+        their holds are kept until all of them have ended."""
+        place, entries = _Place.of(caller), list(self._open.items())
+        over = [held for held, entry in entries if place.ends(entry)][-1:]
+        possible = over.copy() or [held for held, _ in entries]
+        if not possible:
+            raise RuntimeError("no block of this lock object is open")
+        if over:
+            self._doubtful.discard(over[0])
+        else:
+            self._doubtful.update(possible)
+            self._unmatched_count += 1
+        if len(self._doubtful) <= self._unmatched_count:
+            over += self._doubtful
+            self._doubtful, self._unmatched_count = set(), 0
+        for held in over:
+            self._open.pop(held, None)
+        return Ending(possible, over)
