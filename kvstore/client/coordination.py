@@ -203,8 +203,7 @@ class ClaimQueue(NamedTuple):
         """Repeat the claim that was sent with `ticket`, without waiting, to learn its outcome. Raises Locked
         or LockLost if the claim does not hold the lock."""
         call = self.claim(ttl, 0.0)
-        identity = (("KV-Session", ticket.session), ("KV-Sequence", str(ticket.sequence)))
-        return call._replace(kind=Kind.REPEATABLE, headers=(*call.headers, *identity))
+        return call._replace(kind=Kind.REPEATABLE, headers=(*call.headers, *ticket.headers))
 
     def keep(self, token: str) -> ApiCall[float]:
         """Renew the claim. The result is its TTL in seconds. Raises LockLost."""

@@ -16,7 +16,8 @@ from kvstore.client.codec import Garbled
 from kvstore.client.coordination import RELEASE_S_MAX, RENEWALS_PER_TTL, Claim
 from kvstore.client.exchange import Event, Reply, Sleep
 from kvstore.client.plan import ApiCall, ClientCore, Kind, Plan, execute
-from kvstore.errors import InvalidArgument, ItemLost
+from kvstore.client.session import Ticket
+from kvstore.errors import InvalidArgument, ItemLost, NotApplied
 from kvstore.reserved import queue_tag
 
 POLL_S = 10.0
@@ -62,6 +63,11 @@ class QueueCalls:
 
         call = ApiCall(Kind.WRITE, "POST", waiting(wait_s)[0], _taken, b"", (ACCEPT_MSGPACK,), self._key)
         return call._replace(wait_s=wait_s, waiting=waiting)
+
+    def withdraw(self, ticket: Ticket) -> ApiCall[None]:
+        """Give back whatever the take that was sent with `ticket` has got."""
+        target = f"{self._path}/take?withdraw=1"
+        return ApiCall(Kind.REPEATABLE, "POST", target, lambda _: None, b"", ticket.headers, self._key)
 
     def keep(self, token: str) -> ApiCall[float]:
         """Renew a hold. The result is its TTL in seconds."""
@@ -136,11 +142,13 @@ def all_queues(
 
 
 class Taking:
-    """Takes one item. If `take` fails or is cancelled after it has got one, `give_up` gives that back."""
+    """Takes one item. If `take` fails or is cancelled, it may have got one, which `give_up` gives back."""
 
     def __init__(self, core: ClientCore, calls: QueueCalls, ttl_s: float, clock: Callable[[], float]) -> None:
         self._core, self._calls, self._ttl_s, self._clock = core, calls, ttl_s, clock
         self._token: str | None = None
+        self._ticket: Ticket | None = None
+        """The identity of a request whose outcome is unknown. It stays open, so that the store remembers."""
 
     def take(self, wait_s: float, timeout_s: float, start: Event) -> Plan[tuple[Taken, Claim] | None]:
         """Wait for an item, and return it with its claim. The result is None when `wait_s` has passed."""
@@ -150,9 +158,7 @@ class Taking:
             sent_at = clock()
             poll_s = min(max(0.0, until - sent_at), POLL_S)
             try:
-                taken = yield from execute(
-                    self._core, self._calls.take(ttl_s, poll_s), poll_s + timeout_s, event
-                )
+                taken = yield from self._ask(poll_s, timeout_s, event)
                 if taken is not None:
                     self._token = taken.token
                     claim = Claim(self._calls.keep(taken.token), ttl_s, sent_at, clock, has_token=False)
@@ -166,7 +172,32 @@ class Taking:
                 self._token = None  # it came back before this worker learned of it
             event = yield Sleep(0.0)
 
+    def _ask(self, poll_s: float, timeout_s: float, event: Event) -> Plan[Taken | None]:
+        call = self._calls.take(self._ttl_s, poll_s)._replace(on_identity=self._set_ticket)
+        try:
+            taken = yield from execute(self._core, call, poll_s + timeout_s, event)
+        except NotApplied:
+            self._set_ticket(None)
+            raise
+        self._set_ticket(None)
+        return taken
+
+    def _set_ticket(self, ticket: Ticket | None) -> None:
+        if ticket is not None:
+            ticket.keep_open()
+        earlier, self._ticket = self._ticket, ticket
+        if earlier is not None:
+            earlier.finish()
+
     def give_up(self, start: Event) -> Plan[None] | None:
+        if self._ticket is not None:
+            return self._withdraw(self._ticket, start)
         if self._token is None:
             return None
         return execute(self._core, self._calls.release(self._token, 0.0), RELEASE_S_MAX, start)
+
+    def _withdraw(self, ticket: Ticket, start: Event) -> Plan[None]:
+        try:
+            yield from execute(self._core, self._calls.withdraw(ticket), RELEASE_S_MAX, start)
+        finally:
+            self._set_ticket(None)

@@ -67,10 +67,11 @@ class Session:
 class Ticket:
     """The identity of one write, from its first attempt to its last."""
 
-    __slots__ = ("_session", "sequence")
+    __slots__ = ("_session", "_user_count", "sequence")
 
     def __init__(self, session: Session, sequence: int) -> None:
         self._session = session
+        self._user_count = 1
         self.sequence = sequence
 
     @property
@@ -83,14 +84,25 @@ class Ticket:
         each attempt, because other writes may have finished."""
         return self._session.acked_below
 
+    @property
+    def headers(self) -> tuple[tuple[str, str], ...]:
+        """What a later request sends to refer to this write."""
+        return ("KV-Session", self.session), ("KV-Sequence", str(self.sequence))
+
     def note_answer(self, address: str, shard: int) -> None:
         """Record that the shard has answered the write, and therefore keeps its result."""
         self._session.shards.add(shard)
         self._session.answered_by = address
 
+    def keep_open(self) -> None:
+        """Have the store keep the write's result until one more call of `finish`."""
+        self._user_count += 1
+
     def finish(self) -> None:
         """Record that this write will not be sent again. Must be called exactly once."""
-        self._session.finish(self.sequence)
+        self._user_count -= 1
+        if not self._user_count:
+            self._session.finish(self.sequence)
 
 
 class Sessions:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvstore.errors import ItemLost, KvError, OutcomeUnknown, Overloaded
+from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown, Overloaded
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.runtime.promises import Promise, settled, spawn
 from kvstore.service.backend import Backend
@@ -23,7 +23,7 @@ from kvstore.store.kv.ops import Item
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.queues import ops
 from kvstore.store.queues.layout import Summary, decoded
-from kvstore.store.results import REFUSED
+from kvstore.store.results import OK, REFUSED
 
 WAIT_MS_MAX: Final = 60_000
 """Far below half a session's lifetime, after which a shard refuses the identity of a take."""
@@ -126,6 +126,21 @@ class Taking:
             timer = runtime.call_later(left_s, self._end_wait)
             self.outcome.on_done(lambda _: timer.cancel())
         return await self.outcome
+
+    async def withdraw(self) -> None:
+        """Give back what an earlier copy of this request has taken. If that has taken nothing, this one takes
+        an item and gives it back, so that a copy that is still on its way finds its identity used."""
+        queue = self._queue
+        if queue.context.identity is None:
+            raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
+        answer = await queue.write_once(self._op, self._deadline)
+        if answer.result.results[0][0] == REFUSED:
+            return
+        taken = result_of(answer, ops.TakeResult)
+        for is_undelivered in (True, False):  # The first is refused if a retry has confirmed the hold.
+            undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
+            if (await queue.write(undo, None, self._deadline)).result.results[0][0] == OK:
+                return
 
     def abandon(self) -> None:
         self._is_abandoned = True

@@ -52,7 +52,7 @@ class Job(BaseJob[asyncio.Event]):
             await self._renewer.leave()
 
 
-@with_spans(object, put="queue.put")
+@with_spans(object, put="queue.put", length="queue.length", info="queue.info", delete="queue.delete")
 class Queue(BaseQueue[Job]):
     """A work queue, from `kv.queue(name)`. Tasks may share it.
 

@@ -75,6 +75,11 @@ class BaseJob(Generic[Flag]):
             self._abandon()
 
     @property
+    def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
+        return self.value.decode()
+
+    @property
     def lost(self) -> Flag:
         """An event that is set when the item may have gone back, because no renewal succeeded in time."""
         return self._renewer.lost

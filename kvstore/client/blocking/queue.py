@@ -36,7 +36,7 @@ class Job(JobCommands[threading.Event]):
             self._renewer.leave()
 
 
-@with_spans(object, put="queue.put")
+@with_spans(object, put="queue.put", length="queue.length", info="queue.info", delete="queue.delete")
 class Queue(QueueCommands[Job]):
     """A work queue, from `kv.queue(name)`. Threads may share it.
 

@@ -80,6 +80,7 @@ async def queue_put(exchange: Exchange, name: str) -> None:
     parameters=(
         Parameter("wait", "duration", "How long to wait for an item. By default, not at all."),
         Parameter("ttl", "duration", f"The item comes back after this time. By default {TTL_DEFAULT}."),
+        Parameter("withdraw", "boolean", "Give back what the take with this session and sequence has got."),
     ),
     answers={200: ("The item is held.", Job), 204: ("No item came in time.", None)},
     **_HOLD,
@@ -91,6 +92,10 @@ async def queue_take(exchange: Exchange, name: str) -> None:
     ttl_ms = _duration_ms(exchange, "ttl", TTL_DEFAULT, TTL_MS_MIN, TTL_MS_MAX)
     wait_ms = _duration_ms(exchange, "wait", "0", 0, WAIT_MS_MAX)
     taking = Taking(exchange.service.queue_lines, queue, ttl_ms, wait_ms)
+    if api.flag_of(exchange.query, "withdraw"):
+        await taking.withdraw()
+        exchange.respond(Response(204, exchange.head()))
+        return
     request.on_gone = request.on_end_of_input = taking.abandon
     try:
         delivery = await taking.run()

@@ -3,14 +3,16 @@
 # ruff: noqa: F811 - fixtures
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from kvstore.client import AsyncClient, Client, InvalidArgument, ItemLost, QueueInfo, TooLarge, Unavailable
+from kvstore.client.blocking.http import Pool
 from kvstore.service import queues
 from tests.support.either_client import Awaiting, cluster, kv  # noqa: F401
-from tests.support.live_cluster import problem
+from tests.support.live_cluster import Drop, problem
 from tests.support.processes import until
 
 
@@ -22,6 +24,7 @@ def test_items_come_in_order_and_a_block_acknowledges_or_gives_back(kv):
     queue = kv.queue("a/{b}", retry_after=0)
     ids = [queue.put(value) for value in ("one", b"\xff", "")]
     job = queue.take()
+    assert job.text == "one"
     assert (job.is_held, queue.info(), queue.length()) == (True, QueueInfo("a/{b}", 2, 1), 3)
     with pytest.raises(ZeroDivisionError), job:
         raise ZeroDivisionError
@@ -77,7 +80,7 @@ def test_a_loop_outlasts_an_outage_insists_on_an_end_of_each_job_and_ends_at_clo
     with ThreadPoolExecutor(2) as threads:
         cluster.seen.clear()
         rest, taken = threads.submit(list, jobs), threads.submit(queue.take)
-        until(lambda: sum("/take" in seen.target for seen in cluster.seen) == 2)
+        until(lambda: sum("&wait=" in seen.target for seen in cluster.seen) == 2)
         kv.close()
     assert (rest.result(), type(taken.exception())) == ([], Unavailable)
 
@@ -89,6 +92,61 @@ def test_closing_gives_back_what_is_held(kv, cluster):
     kv.close()
     with Client(*cluster.endpoints, timeout=60) as other, other.queue("q").take() as again:
         assert (again.id, job.is_held) == (job.id, False)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_a_take_that_is_cancelled_while_its_answer_travels_gives_the_item_back(cluster, is_retried):
+    answered, ended, drops = threading.Event(), threading.Event(), [Drop] * is_retried
+
+    def hold_back(seen):
+        if "/take" in seen.target and not answered.is_set():
+            if drops:
+                raise drops.pop()
+            answered.set()
+            ended.wait(60)
+
+    async with AsyncClient(*cluster.endpoints, timeout=60) as client:
+        queue = client.queue("q", ttl=600)
+        await queue.put("1")
+        cluster.after = hold_back
+        # Later writes of the session overtake the withdrawal, and must not acknowledge the take.
+        cluster.before = lambda seen: (ended.wait(60) and None) if "withdraw" in seen.target else None
+        taking = asyncio.create_task(queue.take())
+        await asyncio.to_thread(answered.wait, 60)
+        taking.cancel()
+        await asyncio.wait([taking])
+        await queue.put("2")
+        ended.set()
+    with Client(*cluster.endpoints, timeout=60) as other, other.queue("q").take(wait=0) as job:
+        assert (job.text, job.deliveries) == ("1", 1 + is_retried)
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_ctrl_c_during_a_take_or_an_acquire_leaves_nothing_held(cluster, monkeypatch, has_arrived):
+    exchange, strikes = Pool.exchange, []
+
+    def interrupted(pool, effect):
+        if not strikes or strikes[0] not in effect.request.target:
+            return exchange(pool, effect)
+        strikes.clear()
+        if has_arrived:
+            exchange(pool, effect)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Pool, "exchange", interrupted)
+    with Client(*cluster.endpoints, timeout=60) as client:
+        queue = client.queue("q", ttl=600)
+        queue.put("1")
+        for target, call in (
+            ("/take?ttl", queue.take),
+            ("/locks/", client.lock("jobs", ttl=600, wait=300).acquire),
+        ):
+            strikes.append(target)
+            with pytest.raises(KeyboardInterrupt):
+                call()
+    with Client(*cluster.endpoints, timeout=60) as other, other.queue("q").take(wait=0) as job:
+        assert (job.deliveries, other.get("_locks/jobs")) == (1, None)
+    assert cluster.exchange("n1", "POST", "/v1/queues/q/take?withdraw=1", {}, b"").status == 400
 
 
 def test_a_dropped_job_goes_back(cluster, caplog):

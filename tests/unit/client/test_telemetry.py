@@ -41,8 +41,13 @@ def test_each_call_is_a_span_of_its_caller_without_keys_or_values(kv, monkeypatc
     with kv.batch() as batch:
         batch.get("secret")
     list(kv.scan())
+    queue = kv.queue("secret")
+    queue.length(), queue.info(), queue.delete()
     put, get, commit, transact, *_ = spans = exporter.get_finished_spans()
-    assert [each.name.split()[1] for each in spans] == ["put", "get", "commit", "transact", "batch", "scan"]
+    assert [each.name.split()[1] for each in spans] == [
+        *("put", "get", "commit", "transact", "batch", "scan"),
+        *("queue.length", "queue.info", "queue.delete"),
+    ]
     assert (put.attributes["error.type"], put.status.is_ok, get.status.is_ok) == ("Conflict", False, True)
     assert commit.parent.span_id == transact.context.span_id
     assert not any("secret" in each.to_json() for each in spans)
