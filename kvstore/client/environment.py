@@ -27,7 +27,11 @@ def client_arguments(variables: Mapping[str, str], given: dict[str, Any]) -> tup
     found = dict(given)
     if "timeout" not in given and (timeout := read("TIMEOUT")):
         found["timeout"] = arguments.seconds(timeout, "KVCTL_TIMEOUT")
-    found.setdefault("token", read("TOKEN"))
+    if "token" not in given:
+        try:
+            found["token"] = arguments.token(read("TOKEN"))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"KVCTL_TOKEN: {error}") from None
     if is_tls and "tls" not in given:
         from kvstore.tls.certificates import CertificateError, client_context
 

@@ -61,7 +61,22 @@ def address_of(endpoint: str) -> str:
         raise InvalidArgument(
             f"endpoint {shown!r}: expected HOST:PORT, or [ADDRESS]:PORT for IPv6; commas between several"
         )
+    if not _is_sendable(host):
+        raise InvalidArgument(
+            f"endpoint {shown!a}: expected a host in printable ASCII, without a byte order mark"
+        )
     return address
+
+
+def _is_sendable(host: str) -> bool:
+    """Whether both the `Host` header and the resolver can encode it."""
+    if not host.isascii():
+        try:
+            host.encode("latin-1")
+            host.encode("idna")
+        except UnicodeError:
+            return False
+    return host.isprintable()
 
 
 def speaks_tls(endpoint: str) -> bool:

@@ -161,3 +161,12 @@ def test_a_deadline_of_the_callers_that_has_passed_leaves_one_quick_attempt(left
     assert time_limit_s(left) == LAST_ATTEMPT_S_MIN
     assert ClaimOptions.of(10, left, 5.0, default_wait_s=5.0).wait_s == 0
     assert optional_seconds(left) == 0
+
+
+@pytest.mark.parametrize("name", ["KVCTL_ENDPOINTS", "KVCTL_TOKEN"])
+@pytest.mark.parametrize("start", ["\ufeff", "\u201c", "\x80", "\x01", "\udcff"])
+def test_a_variable_with_text_that_cannot_be_sent_is_refused_by_name(monkeypatch, name, start):
+    monkeypatch.setenv("KVCTL_ENDPOINTS", "127.0.0.1:1")
+    monkeypatch.setenv(name, f"{start}127.0.0.1:1")
+    with pytest.raises(InvalidArgument, match=f"{name}: .*ASCII"):
+        Client.from_env()
