@@ -20,7 +20,9 @@ The modules:
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from kvstore.apps.limiter import Limiter
@@ -84,6 +86,8 @@ _FIRST_USED = {
 local `Limiter` does not load the client."""
 
 if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
+    if not (sys.modules.get("aiohttp") or find_spec("aiohttp")):  # kvstore-client does not require it
+        __all__.remove("limit_aiohttp")
 
     def __getattr__(name):
         if name not in _FIRST_USED:

@@ -5,6 +5,7 @@ KVSTORE_CLIENT_PYTHON names another Python to install it into.
 
 import ast
 import os
+import runpy
 import subprocess
 import sys
 import tomllib
@@ -21,7 +22,7 @@ PROGRAM = """
 import asyncio, dataclasses, sys
 import kvstore
 from kvstore import AsyncClient, Client
-from kvstore.apps import Experiments, Limiter, SharedCache
+from kvstore.apps import *
 
 Cart = dataclasses.make_dataclass("Cart", [("size", int)])
 with Client(sys.argv[1]) as kv, kv.lock("carts"), Experiments(kv):
@@ -69,6 +70,13 @@ def test_it_requires_the_versions_that_the_server_requires():
     server = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert set(PROJECT["project"]["dependencies"]) <= set(server["dependencies"])
     assert PROJECT["project"]["requires-python"] == server["requires-python"]
+
+
+def test_importing_all_of_the_apps_needs_no_aiohttp(monkeypatch):
+    path = str(ROOT / "kvstore/apps/__init__.py")
+    assert "limit_aiohttp" in runpy.run_path(path)["__all__"]
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    assert "limit_aiohttp" not in runpy.run_path(path)["__all__"]
 
 
 @pytest.mark.slow
