@@ -20,6 +20,7 @@ from urllib.parse import quote
 
 import click
 
+import kvstore
 from kvstore.access.tokens import claimed_user
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
@@ -161,7 +162,7 @@ def _run(command: str, cluster: _Cluster) -> int:
     if Path(sys.argv[0]).name == "kvctl":
         scripts.insert(0, str(Path(sys.argv[0]).resolve().parent))
     variables = {
-        **background.importable(),
+        **(background.importable() if _is_run_from_source() else os.environ),
         "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
@@ -173,6 +174,13 @@ def _run(command: str, cluster: _Cluster) -> int:
     if cluster.gateway is not None:
         variables |= {"GATEWAY_URL": cluster.gateway.url, "GATEWAY_TOKEN": cluster.gateway.token}
     return run(command, variables, grace_s=STOP_S).code
+
+
+def _is_run_from_source() -> bool:
+    """Whether only the working directory makes kvstore importable. Otherwise the command needs no PYTHONPATH,
+    which would put this Python's packages before those of any other Python that it runs."""
+    first, *others = (Path(each).resolve() for each in sys.path)
+    return first == Path(kvstore.__file__).resolve().parent.parent and first not in others
 
 
 @dataclass

@@ -76,6 +76,16 @@ def test_the_command_sees_the_endpoints_and_kvctl(scratch: Path) -> None:
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints)
 
 
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_the_command_gets_a_pythonpath_only_if_kvstore_is_not_installed(scratch, monkeypatch, is_installed):
+    others = [each for each in sys.path if Path(each).resolve() != ROOT]
+    monkeypatch.setattr(sys, "path", [str(ROOT), *others, *[str(ROOT)] * is_installed])
+    monkeypatch.setenv("PYTHONPATH", "mine")
+    output = scratch.parent / "path"
+    assert run("--nodes", "1", "--exec", f'echo "$PYTHONPATH" > {output}').exit_code == 0
+    assert output.read_text().strip() == ("mine" if is_installed else f"{ROOT}:mine")
+
+
 @pytest.mark.parametrize("has_extra", [True, False])
 def test_etcd_ports_are_opened_if_their_packages_are_there(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, has_extra: bool
