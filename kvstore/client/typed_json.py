@@ -13,6 +13,7 @@ import msgspec
 
 T = TypeVar("T")
 
+_BY_IDENTITY: Final[object] = object.__eq__
 _CODECS: Final = 256
 """Preparing a codec takes up to a millisecond, so the codecs of this many types are kept."""
 
@@ -111,9 +112,8 @@ def _difference(written: Any, read: Any) -> str | None:
     elif isinstance(written, list | tuple) and isinstance(read, list | tuple) and len(written) == len(read):
         parts = [(f"[{index}]", each, read[index]) for index, each in enumerate(written)]
     else:
-        kind: Any = type(written)
-        is_comparable = kind is not type(read) or kind.__eq__ is not object.__eq__
-        return "" if is_comparable and (written == read) is False else None
+        has_no_equality = type(written) is type(read) and getattr(type(read), "__eq__", None) is _BY_IDENTITY
+        return "" if not has_no_equality and (written == read) is False else None
     return next((step + rest for step, *pair in parts if (rest := _difference(*pair)) is not None), None)
 
 
