@@ -9,14 +9,14 @@ from a cut's position must drop what it got after that cut, or apply the new ite
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from kvstore.backup.blocks import Row
 from kvstore.backup.manifest import Manifest
 from kvstore.errors import Compacted
-from kvstore.placement.hashing import ShardMap
+from kvstore.placement.hashing import SHARDS_MAX, ShardMap
 
 
 class StreamLost(Compacted):
@@ -55,10 +55,26 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
     def clocks(self) -> Callable[[bytes], int]:
         """Returns a function from a key to the clock of its shard. Clocks continue across splits."""
-        by_shard = {each.shard: each.clock_ms for each in self.shards}
-        sealed = min(by_shard)
-        shard_of = ShardMap(len(by_shard) - sealed, sealed).shard_of
-        return lambda key: by_shard[shard_of(key)]
+        return clocks_by_key((each.shard, each.clock_ms) for each in self.shards)
+
+
+def clocks_by_key(clocks: Iterable[tuple[int, int]]) -> Callable[[bytes], int]:
+    """`clocks` pairs each of a cluster's shards with its clock."""
+    by_shard = dict(clocks)
+    sealed = min(by_shard)
+    shard_of = ShardMap(len(by_shard) - sealed, sealed).shard_of
+    return lambda key: by_shard[shard_of(key)]
+
+
+def are_all_shards(clocks: Iterable[tuple[int, int]]) -> bool:
+    """Whether `clocks_by_key` accepts them."""
+    shards = sorted(shard for shard, _ in clocks)
+    if not shards or shards[0] < 0 or len(shards) > SHARDS_MAX:
+        return False
+    founding = len(shards) - shards[0]
+    return (
+        founding > 0 and founding.bit_count() == 1 and shards == [*range(shards[0], shards[0] + len(shards))]
+    )
 
 
 class Keys(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -6,8 +6,9 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+from kvstore.backup.changes import clocks_by_key
 from kvstore.errors import InvalidArgument, ItemLost, KvError, NotApplied, OutcomeUnknown
-from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import QUEUES
 from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.backend import Backend
@@ -20,6 +21,8 @@ from kvstore.store.kv.queries import CountPage
 from kvstore.store.queues import layout, ops
 from kvstore.store.queues.layout import Layout, Summary
 from kvstore.store.results import Ok, foreign_result, require_ok
+from kvstore.store.standby.queries import StandbyAnswer
+from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
 from kvstore.wire import api
 
 LISTED_MAX: Final = 100
@@ -147,8 +150,7 @@ class Queue:
         key, returned = self.keys.summary, 0
         if summary.hold_count:
             shard, deadline = router.shard_of(key), self.context.deadline
-            clock = await router.read(shard, ("clock",), "linearizable", deadline, key=key)
-            clock_ms = max(clock.clock_ms, router.clock_of(clock.shard) or 0)
+            clock_ms = await self._clock_ms()
             if summary.may_have_due(clock_ms):
                 due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
                 query = ("count", *due, {"limit": RETURNED_COUNTED_MAX})
@@ -156,6 +158,20 @@ class Queue:
                 returned = min(CountPage(*answer.value).count, summary.hold_count)
         name = self.name.decode("utf-8", "replace")
         return Counts(name, summary.fresh_count + returned, summary.hold_count - returned)
+
+    async def _clock_ms(self) -> int:
+        """The clock that the holds' deadlines refer to. At a standby it is the source's, at the last cut."""
+        router, deadline = self.backend.router, self.context.deadline
+
+        def ask(key: bytes) -> Promise[ReadAnswer]:
+            return router.read(router.shard_of(key), ("standby",), "linearizable", deadline, key=key)
+
+        own = await ask(self.keys.summary)
+        if standby_of(StandbyAnswer(*own.value).standby).phase == FOLLOWING:
+            ledger = ledger_of(StandbyAnswer(*(await ask(HOME_KEY)).value).ledger)
+            if ledger is not None and ledger.cut is not None:
+                return clocks_by_key(ledger.cut.clocks())(self.keys.summary)
+        return max(own.clock_ms, router.clock_of(own.shard) or 0)
 
     async def read(self, key: bytes, deadline: float) -> bytes | None:
         router = self.backend.router

@@ -1,4 +1,4 @@
-"""Fills an empty store from a backup, in idempotent steps: begin, leases, keys, leases again, end.
+"""Fills an empty store from a backup, in idempotent steps: begin, leases, keys, leases again, holds, end.
 
 From `begin` to `end` the shards are *closed*: they refuse clients' requests. `store/restore/apply.py`
 describes what the steps do to a shard. This module keeps no state: `kvctl backup restore` may send each step
@@ -24,7 +24,7 @@ from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unav
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.node.replication.parts import ask_shards
-from kvstore.reserved import ETCD, REDIS
+from kvstore.reserved import ETCD, QUEUES, REDIS
 from kvstore.runtime.promises import gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -36,6 +36,7 @@ from kvstore.store.etcd.space import PREFIX, TAG
 from kvstore.store.kv.ops import Put
 from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import Key
+from kvstore.store.queues.layout import hold_in
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops
 from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
@@ -107,6 +108,8 @@ class Restores:
                 await shards.put_etcd_keys(step.id, _rows(step, list[EtcdRow]))
             case "redis":
                 await shards.put_redis_records(step.id, _rows(step, list[RedisRow]))
+            case "holds":
+                await shards.put_holds(step.id, _rows(step, list[ops.HoldRow]))
             case "end":
                 await shards.end(step.id, _rows(step, list[RecordRow]))
             case "abort":
@@ -212,6 +215,17 @@ class _AllShards:
             parts.setdefault(self._router.shard_of(row.key), []).append(row)
         await gather(
             spawn(self._write(shard, RedisRestore(restore_id, each))) for shard, each in parts.items()
+        )
+
+    async def put_holds(self, restore_id: bytes, rows: list[ops.HoldRow]) -> None:
+        self._backend.guard.check_reserved(QUEUES, "the backup's queues")
+        parts: dict[ShardId, list[ops.HoldRow]] = {}
+        for index, row in enumerate(rows):
+            if hold_in(row.key, row.value) is None:
+                raise InvalidArgument(f"$.rows[{index}]: expected the key and the value of an item's hold")
+            parts.setdefault(self._router.shard_of(row.key), []).append(row)
+        await gather(
+            spawn(self._write(shard, ops.RestoreHolds(restore_id, each))) for shard, each in parts.items()
         )
 
     async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:

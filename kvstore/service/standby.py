@@ -158,7 +158,7 @@ class Standbys:
             is_adopted, after = await shards.adopt_leases(ledger.id, after)
             if is_adopted:
                 revision = revision_above(facts, self._backend.runtime.wall_s())
-                opened = await shards.repeat(ops.EndStandby(ledger.id, revision))
+                opened = await shards.repeat(ops.EndStandby(ledger.id, revision, ledger.cut.clocks()))
         return Promotion(
             opened is not None,
             after.hex(),
@@ -204,7 +204,7 @@ class _AllShards:
         if any((each.id, each.phase) != (ledger.id, FOLLOWING) for each in found or ()):
             if ledger.cut is None:
                 # The ledger goes last, so that the next claim can complete this.
-                op = ops.EndStandby(ledger.id, None)
+                op = ops.EndStandby(ledger.id, None, [])
                 others = set(self._router.shards()) - {self._router.shard_of(HOME_KEY)}
                 await ask_shards(self._router, sorted(others), lambda shard, _: self._write(shard, op))
                 await self.repeat(op)
@@ -233,12 +233,21 @@ class _AllShards:
     async def _take_records(self, mark: bytes, records: dict[bytes, bytes]) -> None:
         """The users' record has the mark, and is written last. So a repeated or late step changes nothing."""
         access, stored = self._backend.access, MetaRecords(self._router, self._backend.runtime)
-        before = directory.decode(await stored.get(ACCESS_KEY, self._deadline) or b"{}")
+
+        async def stored_users() -> Directory:
+            return directory.decode(await stored.get(ACCESS_KEY, self._deadline) or b"{}")
+
+        async def is_late() -> bool:
+            return (await stored_users()).has_followed(mark)
+
+        before = await stored_users()
         if before.has_followed(mark):
             return
         # The record is emptied and never deleted, because the nodes' maps would not notice that.
         quotas = records.get(QUOTAS_KEY, b"{}")
-        await stored.replace(QUOTAS_KEY, lambda own: None if own == quotas else quotas, self._deadline)
+        await stored.replace(
+            QUOTAS_KEY, lambda own: None if own == quotas else quotas, self._deadline, is_late
+        )
         users = _users_in(records)
         after = await access.change(lambda current: current.following(users, mark), self._deadline)
         if after.mode == ON != before.mode:

@@ -54,7 +54,7 @@ class Recover(msgspec.Struct, forbid_unknown_fields=True):
 class Restore(msgspec.Struct, forbid_unknown_fields=True):
     """One step of filling an empty store from a backup."""
 
-    step: Literal["begin", "leases", "keys", "etcd", "redis", "end", "abort"]
+    step: Literal["begin", "leases", "keys", "etcd", "redis", "holds", "end", "abort"]
     id: Annotated[bytes, Meta(max_length=64)] = b""
     """For `begin`, the id of the backup. For later steps, the id of the restore that `begin` returned."""
     revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0
@@ -62,7 +62,7 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
     """For `begin`: the highest value of any shard's replicated clock in the store that was backed up."""
     rows: list[list[Any]] = []
-    """Leases, keys, etcd's keys, Redis' records, or for `end` the records of the meta shard.
+    """Leases, keys, etcd's keys, Redis' records, queues' holds, or for `end` the records of the meta shard.
     `service/restore.py` defines the rows."""
 
 

@@ -245,14 +245,21 @@ STANDBY_OPS: dict[str, commands.Op] = {
     "standby-refuses": commands.put(b"a", b"2"),
     "standby-promote": standby.Promote(),
     "standby-adopt": standby.Adopt(b"id", [(b"l", 3), (b"ended", 0)]),
-    "standby-end": standby.EndStandby(b"id", 1 << 40),
+    "standby-end": standby.EndStandby(b"id", 1 << 40, [(0, 7_000)]),
 }
-"""These need a tablet without keys."""
+HOLD = backup_commands.HoldRow(b"_kvstore/queues/h/{q}/%016x" % 1, b'["AAAA",1,3000,2500,true]', 2_000)
+HOLD_OPS: dict[str, commands.Op] = {
+    "holds-not-begun": backup_commands.RestoreHolds(b"holds", [HOLD]),
+    "holds-begin": backup_commands.BeginRestore(b"holds", 3_000),
+    "holds-restore": backup_commands.RestoreHolds(b"holds", [HOLD]),
+    "holds-restore-again": backup_commands.RestoreHolds(b"holds", [HOLD]),
+}
+"""These two each need a tablet without keys."""
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    return applied(OPS) | applied(STANDBY_OPS)
+    return applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS)
 
 
 def applied(sample: dict[str, commands.Op]) -> dict[str, str]:
@@ -287,6 +294,6 @@ def test_the_sample_holds_every_op() -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPS | STANDBY_OPS)
+@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS)
 def test_golden_ops_pass_the_check(name: str) -> None:
     commands.check(bytes.fromhex(golden()[name].partition(":")[0]))

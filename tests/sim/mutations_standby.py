@@ -82,3 +82,14 @@ def promotion_skips_the_last_cut() -> Iterator[None]:
 def promotion_forgets_the_lag() -> Iterator[None]:
     with patch.object(service, "revision_above", lambda facts, now_s: facts.revision + 1):
         yield
+
+
+@planted(
+    0,
+    "a promotion leaves the source's deadlines in the holds of queues",
+    shown_by=TESTS + "test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the_clocks",
+    sign="a hold ends early",
+)
+def holds_keep_the_old_clock() -> Iterator[None]:
+    with patch.object(apply, "adopt_hold", lambda *_: None):
+        yield

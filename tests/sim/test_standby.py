@@ -7,13 +7,18 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from kvstore.access import directory, tokens
-from kvstore.backup.changes import Leases, Records
+from kvstore.backup.changes import Leases, Position, Records, ShardPosition
+from kvstore.node.meta.records import MetaRecords
+from kvstore.placement.hashing import ShardMap
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.redis import layout
+from kvstore.runtime.promises import Promise
 from kvstore.store.etcd.space import PREFIX, lease_id
+from kvstore.store.queues.layout import Hold, Layout, Summary
 from kvstore.store.redis.space import prefix_of
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import DRAIN
@@ -23,7 +28,7 @@ from tests.sim.access_clients import bearer, hashes
 from tests.sim.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.redis_stages import NIL, OK, bulk
 from tests.sim.script import N1, N2, N3, Script
-from tests.sim.standby import SOURCE_CLOCK_MS, Mirror, Standby, cut, keys
+from tests.sim.standby import SOURCE_CLOCK_MS, SOURCE_ID, Mirror, Standby, cut, keys
 from tests.support.etcd_calls import LocalCall
 
 NAMES = [f"k{number}" for number in range(12)]
@@ -354,3 +359,61 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
     ]
     assert [each["used_keys"] for each in standby.json("GET", "/v1/quotas")["quotas"]] == [len(present)]
     standby.check()
+
+
+def queue_rows(name: bytes, clock_ms: int) -> list[list]:
+    """Item 1 has 1 s left of a hold of 4 s, item 2 is delayed for 2 s, and the hold of item 3 has run out."""
+    queue = Layout(name)
+    rows = {queue.summary: msgspec.json.encode(Summary(4, 4, 3, clock_ms - 1))}
+    for item_id, secret, left_ms in ((1, bytes(12), 1000), (2, b"", 2000), (3, bytes(12), -1)):
+        rows[queue.item(item_id)] = b"%d" % item_id
+        rows[queue.hold(item_id)] = msgspec.json.encode(Hold(secret, 1, 4000, clock_ms + left_ms))
+        rows[queue.due(clock_ms + left_ms, item_id)] = b""
+    return [[key, value, None, None, None] for key, value in rows.items()]
+
+
+def test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the_clocks() -> None:
+    standby, shard_of = Standby(nodes=1, shards=1), ShardMap(2).shard_of
+    clocks = (SOURCE_CLOCK_MS, 90 * SOURCE_CLOCK_MS)
+    names = [next(n for n in NAMES if shard_of(Layout(n.encode()).summary) == shard) for shard in (0, 1)]
+    position = Position(SOURCE_ID, tuple(ShardPosition(shard, 9, clocks[shard]) for shard in (0, 1)))
+    standby.claim()
+    rows = (keys(*queue_rows(name.encode(), clock)) for name, clock in zip(names, clocks, strict=True))
+    standby.feed(*rows, replace(cut(1), position=position))
+    standby.run(3.0)
+
+    def held() -> list[int]:
+        return [standby.json("GET", f"/v1/queues/{name}")["held"] for name in names]
+
+    assert held() == [2, 2]
+    with patch.object(apply, "RECORDS_MAX", 1), patch("kvstore.service.standby.WORK_S", 0.0):
+        standby.promote()
+    standby.promote()
+    standby.run(1.5)
+    assert held() == [2, 2], "a hold ends early"
+    standby.run(1.5)
+    assert held() == [1, 1]
+    for item_id, status in ((1, 200), (3, 404)):
+        assert standby.ask(N1, "POST", f"/v1/queues/{names[0]}/{item_id}-{'0' * 24}/ack").status == status
+    standby.run(1.5)
+    taken = [standby.json("POST", f"/v1/queues/{names[1]}/take?wait=0s")["id"] for _ in range(3)]
+    assert (taken, held()) == ([3, 2, 1], [0, 3])
+    standby.check()
+
+
+def test_a_delayed_step_does_not_bring_back_older_quotas() -> None:
+    standby, gate, write = copied(), Promise(), MetaRecords.replace
+
+    async def delayed(*arguments, **options):
+        await gate
+        return await write(*arguments, **options)
+
+    [old] = standby.steps(Records([[b"quotas", b'{"old": {"prefix": "k", "max_keys": 3}}']]), cut(2))
+    with patch.object(MetaRecords, "replace", delayed):
+        pending = standby.begin_step(old)
+        standby.run(0.2)
+    assert standby.step(old) == {"done": True}
+    standby.feed(Records([]), cut(3))
+    gate.resolve(None)
+    standby.run_until(lambda: pending.is_done, 2.0, "the delayed step ends")
+    assert standby.json("GET", "/v1/quotas")["quotas"] == []

@@ -225,7 +225,7 @@ def restore(
     elif prefix is None:
         warn_unused("without --prefix", "yes")
         with _restorable(_path_of(source), at_ms, is_partial) as found:
-            _restore_all(settings, found, rate)
+            _restore_all(settings, found, _path_of(source), rate)
     else:
         from kvstore.cli.backup import reverting
         from kvstore.cli.keys.kv import key_of
@@ -264,10 +264,10 @@ def _restorable(
         yield found
 
 
-def _restore_all(settings: Settings, found: sources.Source, rate: float | None) -> None:
+def _restore_all(settings: Settings, found: sources.Source, path: Path | None, rate: float | None) -> None:
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         try:
-            Restorer(driver, found, progress).run(_stored(settings), rate)
+            Restorer(driver, found, progress).run(_stored(settings), rate, sources.keys_again(found, path))
         except Corrupt as error:
             step = "restore an intact copy of this backup, or run `kvctl backup restore --abort`"
             problem = f"{error}; a restore that has begun keeps the store closed"

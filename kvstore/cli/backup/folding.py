@@ -22,6 +22,7 @@ from kvstore.cli.backup.archive import Catalog, ChangeFile, Restorable
 from kvstore.cli.backup.sources import OnBlock, checked, no_progress
 from kvstore.cli.failures import Failure
 from kvstore.errors import Corrupt, NotFound, Unsupported
+from kvstore.store.queues.layout import hold_in
 
 BLOCK_ROWS: Final = 500
 BLOCK_BYTES: Final = 1 << 20
@@ -78,7 +79,7 @@ def _choose(catalog: Catalog, time_ms: int | None, warn: Callable[[str], None]) 
 
 
 class Moment:
-    """A `Source`, once `fold` has returned. It has one shard, and its due clocks are of that shard."""
+    """A `Source`, once `fold` has returned. It has one shard, and all deadlines are by that shard's clock."""
 
     cut: Cut
     manifest: Manifest
@@ -182,6 +183,9 @@ class Moment:
             for row in rows:
                 if row[4] is not None:
                     row[4] += clock_ms - clock_of(row[0])
+                elif hold := hold_in(row[0], row[1]):
+                    due_ms = hold.due_ms + clock_ms - clock_of(row[0])
+                    row[1] = msgspec.json.encode(replace(hold, due_ms=due_ms))
             yield rows
 
     def _unchanged(self) -> Iterator[list[Row]]:

@@ -25,7 +25,8 @@ from kvstore.cli.progress import Progress
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.reserved import ELECTIONS, ETCD, LOCKS, REDIS, RESERVED
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
+from kvstore.store.queues.layout import DUES, HOLDS, hold_in
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
@@ -37,6 +38,7 @@ USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
 QUOTAS_KEY = b"quotas"
 QUOTAS_LEVEL = 3
+HOLDS_PER_STEP = 1000
 
 
 class Restorer:
@@ -48,14 +50,15 @@ class Restorer:
         self._manifest = source.manifest
         self._progress = progress
 
-    def run(self, stored: Iterable[Item], rate: float | None) -> None:
+    def run(self, stored: Iterable[Item], rate: float | None, preview: Iterable[bytes] = ()) -> None:
         """Restores the backup, at no more than `rate` MB/s. If this backup was restored here before, only
-        checks that `stored`, the cluster's current keys, still match it.
+        checks that `stored`, the cluster's current keys, still match it. `preview` is a second reading of
+        the backup's keys, which is begun only if the cluster may be too old for them.
 
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
         leases = list(filter(None, self._source.rows_of(self._manifest.leases, no_progress)))
         backup_records = list(self._rows(self._manifest.records))
-        self._check_level(dict(backup_records))
+        self._check_level(dict(backup_records), preview)
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
         begun = self._begin()
@@ -89,9 +92,12 @@ class Restorer:
         if kept:
             self._progress.say(f"kvctl: this cluster also keeps its own {', '.join(kept)}")
 
-    def _check_level(self, backup_records: dict[bytes, bytes]) -> None:
+    def _check_level(self, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
+        own = self._level()
         if backup_records.get(QUOTAS_KEY, b"{}") != b"{}":
             what, level = "has quotas, which need", QUOTAS_LEVEL
+        elif own < RESERVED[QUEUES].level and any(map(is_queue_key, preview)):
+            what, level = "has queues, which need", RESERVED[QUEUES].level
         elif self._manifest.format > 1:
             what, level = (
                 "is of a cluster that uses the etcd or Redis port, which needs",
@@ -99,12 +105,15 @@ class Restorer:
             )
         else:
             return
-        if self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None).get("feature_level", 0) < level:
+        if own < level:
             raise Failure(
                 f"the backup {what} feature level {level}",
                 exit_codes.CHECK_FAILED,
                 "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
             )
+
+    def _level(self) -> int:
+        return int(self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None).get("feature_level", 0))
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)
@@ -129,11 +138,14 @@ class Restorer:
 
         for rows in leases:
             send("leases", rows)
+        holds: list[list[Any]] = []
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
                 for block in self._source.rows_of(part, on_block):
-                    for step, rows in _steps(block, part.clock_ms, self._manifest.format):
+                    holds += ([*row[:2], part.clock_ms] for row in block if hold_in(*row[:2]))
+                    others = [row for row in block if not _has_deadline_of_queue(row[0])]
+                    for step, rows in _steps(others, part.clock_ms, self._manifest.format):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         sent.append(threads.submit(send, step, rows))
@@ -143,15 +155,17 @@ class Restorer:
         # Send the leases again, so that their TTLs count from the end of the restore.
         for rows in leases:
             send("leases", rows)
+        for first in range(0, len(holds), HOLDS_PER_STEP):
+            send("holds", holds[first : first + HOLDS_PER_STEP])
 
     def _holds_same_keys(self, stored: Iterable[Item], leases: list[list[Any]]) -> bool:
         """Whether `stored`, the cluster's keys, are the backup's keys with the same values and content types.
-        Locks and elections are ignored, and so are keys of the backup whose lease is not in it."""
+        Locks, elections and holds are ignored, and so are keys of the backup whose lease is not in it."""
         count, digest = self._summary_of_keys(leases)
         found = (
             [item.key, item.value, item.content_type]
             for item in stored
-            if not item.key.startswith((LOCKS, ELECTIONS))
+            if not item.key.startswith((LOCKS, ELECTIONS)) and not _has_deadline_of_queue(item.key)
         )
         of_redis = redis_records(self._driver) if self._manifest.format > 1 else ()
         return (count, digest) == _summary(islice(chain(found, of_redis), count + 1))
@@ -160,12 +174,17 @@ class Restorer:
         """Reads the rest of the backup, and returns the `_summary` of the keys that a restore writes."""
         ids = {None, *(row[0] for row in chain.from_iterable(leases))}
         rows = (row for part in self._manifest.shards for row in self._rows(part))
-        summary = _summary(row[:3] for row in rows if row[3] in ids)
+        summary = _summary(row[:3] for row in rows if row[3] in ids and not _has_deadline_of_queue(row[0]))
         self._source.finish()
         return summary
 
     def _rows(self, part: BackupFile) -> Iterator[list[Any]]:
         return chain.from_iterable(self._source.rows_of(part, no_progress))
+
+
+def _has_deadline_of_queue(key: bytes) -> bool:
+    """The step `holds` writes these keys anew, by the new cluster's clock."""
+    return key.startswith((HOLDS, DUES)) and is_queue_key(key)
 
 
 def _users(rows: Iterable[list[Any]]) -> Directory:

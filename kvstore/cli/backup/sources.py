@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import IO, Protocol, TypeVar
 
@@ -12,7 +12,7 @@ import click
 
 from kvstore.backup import stream
 from kvstore.backup.blocks import Row
-from kvstore.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
+from kvstore.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.failures import Failure
@@ -112,6 +112,16 @@ def opened(path: Path | None) -> Iterator[Source]:
     else:
         with path.open("rb") as file:
             yield checked(lambda: StreamSource(file))
+
+
+def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
+    """Reads the keys of `source`, which is at `path`, without using it up. Of a pipe it yields none."""
+    if not is_repeatable(path):
+        return
+    with opened(path) if isinstance(source, StreamSource) else nullcontext(source) as again:
+        for part in again.manifest.parts:
+            for rows in again.rows_of(part, no_progress):
+                yield from (row[0] for row in rows if isinstance(part, ShardFile))
 
 
 def checked(read: Callable[[], _Read]) -> _Read:

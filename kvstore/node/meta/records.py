@@ -6,7 +6,7 @@ The feature level decides which records may be written (`node/features.py`).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 
 from kvstore.errors import KvError
@@ -38,17 +38,22 @@ class MetaRecords:
         self._announced: tuple[NodeId, NodeRecord, Mapping[bytes, bytes], int] | None = None
 
     async def replace(
-        self, key: bytes, wanted: Callable[[bytes | None], bytes | None], deadline: float
+        self,
+        key: bytes,
+        wanted: Callable[[bytes | None], bytes | None],
+        deadline: float,
+        unless: Callable[[], Awaitable[bool]] | None = None,
     ) -> int:
         """Write `wanted(current value)` unless that is None, and retry if another writer came in between.
-        Returns the key's resulting revision, or 0 if the key does not exist.
+        Returns the key's resulting revision, or 0 if the key does not exist. `unless` is asked between
+        each read and its write, and can call the write off.
 
         Raises: KvError, if the shard does not answer. The outcome of the write may then be unknown."""
         while True:
             item = await self._item(key, deadline)
             revision = 0 if item is None else item.revision
             value = wanted(None if item is None else item.value)
-            if value is None:
+            if value is None or (unless is not None and await unless()):
                 return revision
             put = commands.put(key, value, if_revision=revision)
             answer = await self._router.write(META_SHARD, commands.encode(None, [put]), False, deadline)

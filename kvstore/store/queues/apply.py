@@ -16,7 +16,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
-from kvstore.store.queues.layout import Hold, Layout, Summary, decoded, due_parts
+from kvstore.store.queues.layout import Hold, Layout, Summary, decoded, due_key_of, due_parts, hold_in
 from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, HolderOp, Purge, Take
 from kvstore.store.results import ITEM_LOST, OK, REFUSED, Result
 from kvstore.store.slices import Steps
@@ -26,6 +26,31 @@ PURGED_MAX: Final = 1000
 """The most items that one op deletes. It also stops at `mvcc.RANGE_BYTES_MAX`."""
 
 _encode = msgspec.json.Encoder().encode
+
+
+def _read(batch: WriteBatch, key: bytes) -> bytes | None:
+    head = batch.head(keys.HEAD + key)
+    return None if head is None else records.value_and_attributes(head)[0]
+
+
+def _write(batch: WriteBatch, key: bytes, value: bytes | None) -> None:
+    old = batch.head(keys.HEAD + key)
+    if value is not None:
+        mvcc.write_head(batch, key, old, value, NO_ATTRIBUTES)
+    elif old is not None:
+        mvcc.remove(batch, key, CHANGE_DELETE, old)
+
+
+def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> None:
+    """Writes a hold that was copied when its shard's clock was at `clock_ms`, in place of any that has its
+    key. This shard's clock is ahead of that one, so the summary's floor stays true."""
+    if (copied := hold_in(key, value)) is None:
+        return
+    if (old := hold_in(key, _read(batch, key))) is not None:
+        _write(batch, due_key_of(key, old), None)
+    hold = copied.moved(clock_ms, batch.clock_ms)
+    _write(batch, key, _encode(hold))
+    _write(batch, due_key_of(key, hold), b"")
 
 
 class StoredQueue:
@@ -50,15 +75,10 @@ class StoredQueue:
         self.batch.share_revision(False)
 
     def read(self, key: bytes) -> bytes | None:
-        head = self.batch.head(keys.HEAD + key)
-        return None if head is None else records.value_and_attributes(head)[0]
+        return _read(self.batch, key)
 
     def write(self, key: bytes, value: bytes | None) -> None:
-        old = self.batch.head(keys.HEAD + key)
-        if value is not None:
-            mvcc.write_head(self.batch, key, old, value, NO_ATTRIBUTES)
-        elif old is not None:
-            mvcc.remove(self.batch, key, CHANGE_DELETE, old)
+        _write(self.batch, key, value)
 
     def hold_of(self, op: HolderOp) -> Hold | None:
         """The hold that the op's token names, unless it has ended."""

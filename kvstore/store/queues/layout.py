@@ -10,6 +10,8 @@ the change log carry them like any others. The hash tag keeps those of one queue
 
 The records are JSON, so that tools which show keys can show them. In keys, numbers have 16 hexadecimal
 digits, so that they sort.
+
+A deadline is a reading of the shard's clock, so in another cluster each hold must be `Hold.moved`.
 """
 
 from __future__ import annotations
@@ -19,10 +21,12 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from kvstore.reserved import QUEUES, queue_tag
-from kvstore.store.ops import Count
+from kvstore.reserved import QUEUES, is_queue_key, queue_tag
+from kvstore.store.ops import INT64_MAX, Count
 
 SUMMARIES: Final = QUEUES + b"q/{"
+HOLDS: Final = QUEUES + b"h/{"
+DUES: Final = QUEUES + b"d/{"
 
 _Record = TypeVar("_Record", bound=msgspec.Struct)
 
@@ -53,6 +57,14 @@ class Hold(msgspec.Struct, array_like=True):
     is_confirmed: bool = False
     """The hold has been renewed, so a worker knows of it."""
 
+    def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
+        """The hold by another clock, which must not be behind. Like the holder of a lease, a worker gets its
+        whole TTL again: it must reconnect, and its last renewals may be lost. A delay keeps what was left."""
+        left_ms = self.due_ms - old_clock_ms
+        if self.secret and left_ms > 0:
+            left_ms = max(left_ms, self.ttl_ms)
+        return msgspec.structs.replace(self, due_ms=min(max(0, new_clock_ms + left_ms), INT64_MAX))
+
 
 class Layout:
     """Builds the keys of one queue."""
@@ -80,6 +92,15 @@ def name_in(summary_key: bytes) -> bytes:
 def summary_of(queue_key: bytes) -> bytes:
     """The key of the summary of the queue that has written this key."""
     return SUMMARIES + queue_key[queue_key.index(b"{") + 1 : queue_key.index(b"}") + 1]
+
+
+def hold_in(key: bytes, value: bytes | None) -> Hold | None:
+    """None unless this is the key and the value of a hold."""
+    return decoded(value, Hold) if key.startswith(HOLDS) and is_queue_key(key) else None
+
+
+def due_key_of(hold_key: bytes, hold: Hold) -> bytes:
+    return b"%b%b%016x/%b" % (DUES, hold_key[len(HOLDS) : -16], hold.due_ms, hold_key[-16:])
 
 
 def due_parts(due_key: bytes) -> tuple[int, int]:

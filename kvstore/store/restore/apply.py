@@ -22,6 +22,7 @@ from kvstore.store.kv import compaction
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
+from kvstore.store.queues.apply import adopt_hold
 from kvstore.store.restore.ops import (
     BeginRestore,
     BeginRestoreResult,
@@ -30,6 +31,7 @@ from kvstore.store.restore.ops import (
     PinNamed,
     PinResult,
     Restore,
+    RestoreHolds,
     RestoreResult,
     StateResult,
 )
@@ -160,6 +162,17 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[Result]:
         else:
             results.append((yield from apply_op(batch, packed)))
     return RestoreResult(OK, results).as_list()
+
+
+@applies(RestoreHolds)
+def _apply_holds(batch: WriteBatch, op: RestoreHolds) -> Steps[Result]:
+    if not batch.restoring.is_filled_by(op.restore_id):
+        return [CLOSED]
+    for key, value, clock_ms in op.rows:
+        adopt_hold(batch, key, value, clock_ms)
+        if batch.spend():
+            yield
+    return [OK]
 
 
 @applies(EndRestore)

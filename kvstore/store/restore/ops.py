@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
 from kvstore.store.kv.ops import PUT, Put
 from kvstore.store.leases.ops import GRANT, RENEW, Grant, Renew
-from kvstore.store.ops import BaseOp, Count, Runs, Spec, checked_among
+from kvstore.store.ops import BaseOp, Count, Key, Runs, Spec, checked_among
 from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
@@ -16,6 +16,7 @@ RESTORE: Final = 29
 END_RESTORE: Final = 30
 PIN_HISTORY: Final = 31
 PIN_NAMED: Final = 61
+RESTORE_HOLDS: Final = 97
 
 BACKUP_ID_BYTES_MAX: Final = 64
 
@@ -88,6 +89,21 @@ class Restore(BaseOp, frozen=True, tag=RESTORE):
         if any(checked_among(op, _RESTORING) is None for op in self.ops):
             return "a restore consists of puts, grants and renewals"
         return None
+
+
+class HoldRow(NamedTuple):
+    key: Key
+    value: bytes
+    clock_ms: Count
+    """The clock of the key's shard at the backup."""
+
+
+class RestoreHolds(BaseOp, frozen=True, tag=RESTORE_HOLDS):
+    """Writes the holds of queues' items into a shard that this restore has closed. Their times begin now."""
+
+    SPEC = Spec(level=3, result=Ok, runs=Runs.WHILE_CLOSED)
+    restore_id: RestoreId
+    rows: list[HoldRow]
 
 
 class EndRestore(BaseOp, frozen=True, tag=END_RESTORE):

@@ -9,6 +9,7 @@ after `Promote`. Rows that an earlier epoch has not committed are dropped, so la
 
 A shard refuses reads while it has drained only a part of a cut. Nothing expires on a standby: keys and leases
 go when the source says so. A mirrored lease has no deadline and no registered shards until the promotion.
+The holds of queues keep the source's deadlines until then.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.backup.changes import clocks_by_key
 from kvstore.store import deadlines
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
@@ -26,6 +28,8 @@ from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases.ops import ATTACH
 from kvstore.store.ops import applies, apply_op
+from kvstore.store.queues.apply import adopt_hold
+from kvstore.store.queues.layout import HOLDS
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
 from kvstore.store.standby import state
@@ -292,7 +296,11 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
         batch.writes[keys.LEDGER] = None
         batch.restoring.write_standby(batch, Standby(own.id))
         return _result(batch)
-    found, following = yield from _page(batch, own.sweep_from or keys.LEASE, keys.LEASE_END)
+    start = own.sweep_from or keys.HEAD + HOLDS
+    if start < keys.LEASE and (following := (yield from _start_holds(batch, start, op.clocks))):
+        batch.restoring.write_standby(batch, replace(own, sweep_from=following))
+        return _result(batch, True)
+    found, following = yield from _page(batch, max(start, keys.LEASE), keys.LEASE_END)
     for record_key, record in found:
         if not (lease := LeaseRecord.unpack(record)).deadline_ms:
             _start_lease(batch, record_key[len(keys.LEASE) :], lease)
@@ -303,6 +311,17 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
         own = replace(own, phase=state.PROMOTED)
     batch.restoring.write_standby(batch, replace(own, sweep_from=following))
     return _result(batch, following is not None)
+
+
+def _start_holds(batch: WriteBatch, start: bytes, clocks: list[tuple[int, int]]) -> Steps[bytes | None]:
+    """Moves some holds to this shard's clock. Returns where to go on, or None at the end."""
+    found, following = yield from _page(batch, start, keys.HEAD + HOLDS + b"\xff")
+    clock_of = clocks_by_key(clocks)
+    for record_key, head in found:
+        adopt_hold(batch, record_key[1:], records.value_and_attributes(head)[0], clock_of(record_key[1:]))
+        if batch.spend():
+            yield
+    return following
 
 
 def _start_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:

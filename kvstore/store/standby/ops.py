@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from kvstore.backup.changes import are_all_shards
 from kvstore.store.leases.ops import HOME_PREFIX, LeaseId, Owner, Shard
 from kvstore.store.ops import BaseOp, Key, Positive, Runs, Spec
 from kvstore.store.results import Ok
@@ -166,9 +167,14 @@ class Adopt(BaseOp, frozen=True, tag=ADOPT):
 
 
 class EndStandby(BaseOp, frozen=True, tag=END_STANDBY):
-    """Starts the time of the shard's leases, and makes it writable above `revision`."""
+    """Starts the time of the shard's holds and leases, and makes it writable above `revision`."""
 
     SPEC = Spec(level=3, result=StandbyResult, runs=_EVEN_IF_FULL)
     id: StandbyId
     revision: Number | None
     """None gives up a standby that not all shards could join."""
+    clocks: list[tuple[Shard, Millis]]
+    """The source's shards with their clocks at the cut."""
+
+    def problem(self) -> str | None:
+        return None if self.revision is None or are_all_shards(self.clocks) else "expected all shards' clocks"

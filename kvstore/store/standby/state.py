@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
+from kvstore.backup.changes import are_all_shards
+from kvstore.backup.mirror import position_of
 from kvstore.store.standby.ops import CutFacts
 
 HOME_KEY: Final = b"_standby"
@@ -46,9 +49,17 @@ class StoredCut(msgspec.Struct, frozen=True, array_like=True):
     mark: bytes
     facts: CutFacts
     position: bytes
-    """Where the mirror resumes. The store does not read it."""
+    """Where the mirror resumes."""
     records: dict[bytes, bytes] | None
     """The source's meta records, if they have changed since the previous cut."""
+
+    def clocks(self) -> list[tuple[int, int]]:
+        """The source's shards with their clocks. A position that cannot be read must not stop a promotion."""
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            found = [(each.shard, each.clock_ms) for each in position_of(self.position).shards]
+            if are_all_shards(found) and all(0 <= each <= self.facts.clock_ms for _, each in found):
+                return found
+        return [(0, self.facts.clock_ms)]
 
 
 class Ledger(msgspec.Struct, frozen=True, array_like=True):

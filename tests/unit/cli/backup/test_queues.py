@@ -1,0 +1,75 @@
+"""Work queues in a restore."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.backup.changes import Cut, Keys, Position, ShardPosition
+from kvstore.cli.backup import folding, restoring, scratch
+from kvstore.client import Client
+from kvstore.errors import InvalidArgument
+from kvstore.placement.hashing import ShardMap
+from kvstore.store.queues.layout import Layout, hold_in
+
+
+@pytest.fixture
+def token(run, cluster, tmp_path):
+    """Of a held item. The backup also has one that is delayed, and one that has come back."""
+    with Client(*cluster.endpoints) as kv:
+        tokens = []
+        for value in ("held", "delayed", "back"):
+            kv.queue("q").put(value)
+            tokens.append(kv.fetch("POST", "/v1/queues/q/take?ttl=2m")["token"])
+        kv.fetch("POST", f"/v1/queues/q/{tokens[1]}/release?delay=2m")
+        kv.fetch("POST", f"/v1/queues/q/{tokens[2]}/release")
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    return tokens[0]
+
+
+def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, token, tmp_path, monkeypatch):
+    restore, step = (
+        ("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0]),
+        restoring.restore_step,
+    )
+
+    def without_end(name, **fields):
+        if name == "end":
+            raise InvalidArgument("interrupted")
+        return step(name, **fields)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "restore_step", without_end)
+        assert "interrupted" in run(*restore).stderr
+    assert run(*restore).exit_code == 0
+    assert "still matches" in run(*restore).stderr
+    with Client(*new.endpoints) as kv:
+        assert kv.fetch("GET", "/v1/queues/q") == {"name": "q", "waiting": 1, "held": 2}
+        with kv.queue("q").take(wait=0) as job:
+            assert job.value == b"back"
+        assert kv.queue("q").take(wait=0) is None
+        kv.fetch("POST", f"/v1/queues/q/{token}/ack")
+        assert len(list(kv.scan(prefix="_kvstore/queues/d/"))) == 1
+
+
+def test_an_earlier_level_is_refused_before_the_restore_begins(run, new, token, tmp_path, monkeypatch):
+    monkeypatch.setattr(restoring.Restorer, "_level", lambda restorer: 2)
+    refused = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
+    assert (refused.exit_code, "has queues, which need feature level 3" in refused.stderr) == (7, True)
+    assert not new.requests("POST", "/v1/restore")
+
+
+def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
+    clocks, shard_of = (1_000, 90_000_000), ShardMap(2).shard_of
+    keys = [Layout(b"q%d" % number).hold(1) for number in range(8)]
+    assert {shard_of(key) for key in keys} == {0, 1}
+    rows = [[key, b'["",1,0,%d]' % (clocks[shard_of(key)] + 500), None, None, None] for key in keys]
+    with scratch.database(folding._SCHEMA) as tables:
+        moment = folding.Moment(tables, Mock(), Mock(shards=[]), b"")
+        moment.cut = Cut(
+            0, 0, Position("c", tuple(ShardPosition(shard, 1, clocks[shard]) for shard in (0, 1)))
+        )
+        moment._apply(Keys(0, 0, rows))
+        [found] = moment._keys(clocks[1])
+    assert [hold_in(*row[:2]).due_ms for row in found] == [clocks[1] + 500] * 8
