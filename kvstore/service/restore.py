@@ -298,7 +298,8 @@ def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.
         if each.restore_id == restore_id and each.state in (FILLING, COMPLETE):
             continue
         if each.state in _CLOSED:
-            raise InvalidArgument("another restore is under way, or was given up: end it with --abort")
+            detail = "another restore is under way, or was given up: end it with --abort"
+            raise InvalidArgument(detail, restore=each.restore_id.hex() if each.state == FILLING else None)
         if each.key_count:
             detail = f"the store is not empty: shard {shard} holds {each.key_count} keys"
             raise InvalidArgument(detail, shard=shard)

@@ -211,10 +211,13 @@ def test_revisions_after_a_promotion_are_above_those_of_the_lost_lag(highest: in
     assert not etcd(standby, "Range", key=b"a").result().kvs
 
 
-def test_a_fence_after_a_promotion_is_above_those_of_the_lost_lag() -> None:
+@pytest.mark.parametrize(
+    ("target", "more"), [("locks", {}), ("locks", {"permits": 3}), ("elections", {"value": "me"})]
+)
+def test_a_fence_after_a_promotion_is_above_those_of_the_lost_lag(target: str, more: dict) -> None:
     standby = copied()
     standby.promote()
-    fence = standby.json("POST", "/v1/locks/a", {"ttl": "10s"})["fence"]
+    fence = standby.json("POST", f"/v1/{target}/a", {"ttl": "10s", **more})["fence"]
     assert fence > int(standby.process(N1).runtime.wall_s()) << 20, "a fence is issued again"
 
 

@@ -104,6 +104,12 @@ def is_archive(directory: Path) -> bool:
     return bool(series_in(directory))
 
 
+def around(directory: Path) -> Path | None:
+    """The archive of which this directory is a series, if it is one."""
+    found = directory.resolve()
+    return found.parent if _SERIES.fullmatch(found.name) and fulls_in(found) else None
+
+
 def series_in(directory: Path) -> list[Path]:
     """The oldest comes first, here and in the other lists."""
     return [directory / found[0] for found in _matches(directory, _SERIES)]

@@ -99,7 +99,10 @@ def verify(settings: Settings, directory: Path) -> None:
                 *(f"still restores {each['from']} to {each['to']}" for each in _moments(catalog)),
             ]
         )
-    settings.hint(f"intact: {progress.text()}")
+    settings.hint(progress.text())
+    if not settings.is_quiet:
+        spans = ", ".join(f"{each['from']} to {each['to']}" for each in _moments(catalog))
+        output.say(f"kvctl: intact; restores {spans}")
 
 
 def _moments(catalog: Catalog) -> list[dict[str, str]]:

@@ -202,7 +202,8 @@ def restore(
     it restores the last cut at or before --at, and says which.
 
     With --prefix the cluster stays open, and keeps its other keys. The command shows what it would change,
-    and asks. It leaves alone a key that changes after that, and then exits with 4.
+    and asks. It leaves alone a key that changes after that, and then exits with 4. It does not cover the
+    keys of the etcd and Redis ports.
 
     \b
     Examples:
@@ -243,7 +244,7 @@ def _restorable(
     path: Path | None, at_ms: int | None, is_partial: bool, prefix: bytes = b""
 ) -> Iterator[sources.Source]:
     """Opens a backup or a moment of an archive. Unless it comes through a pipe, it has been verified."""
-    if path is not None and archive.is_archive(path):
+    if path is not None and _is_archive(path):
         from kvstore.cli.backup import folding
 
         with folding.opened(path, at_ms, output.warn, prefix) as moment:
@@ -257,17 +258,29 @@ def _restorable(
     with sources.opened(path) as found:
         if at_ms is not None:
             problem = "--at needs the directory of `kvctl backup follow`, and this is a single backup"
-            raise Failure(problem, exit_codes.USAGE, f"for its moment, {found.manifest.created}, omit --at")
+            step = f"for its moment, {found.manifest.created}, omit --at"
+            if path is not None and (whole := archive.around(path.resolve().parent)):
+                step = f"name the archive: {whole}"
+            raise Failure(problem, exit_codes.USAGE, step)
         if found.manifest.missing and not is_partial:
             problem = f"the backup is partial: {_lacks(found.manifest)}; nothing was restored"
             raise Failure(problem, exit_codes.CHECK_FAILED, "to restore what it has, add --partial")
         yield found
 
 
+def _is_archive(path: Path) -> bool:
+    if whole := archive.around(path):
+        raise Failure(f"{path} is a part of an archive", exit_codes.USAGE, f"name the archive: {whole}")
+    return archive.is_archive(path)
+
+
 def _restore_all(settings: Settings, found: sources.Source, path: Path | None, rate: float | None) -> None:
+    is_of_archive = path is not None and archive.is_archive(path)
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         try:
-            Restorer(driver, found, progress).run(_stored(settings), rate, sources.keys_again(found, path))
+            Restorer(driver, found, progress, is_of_archive).run(
+                _stored(settings), rate, sources.keys_again(found, path)
+            )
         except Corrupt as error:
             step = "restore an intact copy of this backup, or run `kvctl backup restore --abort`"
             problem = f"{error}; a restore that has begun keeps the store closed"
@@ -275,6 +288,10 @@ def _restore_all(settings: Settings, found: sources.Source, path: Path | None, r
     _warn_if_partial(found.manifest)
     settings.show_on_request(_facts(found.manifest))
     settings.hint(progress.text())
+    if is_of_archive and not settings.is_quiet:
+        output.say(
+            f"kvctl: the restore is complete, and the store is open, as it was at {found.manifest.created}"
+        )
 
 
 def _path_of(source: Path | str) -> Path | None:
@@ -301,7 +318,7 @@ def verify(settings: Settings, source: Path | str) -> None:
       kvctl backup verify /backups/monday
       gpg --decrypt monday.gpg | kvctl backup verify -
     """
-    if isinstance(source, Path) and archive.is_archive(source):
+    if isinstance(source, Path) and _is_archive(source):
         from kvstore.cli.backup import archive_commands
 
         archive_commands.verify(settings, source)
@@ -331,7 +348,7 @@ def inspect(settings: Settings, source: Path | str) -> None:
       kvctl backup inspect /backups/monday
       kvctl backup inspect /backups/monday -o json | jq .keys
     """
-    if isinstance(source, Path) and archive.is_archive(source):
+    if isinstance(source, Path) and _is_archive(source):
         from kvstore.cli.backup import archive_commands
 
         archive_commands.inspect(settings, source)

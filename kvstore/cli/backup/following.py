@@ -32,10 +32,10 @@ from kvstore.cli.backup.change_stream import ChangeStream
 from kvstore.cli.backup.copying import Copier, write_directory
 from kvstore.cli.backup.folder import LOCK
 from kvstore.cli.backup.moments import ms_of, text_of
+from kvstore.cli.backup.requests import cluster_of
 from kvstore.cli.backup.sources import checked
 from kvstore.cli.failures import Failure
 from kvstore.cli.progress import Progress
-from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
@@ -106,12 +106,7 @@ class Follower:
             raise Failure(
                 f"{directory} is not empty, and no archive", exit_codes.USAGE, "name another directory"
             )
-        cluster = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
-        if (level := cluster.get("feature_level", 0)) < FEATURE_LEVEL:
-            problem = (
-                f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
-            )
-            raise Failure(problem, next_step="upgrade the nodes, and run `kvctl cluster upgrade`")
+        cluster = cluster_of(driver)
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
         name = f"archive-{sha256(place).hexdigest()[:8]}"
         for series in all_series:
@@ -124,21 +119,25 @@ class Follower:
                         "check --endpoints. A restored cluster is a new one, and needs a new directory",
                     )
                 name = follower or name
+        if (level := cluster.get("feature_level", 0)) < FEATURE_LEVEL:
+            problem = (
+                f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
+            )
+            raise Failure(problem, next_step="upgrade the nodes, and run `kvctl cluster upgrade`")
         self._name, self._cluster = self._options.name or name, cluster["name"]
 
     def _follow_through_outages(self, driver: Driver) -> None:
-        is_lost = False
+        lost = ""
         while True:
             try:
-                if is_lost or not self._resume(driver):
+                if lost or not self._resume(driver):
                     self._stop_full()
-                    with self._new_series(driver) as (stream, first, position):
-                        is_lost = False
+                    with self._new_series(driver, lost) as (stream, first, position):
+                        lost = ""
                         self._follow(stream, first, position)
             except StreamLost as error:
-                output.warn(f"{error.detail}. Starting a new full backup; the moments so far are kept")
+                lost = error.detail
                 time.sleep(AGAIN_S)
-                is_lost = True
             except KvError as error:
                 if exit_codes.of_error(error) != exit_codes.UNAVAILABLE:
                     raise
@@ -181,9 +180,11 @@ class Follower:
                 archive_writing.remove_full(path)
 
     @contextmanager
-    def _new_series(self, driver: Driver) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
+    def _new_series(self, driver: Driver, lost: str) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
         # A restored cluster may have taken the place of ours. Its backups must not displace those here.
         self._identify(driver)
+        if lost:
+            output.warn(f"{lost}. Starting a new full backup; the moments so far are kept")
         unfinished = self._copier(driver).begin()
         position = Position.of_backup(unfinished)
         with ChangeStream(driver, self._name, position, say=output.say) as stream:
@@ -225,8 +226,13 @@ class Follower:
         has_ended = threading.Event()
 
         def watch() -> None:
+            was_silent = False
             while not has_ended.wait(GAP_MS_MAX / 10_000):
-                if writer.span is not None and time.monotonic() - self._heard_at > GAP_MS_MAX / 1000:
+                is_silent = time.monotonic() - self._heard_at > GAP_MS_MAX / 1000
+                if is_silent and not was_silent:
+                    output.warn(f"no answer from the cluster for {GAP_MS_MAX // 1000} s; waiting for it")
+                was_silent = is_silent
+                if is_silent and writer.span is not None:
                     stream.stop()
                     return
 

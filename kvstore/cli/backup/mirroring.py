@@ -20,6 +20,7 @@ from kvstore.cli import exit_codes
 from kvstore.cli.backup.change_stream import ChangeStream
 from kvstore.cli.backup.copying import Copier
 from kvstore.cli.backup.files import PartWriter
+from kvstore.cli.backup.requests import cluster_of
 from kvstore.cli.cluster.promote import moment
 from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.progress import Progress
@@ -79,9 +80,9 @@ class Mirror:
             time.sleep(AGAIN_S)
 
     def _first_step(self) -> Step:
-        source = self._source.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        source = cluster_of(self._source)
         try:
-            target = self._target.call(api_calls.fetch("GET", "/v1/cluster"), None)
+            target = cluster_of(self._target)
         except KvError as error:
             raise _of_target(error) from error
         if source.get("standby") and source["id"] != target["id"]:

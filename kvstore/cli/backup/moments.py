@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -13,6 +14,14 @@ from kvstore.units import seconds_of
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
+_OF_DATE: Final = (
+    "%a %b %d %H:%M:%S %z %Y",
+    "%a %b %d %I:%M:%S %p %z %Y",
+    "%a %d %b %H:%M:%S %z %Y",
+    "%a %d %b %Y %H:%M:%S %z",
+    "%a %d %b %Y %I:%M:%S %p %z",
+)
+"""What `date` prints in English, and `date -R`."""
 
 
 def spans_for(spans: Sequence[Span], time_ms: int) -> list[int]:
@@ -38,20 +47,43 @@ def spans_for(spans: Sequence[Span], time_ms: int) -> list[int]:
 
 
 def parse(text: str, now_ms: int) -> int:
-    """Reads a time in ISO 8601 with its zone, or one like "10m ago". Raises InvalidArgument."""
+    """Reads a time with its zone, in ISO 8601 or as `date` prints it; Unix seconds after an @; "now"; or
+    one like "10m ago". Raises InvalidArgument."""
     words = text.strip()
+    if words == "now":
+        return now_ms
+    if unix := re.fullmatch(r"@([0-9]{1,10})(?:\.([0-9]+))?", words):
+        return int(unix[1] + (unix[2] or "").ljust(3, "0")[:3])
     with suppress(ValueError, OverflowError):
         if words.endswith(" ago"):
             seconds = seconds_of(length := words.removesuffix(" ago").strip())
             # A bare number would be seconds, and "10 ago" more likely means minutes.
             if seconds is not None and length[-1].isalpha() and 0 <= seconds * 1000 <= now_ms:
                 return now_ms - round(seconds * 1000)
+        elif words[:1].isalpha():
+            return ms_of(_printed_by_date(words))
         else:
-            found = datetime.fromisoformat(words.removesuffix(" UTC") + "Z" * words.endswith(" UTC"))
+            found = datetime.fromisoformat(re.sub(r" UTC\Z", "Z", words.upper()))
             if found.tzinfo is None:
                 raise InvalidArgument(f"{words!r} has no time zone: add Z for UTC, or an offset like +01:00")
             return ms_of(found.astimezone(UTC))
-    raise InvalidArgument(f'expected a time like 2026-03-01T14:05:00Z or "10m ago", got {text[:40]!r}')
+    raise InvalidArgument(
+        f'expected a time like 2026-03-01T14:05:00Z, @1772373900 or "10m ago", got {text[:40]!r}'
+    )
+
+
+def _printed_by_date(words: str) -> datetime:
+    """Raises ValueError, or InvalidArgument for a zone like CST, which several places use."""
+    text = re.sub(r"\b(UTC|GMT)\b", "+0000", words.replace(",", "", 1))
+    text = re.sub(r" ([+-][0-9]{2})\b", r" \g<1>00", text)
+    for form in _OF_DATE:
+        with suppress(ValueError):
+            found = datetime.strptime(text, form)  # noqa: DTZ007 - each form has a zone
+            if found.strftime("%a").lower() == text[:3].lower():
+                return found
+    if zone := re.search(r":[0-9]{2}(?: [AP]M)? ([A-Z]{3,5})\b", text):
+        raise InvalidArgument(f"the zone {zone[1]} may be ambiguous: give its offset, as `date -R` does")
+    raise ValueError(words)
 
 
 def ms_of(time: datetime) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -16,6 +17,19 @@ from kvstore.reserved import ETCD, REDIS, RESERVED
 BACKUP_ID_LEVEL = 3
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
+FOUNDING_LOOKS = 20
+FOUNDING_PAUSE_S = 0.25
+
+
+def cluster_of(driver: Driver) -> dict[str, Any]:
+    """The answer of `/v1/cluster`. A new cluster is at level 0 for a moment, so this waits for its level."""
+    for _ in range(FOUNDING_LOOKS):
+        cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        supported = cluster.get("feature_levels", {}).values()
+        if cluster.get("feature_level") or 0 in supported or not any(supported):
+            break
+        time.sleep(FOUNDING_PAUSE_S)
+    return cluster
 
 
 def has_etcd(cluster: dict[str, Any]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -17,14 +18,14 @@ from kvstore.access import directory as directories
 from kvstore.access.directory import EMPTY, Directory
 from kvstore.backup.manifest import BackupFile, encode
 from kvstore.cli import exit_codes
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, records, redis_records, restore_step
+from kvstore.cli.backup.requests import IN_FLIGHT_MAX, cluster_of, records, redis_records, restore_step
 from kvstore.cli.backup.sources import Source, no_progress
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
-from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
+from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
 from kvstore.store.queues.layout import DUES, HOLDS, hold_in
 
@@ -42,9 +43,14 @@ HOLDS_PER_STEP = 1000
 
 
 class Restorer:
-    """Reads its source once. Raises Corrupt if that is damaged, before the step that opens the store."""
+    """Reads its source once. Raises Corrupt if that is damaged, before the step that opens the store.
 
-    def __init__(self, driver: Driver, source: Source, progress: Progress) -> None:
+    The id of a restore from an archive ends with its moment, so that a later run can name it."""
+
+    def __init__(
+        self, driver: Driver, source: Source, progress: Progress, is_of_archive: bool = False
+    ) -> None:
+        self._is_of_archive = is_of_archive
         self._driver = driver
         self._source = source
         self._manifest = source.manifest
@@ -113,11 +119,11 @@ class Restorer:
             )
 
     def _level(self) -> int:
-        return int(self._driver.call(api_calls.fetch("GET", "/v1/cluster"), None).get("feature_level", 0))
+        return int(cluster_of(self._driver).get("feature_level", 0))
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)
-        backup_id = sha256(encode(manifest)).digest()[:16]
+        backup_id = sha256(encode(manifest)).digest()[:16] + manifest.created.encode() * self._is_of_archive
         highest = max(part.revision for part in manifest.shards)
         # Revisions must not go back, and the old cluster may have issued more after the backup. So start at
         # 2**20 times the Unix time in seconds, which no cluster can have reached.
@@ -125,7 +131,17 @@ class Restorer:
         age_s = max(1.0, (now - datetime.fromisoformat(manifest.created)).total_seconds())
         clock_ms = max(part.clock_ms for part in manifest.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
         step = restore_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms)
-        return self._driver.call(step, None)
+        try:
+            return self._driver.call(step, None)
+        except InvalidArgument as error:
+            other = bytes.fromhex(error.fields.get("restore") or "")[16:]
+            if moment := re.match(rb"[0-9-]{10}T[0-9:.]{12}Z", other):
+                raise Failure(
+                    "a restore of another moment of an archive is under way, or was interrupted",
+                    exit_codes.USAGE,
+                    f"to resume it, give --at {moment[0].decode()} and its archive; or end it with --abort",
+                ) from error
+            raise
 
     def _fill(self, restore_id: bytes, leases: list[list[Any]], rate: float | None) -> None:
         def send(step: str, rows: list[Any]) -> None:

@@ -72,6 +72,12 @@ class Choices(NamedTuple):
     def check(self) -> None:
         if self.only_missing and self.delete_new:
             raise click.UsageError("--only-missing and --delete-new exclude each other")
+        if not self.prefix and (self.is_confirmed or not sys.stdin.isatty()):
+            raise Failure(
+                "an empty --prefix means ALL keys of the store, and may come from an unset variable",
+                exit_codes.USAGE,
+                "name a prefix. To set all keys back, run it in a terminal without --yes",
+            )
         for prefix in filter(self.prefix.startswith, _PROTECTED):
             raise Failure(
                 f"--prefix cannot write keys below {prefix.decode()}: they {RESERVED[prefix].purpose}",
@@ -97,8 +103,13 @@ def revert(settings: Settings, source: Source, choices: Choices, timeout_s: floa
         planned, done = reverter.planned, reverter.done
         where = f"that begin with {output.printable(choices.prefix)!r}" if choices.prefix else "of the store"
         if not planned.counts:
-            problem = f"there are no keys {where}, neither now nor at {manifest.created}"
-            raise Failure(problem, exit_codes.NOT_FOUND, "check the prefix, or take an earlier moment")
+            raise Failure(
+                f"the HTTP API has no keys {where}, neither now nor at {manifest.created}. --prefix does not "
+                "cover the keys of the etcd and Redis ports, although backups have them",
+                exit_codes.NOT_FOUND,
+                "check the prefix and the moment. For keys of those ports, restore without --prefix into a "
+                "spare cluster, and copy them from there",
+            )
         if not (settings.is_quiet and choices.is_confirmed):
             output.say(
                 "\n".join([f"The keys {where}, compared with {manifest.created}:", *planned.lines(KINDS)])

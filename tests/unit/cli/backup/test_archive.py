@@ -9,11 +9,12 @@ import random
 import shutil
 import sys
 import threading
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.backup.changes import Cut, StreamLost
-from kvstore.cli.backup import archive, archive_writing, folder, following
+from kvstore.cli.backup import archive, archive_writing, folder, following, requests, restoring
 from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.sources import no_progress
@@ -57,7 +58,9 @@ def test_every_cut_restores_across_full_backups_and_restarts(script, followed):
     assert all_restored(followed.parent) == list(range(1, 16))
     assert restored(followed.parent, at(7) + 999) == 7
     assert restored(followed.parent) == 15
-    assert run_kvctl("backup", "verify", str(followed.parent)).exit_code == 0
+    verified = run_kvctl("backup", "verify", str(followed.parent))
+    assert verified.exit_code == 0
+    assert f"intact; restores {text_of(at(1))} to {text_of(at(15))}" in verified.stderr
     shown = json.loads(run_kvctl("backup", "inspect", str(followed.parent), "-o", "json").stdout)
     assert shown["moments"] == [{"from": text_of(at(1)), "to": text_of(at(15))}]
     assert not any(each.stat().st_mode & 0o027 for each in followed.rglob("*"))
@@ -260,15 +263,23 @@ def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
         assert "another kvctl is writing" in run_kvctl("backup", "follow", str(followed.parent)).stderr
 
 
-def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archive(script, followed):
+def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archive(script, followed, capsys):
     def replace_the_cluster(number):
-        script.id = "c2"
+        script.id, script.level = "c2", 0
         raise StreamLost("this is another cluster")
 
     script.time_ms = replace_the_cluster
     with pytest.raises(Failure, match="archive of another cluster"):
         script.follow(followed.parent, until=20, keep=1)
     assert archive.series_in(followed.parent) == [followed]
+    assert "Starting a new full backup" not in capsys.readouterr().err
+
+
+def test_a_cluster_that_is_being_founded_is_not_taken_for_an_old_one(monkeypatch):
+    monkeypatch.setattr(requests, "FOUNDING_PAUSE_S", 0)
+    driver = Mock()
+    driver.call.side_effect = [{"feature_level": level, "feature_levels": {"n1": 3}} for level in (0, 0, 3)]
+    assert requests.cluster_of(driver)["feature_level"] == 3
 
 
 def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):
@@ -277,7 +288,7 @@ def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):
         script.follow(tmp_path, until=1)
 
 
-def test_a_silent_cluster_has_its_last_file_finished(script, followed, monkeypatch):
+def test_a_silent_cluster_has_its_last_file_finished(script, followed, monkeypatch, capsys):
     stream, found = following.ChangeStream, []
 
     def falling_silent(*arguments, **options):
@@ -290,6 +301,7 @@ def test_a_silent_cluster_has_its_last_file_finished(script, followed, monkeypat
     monkeypatch.setattr(following, "GAP_MS_MAX", 10)
     script.follow(followed.parent, until=14)
     assert found[1] == []
+    assert "no answer from the cluster" in capsys.readouterr().err
     assert all_restored(followed.parent) == list(range(1, 15))
 
 
@@ -312,5 +324,23 @@ def test_a_moment_is_restored_into_an_empty_cluster_and_named(run, cluster, foll
         done = run("backup", "restore", str(followed.parent), "--at", "2023-11-14T23:13:28.5+01:00")
         assert done.exit_code == 0, done.stderr
         assert "taking the moment 2023-11-14T22:13:28.000Z" in done.stderr
+        assert "the restore is complete" in done.stderr
     assert list(cluster.keys) == [b"k6", b"k7", b"k8", b"n"]
     assert "restores no moment of this cluster" in run("doctor", "--backups", str(followed.parent)).stdout
+
+
+def test_an_interrupted_restore_names_the_moment_that_resumes_it(run, script, followed, monkeypatch):
+    restore = ("backup", "restore", str(followed.parent))
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring.Restorer, "_fill", Mock(side_effect=Failure("interrupted")))
+        assert "interrupted" in run(*restore).stderr
+    script.follow(followed.parent, until=14)
+    refused = run(*restore)
+    assert (refused.exit_code, f"to resume it, give --at {text_of(at(12))}" in refused.stderr) == (2, True)
+    assert run(*restore, "--at", text_of(at(12))).exit_code == 0
+
+
+def test_a_part_of_an_archive_points_to_the_archive(followed):
+    full = archive.fulls_in(followed)[0].path
+    for arguments in (("verify", followed), ("restore", followed), ("restore", full, "--at", "now")):
+        assert f"name the archive: {followed.parent}\n" in run_kvctl("backup", *map(str, arguments)).stderr

@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,9 +11,11 @@ from kvstore.backup.mirror import Feeder
 from kvstore.cli.backup import following, mirroring
 from kvstore.cli.backup.mirroring import Mirror
 from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
 from kvstore.diagnosis import checks
 from kvstore.diagnosis.samples import ClusterSample
 from kvstore.store.standby.ops import CutFacts
+from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script
 
 
@@ -52,3 +55,28 @@ def test_the_doctor_names_a_standby_and_warns_of_an_old_cut(lag_s, state, text) 
     sample = ClusterSample(0.0, {"standby": {"source": "paris", "lag_s": lag_s}}, [], [], {})
     found = checks._serving(sample, sample)
     assert (found.state, "standby of paris" in found.found, text in found.found) == (state, True, True)
+
+
+def test_each_side_gets_only_its_own_certificates_and_token(monkeypatch, tmp_path) -> None:
+    (tmp_path / "kvctl").mkdir()
+    (tmp_path / "kvctl/contexts.toml").write_text(
+        '[lyon]\nendpoints = ["https://127.0.0.2:1"]\ntoken = "theirs"\n'
+    )
+    for name, value in (("XDG_CONFIG_HOME", str(tmp_path)), ("KVCTL_TOKEN", "ours"), ("KVCTL_CA", "our.ca")):
+        monkeypatch.setenv(name, value)
+    seen = []
+
+    def driver(settings, *_, **__):
+        seen.append((settings.token(), settings.ca_file, settings.cert_file, settings.key_file))
+        return Mock()
+
+    monkeypatch.setattr(Settings, "driver", driver)
+    monkeypatch.setattr(Mirror, "run", lambda mirror: None)
+    source = ("mirror", "--endpoints", "https://127.0.0.1:1")
+    for target in (
+        ("--to-context", "lyon"),
+        ("--to", "https://127.0.0.2:1", "--to-ca", "a", "--to-cert", "c", "--to-key", "k"),
+    ):
+        assert run_kvctl(*source, *target).exit_code == 0
+    ours = ("ours", "our.ca", None, None)
+    assert seen == [ours, ("theirs", None, None, None), ours, (None, "a", "c", "k")]

@@ -110,7 +110,7 @@ def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypat
 def test_reserved_keys_are_named_and_never_written(run, kv, cluster, tmp_path):
     cluster.put_policy("p", {"by": "user", "rate": "1/hour"})
     run("backup", "create", str(tmp_path))
-    assert counts(revert(run, str(tmp_path), "--yes", "--delete-new", prefix="")) == {"reserved": 1}
+    assert counts(revert(run, str(tmp_path), "--yes", "--delete-new", prefix="_")) == {"reserved": 1}
     assert "cannot write keys below _redis/" in revert(run, str(tmp_path), prefix="_redis/x").stderr
 
 
@@ -128,3 +128,16 @@ def test_misuse_is_refused(run, backup):
     assert "this is a single backup" in revert(run, backup, "--at", "1m ago").stderr
     assert run("backup", "restore", backup, "--delete-new").exit_code == 2
     assert run("backup", "restore", "--abort", "--prefix", "u/").exit_code == 2
+
+
+def test_an_empty_prefix_is_never_confirmed_in_advance(run, kv, backup):
+    before, refused = values(kv), revert(run, backup, "--yes", prefix="")
+    assert (refused.exit_code, values(kv)) == (2, before)
+    assert "repeat with --yes" not in revert(run, backup, prefix="").stderr
+
+
+def test_a_prefix_without_keys_says_that_the_ports_are_not_covered(run, backup):
+    assert (
+        "does not cover the keys of the etcd and Redis ports"
+        in revert(run, backup, prefix="/registry/").stderr
+    )
