@@ -265,6 +265,11 @@ class NodeView:
             ),
         )
 
+    def standby(self) -> StandbyRow | None:
+        """By this node's replicas."""
+        found = self._standby(last_cut(self._host.replicas.values()))
+        return None if found is UNSET else found
+
     def _standby(self, found: tuple[str, int] | None) -> StandbyRow | UnsetType:
         if found is None:
             return UNSET
@@ -328,7 +333,7 @@ class NodeView:
             "engine": self._config.storage.engine,
             "shards": self._node.shard_map.count,
             "replication": self._map.settings.replication,
-            **({"standby": self._standby(cut)} if (cut := last_cut(self._host.replicas.values())) else {}),
+            **({"standby": standby} if (standby := self.standby()) else {}),
         }
 
 

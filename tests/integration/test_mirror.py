@@ -144,6 +144,18 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
         kv.put("leased", "v", lease="held", content_type="a/b")
         catch_up()
         assert (db_copy.hgetall("hash"), db_copy.llen("list")) == ({b"b": b"2"}, 300)
+        resp3 = stack.enter_context(
+            redis.Redis.from_url(f"redis://root:{root}@{standby.redis['n1']}/3", protocol=3)
+        )
+
+        def roles() -> tuple[object, ...]:
+            return (
+                db_copy.info("replication")["role"],
+                db_copy.role()[0],
+                resp3.execute_command("HELLO")[b"role"],
+            )
+
+        assert (roles(), resp3.get("timed")) == (("slave", b"slave", b"replica"), b"1")
         with pytest.raises(redis.ReadOnlyError):
             db_copy.lpop("list")
         with pytest.raises(ReadOnly):
@@ -155,6 +167,7 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
         subprocess.run(promote, cwd=PROJECT, env=environment, check=True, timeout=120)
         assert running.wait(120) == 7
         assert db_copy.lpop("list") == b"0"
+        assert roles() == ("master", b"master", b"master")
         assert 2500 < db_copy.ttl("timed") <= 3000
         with copy.queue("jobs").take(wait=0) as job:
             assert job.value == b"first"

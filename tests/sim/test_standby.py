@@ -211,14 +211,13 @@ def test_revisions_after_a_promotion_are_above_those_of_the_lost_lag(highest: in
     assert not etcd(standby, "Range", key=b"a").result().kvs
 
 
-@pytest.mark.parametrize(
-    ("target", "more"), [("locks", {}), ("locks", {"permits": 3}), ("elections", {"value": "me"})]
-)
-def test_a_fence_after_a_promotion_is_above_those_of_the_lost_lag(target: str, more: dict) -> None:
+def test_a_fence_after_a_promotion_is_above_those_of_the_lost_lag() -> None:
     standby = copied()
     standby.promote()
-    fence = standby.json("POST", f"/v1/{target}/a", {"ttl": "10s", **more})["fence"]
-    assert fence > int(standby.process(N1).runtime.wall_s()) << 20, "a fence is issued again"
+    reachable = int(standby.process(N1).runtime.wall_s()) << 20
+    for target, more in (("locks/a", {}), ("locks/b", {"permits": 3}), ("elections/a", {"value": "me"})):
+        fence = standby.json("POST", f"/v1/{target}", {"ttl": "10s", **more})["fence"]
+        assert fence > reachable, "a fence is issued again"
 
 
 def test_a_wrong_target_and_a_second_mirror_are_refused_by_name() -> None:

@@ -391,6 +391,9 @@ class StubCluster:
         self.activity = Activity(lambda: 0.0)
         self.followers = Mock(Followers, **{"lags_s.return_value": {}})
 
+    def standby(self) -> None:
+        return None
+
     def activity_of_all(self) -> Promise[Any]:
         replies: Promise[Any] = Promise()
         replies.resolve({self.me: self.activity.report()})

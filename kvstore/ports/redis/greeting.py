@@ -49,9 +49,10 @@ async def hello(connection: Connection, arguments: Arguments) -> Reply:
     if name is not None:
         connection.labels["name"] = name
     connection.protocol = protocol
+    role = b"replica" if connection.port.backend.view.standby() else b"master"
     return Map([
         b"server", b"redis", b"version", REDIS_VERSION.encode(), b"proto", protocol, b"id", connection.id,
-        b"mode", b"standalone", b"role", b"master", b"modules", [],
+        b"mode", b"standalone", b"role", role, b"modules", [],
     ])  # fmt: skip
 
 

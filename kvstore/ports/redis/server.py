@@ -1,4 +1,4 @@
-"""The commands about the server as a whole: INFO, CONFIG GET, COMMAND and FLUSHALL."""
+"""The commands about the server as a whole: INFO, ROLE, CONFIG GET, COMMAND and FLUSHALL."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ REDIS_VERSION: Final = "7.0.15"
 """The release whose behaviour the port has."""
 NAMES_MAX: Final = 1000
 """Of the sections, settings or commands that one command asks for."""
+LINK_S: Final = 30.0
+"""A standby whose last cut is older reports its link as down."""
 _FLAGS_OF_REDIS: Final = {
     "write",
     "readonly",
@@ -110,9 +112,35 @@ def _sections(port: RedisPort) -> dict[str, dict[str, object]]:
             "pubsub_channels": len(port.subscriptions.names(Kind.CHANNEL)),
             "pubsub_patterns": len(port.subscriptions.names(Kind.PATTERN)),
         },
-        "Replication": {"role": "master", "connected_slaves": 0},
+        "Replication": {**_replication(port), "connected_slaves": 0},
         "Cluster": {"cluster_enabled": 0},
     }
+
+
+def _replication(port: RedisPort) -> dict[str, object]:
+    """A standby is a replica. It knows only the name of its source, and has no offset."""
+    if not (standby := port.backend.view.standby()):
+        return {"role": "master"}
+    return {
+        "role": "slave",
+        "master_host": standby.source,
+        "master_port": 0,
+        "master_link_status": "up" if standby.lag_s is not None and standby.lag_s <= LINK_S else "down",
+        "master_last_io_seconds_ago": -1 if standby.lag_s is None else int(standby.lag_s),
+        "master_sync_in_progress": int(standby.lag_s is None),
+        "slave_repl_offset": 0,
+        "slave_read_only": 1,
+    }
+
+
+@handles("role")
+async def role(connection: Connection, arguments: Arguments) -> Reply:
+    fields = _replication(connection.port)
+    if fields["role"] == "master":
+        return [b"master", 0, []]
+    link = b"connected" if fields["master_link_status"] == "up" else b"connect"
+    host = str(fields["master_host"]).encode()
+    return [b"slave", host, 0, b"sync" if fields["master_sync_in_progress"] else link, 0]
 
 
 async def _key_counts(connection: Connection) -> dict[str, object]:

@@ -19,7 +19,7 @@ NOT_BUILT = {
     "consumer groups and XINFO are not built": "XACK XGROUP XINFO",
     "shard channels are not built": "SSUBSCRIBE",
     "Redis' files, memory and replication do not exist here": (
-        "BGSAVE LASTSAVE DUMP MEMORY OBJECT REPLICAOF ROLE"
+        "BGSAVE LASTSAVE DUMP MEMORY OBJECT REPLICAOF"
     ),
     "the server is not controlled or traced through this port": (
         "CONFIG|SET CONFIG|RESETSTAT LATENCY MONITOR CLIENT|KILL CLIENT|PAUSE CLIENT|UNPAUSE CLIENT|UNBLOCK "
