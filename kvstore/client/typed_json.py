@@ -6,6 +6,7 @@ from __future__ import annotations
 import dataclasses
 from codecs import BOM_UTF8
 from collections.abc import Callable
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
@@ -47,8 +48,9 @@ class JsonCodec(Generic[T]):
         except Exception as error:  # noqa: BLE001 - the type's own checks may raise anything
             raise InvalidValue(f"not a valid {self.name}: {_reason(error)}") from None
 
-    def encode(self, value: T) -> bytes:
-        """Refuses a value that `decode` would refuse or get wrong, so that no reader meets it."""
+    def encode(self, value: T, *, with_private: bool = False) -> bytes:
+        """Refuses a value that `decode` would refuse or get wrong, so that no reader meets it. `with_private`
+        also refuses one whose private attributes, as pydantic has them, would not come back."""
         kind: Any = self._kind
         if _is_model(kind) and not isinstance(value, kind):
             raise InvalidValue(f"expected a {self.name}, got a {type(value).__name__}")
@@ -56,10 +58,10 @@ class JsonCodec(Generic[T]):
             stored = self._dump(value)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidValue(f"this {self.name} cannot be written as JSON: {error}") from None
-        if (place := _difference(value, self.decode(stored))) is not None:
+        if (place := _difference(value, self.decode(stored), with_private)) is not None:
             raise InvalidValue(
-                f"this {self.name} would be read back with another value or type at `${place:.200}`, because "
-                "its JSON does not have all that is needed"
+                f"this {type(value).__name__} would be read back with another value or type at "
+                f"`${place:.200}`: its JSON loses subclasses, secrets, excluded fields and one-way aliases"
             )
         return stored
 
@@ -101,23 +103,35 @@ def _is_model(kind: Any) -> bool:
     return isinstance(kind, type) and any(hasattr(kind, mark) for mark in marks)
 
 
-def _difference(written: Any, read: Any) -> str | None:
+def _difference(written: Any, read: Any, with_private: bool) -> str | None:
     """The path of the first field or item that JSON has changed, or None. A tuple may become a list."""
-    if (fields := _fields(written)) is not None:
+    if (fields := _fields(written, with_private)) is not None:
         if _unparametrized(type(written)) is not _unparametrized(type(read)):
             return ""
-        written, read = fields, _fields(read)
+        written, read = fields, _fields(read, with_private)
     if isinstance(written, dict) and isinstance(read, dict) and written.keys() == read.keys():
         parts = [(f".{name}", each, read[name]) for name, each in written.items()]
     elif isinstance(written, list | tuple) and isinstance(read, list | tuple) and len(written) == len(read):
         parts = [(f"[{index}]", each, read[index]) for index, each in enumerate(written)]
     else:
-        has_no_equality = type(written) is type(read) and getattr(type(read), "__eq__", None) is _BY_IDENTITY
-        return "" if not has_no_equality and (written == read) is False else None
-    return next((step + rest for step, *pair in parts if (rest := _difference(*pair)) is not None), None)
+        return None if _is_same(written, read) else ""
+    for step, old, new in parts:
+        if (rest := _difference(old, new, with_private)) is not None:
+            return step + rest
+    return None
 
 
-def _fields(value: Any) -> dict[str, Any] | None:
+def _is_same(written: Any, read: Any) -> bool:
+    if isinstance(written, datetime) and isinstance(read, datetime):
+        # `==` is false across zones in the hour that repeats when summer time ends.
+        return written.isoformat() == read.isoformat() or written == read
+    if isinstance(written, str) and written == str(read):  # pydantic does not convert defaults
+        return True
+    has_no_equality = type(written) is type(read) and getattr(type(read), "__eq__", None) is _BY_IDENTITY
+    return has_no_equality or (written == read) is not False
+
+
+def _fields(value: Any, with_private: bool) -> dict[str, Any] | None:
     """The fields of a model by name. None for any other value."""
     kind = type(value)
     if dataclasses.is_dataclass(kind):
@@ -125,7 +139,8 @@ def _fields(value: Any) -> dict[str, Any] | None:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     if hasattr(kind, "__pydantic_validator__"):
-        return {name: getattr(value, name, None) for name in kind.model_fields} | (value.model_extra or {})
+        names = [*kind.model_fields, *(kind.__private_attributes__ if with_private else ())]
+        return {name: getattr(value, name, None) for name in names} | (value.model_extra or {})
     return None
 
 

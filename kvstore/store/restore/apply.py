@@ -116,7 +116,10 @@ class Restoring:
             if self.is_closed:
                 require_ok(self.refusal())
             if self.standby.is_torn:
-                raise NotReady("this standby is taking a large cut from `kvctl mirror`", retry_after=1)
+                raise NotReady(
+                    "this standby is taking a large cut: if that lasts, see that `kvctl mirror` runs",
+                    retry_after=1,
+                )
 
 
 @applies(PinHistory)

@@ -138,3 +138,14 @@ def test_a_model_that_its_json_does_not_identify_is_neither_an_argument_nor_a_re
         key_of("f", (Query(where=ByUser(user="ann")),), {})
     with pytest.raises(TypeError, match="give the cache a serializer"):
         dumps(Query(where=ByUser(user="ann")))
+
+
+def test_a_private_attribute_that_would_be_lost_is_refused():
+    class Request(pydantic.BaseModel):
+        _tenant: str = ""
+
+    request = Request()
+    assert loads(dumps(request)) == request
+    request._tenant = "ann"
+    with pytest.raises(TypeError, match=r"at `\$._tenant`"):
+        key_of("f", (request,), {})

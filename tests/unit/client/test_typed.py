@@ -8,6 +8,8 @@ import threading
 import time
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -236,3 +238,14 @@ def test_a_live_value_that_is_dropped_ends_its_thread(other):
         gc.collect()
     while any(each.name == "kvstore-following" for each in set(threading.enumerate()) - before):
         time.sleep(0.002)
+
+
+def test_the_repeated_hour_and_a_default_written_as_text_are_no_changes(other):
+    class Backup(pydantic.BaseModel):
+        at: datetime
+        folder: Path = "/backups"
+
+    at = datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Paris"), fold=1)
+    backups = other.typed(Backup)
+    read = backups.decode(backups.encode(Backup(at=at)))
+    assert (read.at.timestamp(), read.folder) == (at.timestamp(), Path("/backups"))
