@@ -32,7 +32,7 @@ CORPUS = {
     1737: "a killed process left its identity to the page cache, and the next one's power cut took it",
 }
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
-RARE = (82, 89, 607, 833)
+RARE = (82, 84, 89, 607, 833)
 """Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (3, 5)
