@@ -118,7 +118,18 @@ class _Bodies:
         for component in components.values():
             # Answers may gain fields, and generated clients should not fail on them.
             component.pop("additionalProperties", None)
+        _bound_tuples_by_length([self._schemas, components])
         return components
+
+
+def _bound_tuples_by_length(part: object) -> None:
+    """msgspec ends a tuple with `"items": false`, which generators reject. `maxItems` says the same."""
+    if isinstance(part, dict):
+        if part.get("items") is False:
+            del part["items"]
+        part = list(part.values())
+    for each in part if isinstance(part, list) else ():
+        _bound_tuples_by_length(each)
 
 
 def _operation(route: Route, bodies: _Bodies) -> Schema:
