@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 Held = TypeVar("Held", bound=BaseHeld[Any])
 
-TTL_RANGE_S: Final = (1, 86_400)
-"""The nodes' bounds, checked here because their refusal speaks of the request's JSON."""
 CAMPAIGN_PAUSE_S: Final = 1.0
 """The pause of `lead` after a campaign has failed."""
 
@@ -33,9 +31,6 @@ class BaseLock(Generic[Held]):
     def __init__(
         self, driver: BaseDriver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes
     ) -> None:
-        low_s, high_s = TTL_RANGE_S
-        if not low_s <= round(options.ttl_s, 3) <= high_s:
-            raise InvalidArgument(f"ttl must be from {low_s} to {high_s} seconds, got {options.ttl_s:g}")
         self._driver, self._queue, self._options, self._name = driver, queue, options, name
         self._blocks: Blocks[Held] = Blocks()
         self._owners: dict[Held, object] = {}

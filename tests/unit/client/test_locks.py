@@ -24,8 +24,6 @@ from kvstore.client import (
     LockLost,
     Unavailable,
 )
-from kvstore.client.base.lock import TTL_RANGE_S
-from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 from tests.support.processes import until
@@ -276,12 +274,6 @@ def test_blocks_that_cannot_be_told_apart_keep_their_permits_until_all_have_ende
     for expected in (True, False):
         calls.send((pool.__exit__, (None,) * 3))
         assert held_states(holds) == [expected] * 2
-
-
-def test_a_ttl_beyond_the_bounds_of_the_nodes_is_refused_in_seconds(kv):
-    assert TTL_RANGE_S == (TTL_MS_MIN / 1000, TTL_MS_MAX / 1000)
-    with pytest.raises(InvalidArgument, match=r"ttl must be from 1 to 86400 seconds, got 0\.6"):
-        kv.lock("jobs", ttl=0.6)
 
 
 def test_a_decorator_guards_functions_and_generators(blocking):
