@@ -37,10 +37,10 @@ def test_a_quota_is_set_refuses_and_is_removed(run: Run) -> None:
     done = run("quota", "set", "logs", "--prefix", "logs/", "--bytes", "1KiB")
     assert done.stdout.splitlines()[1].split() == ["logs", "prefix", "logs/", "0", "B", "1", "KiB", "0", "-"]
     refused = run("put", "logs/1", "v" * 1024)
-    assert (refused.exit_code, "quota logs allows 1024 bytes" in refused.output) == (1, True)
-    assert "covers these keys already" in run("quota", "set", "b", "--prefix", "logs/", "--keys", "1").output
+    assert (refused.exit_code, "quota logs allows 1024 bytes" in refused.stderr) == (1, True)
+    assert "covers these keys already" in run("quota", "set", "b", "--prefix", "logs/", "--keys", "1").stderr
     assert run("quota", "rm", "logs").exit_code == 0
-    assert "there is no quota" in run("quota", "rm", "logs").output
+    assert "there is no quota" in run("quota", "rm", "logs").stderr
     assert json.loads(run("quota", "ls", "-o", "json").stdout) == {"quotas": []}
 
 
@@ -53,7 +53,7 @@ def test_set_keeps_what_is_not_named_and_none_removes_a_limit(run: Run) -> None:
     assert changed("--keys", "0") == ("none", 1024, 0)
     assert changed("--redis", "0", "--bytes", "9") == (None, 9, 0)
     assert changed("--bytes", "none") == (None, None, 0)
-    assert "kvctl quota rm" in run("quota", "set", "q", "--keys", "none").output
+    assert "kvctl quota rm" in run("quota", "set", "q", "--keys", "none").stderr
 
 
 def test_usage_has_a_row_for_each_queue(run: Run) -> None:
@@ -78,7 +78,7 @@ def test_usage_has_a_row_for_each_queue(run: Run) -> None:
 )
 def test_a_bad_quota_is_refused(run: Run, arguments: str, problem: str) -> None:
     done = run("quota", "set", *arguments.split())
-    assert (done.exit_code != 0, problem in done.output) == (True, True), done.output
+    assert (done.exit_code != 0, problem in done.stderr) == (True, True), done.stderr
 
 
 def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_p
     assert run("backup", "create", str(tmp_path / "b")).exit_code == 0
     with LiveCluster() as other:
         done = run_kvctl("--endpoints", other.endpoints[0], "backup", "restore", str(tmp_path / "b"))
-        assert done.exit_code == 0, done.output
+        assert done.exit_code == 0, done.stderr
         [row] = other.ask("GET", "/v1/quotas")["quotas"]
         assert (row["name"], row["max_keys"], list(other.keys)) == ("logs", 0, [b"logs/1"])
 
