@@ -211,7 +211,7 @@ def test_a_folder_is_deleted_only_with_the_count_that_was_shown(page, api):
     expect(page.get_by_role("dialog")).to_contain_text("The number of keys has changed")
     assert stored(api, b"old/a")
     press(page, "Delete 3 keys")
-    shows(page, "older")
+    expect(page.get_by_role("dialog")).to_have_count(0)
     assert [item["key"] for item in api("GET", "/v1/kv?prefix=old")["items"]] == ["older"]
 
 

@@ -76,14 +76,14 @@ def test_each_job_is_acknowledged_once_although_two_workers_and_the_leader_are_k
         assert [worker.poll() for worker in workers[2:]] == [None] * (WORKERS - 2)
 
 
-def test_a_restore_into_other_shards_has_all_items_and_those_that_were_held_come_back(tmp_path):
+def test_a_restore_into_other_shards_has_all_items_and_keeps_their_holds(tmp_path):
     def kvctl(cluster, *words):
         endpoints = ",".join(cluster.client.values())
         subprocess.run([sys.executable, "-m", "kvstore.cli", "--endpoints", endpoints, *words], check=True)
 
     with ExitStack() as stack:
         old, kv = started(stack, tmp_path / "old", nodes=1, shards=1)
-        queue = kv.queue("jobs", ttl=60)
+        queue = kv.queue("jobs", ttl=600)
         ids = [queue.put(value) for value in "abc"]
         queue.take().ack()
         held = queue.take()
@@ -92,7 +92,7 @@ def test_a_restore_into_other_shards_has_all_items_and_those_that_were_held_come
         kvctl(new, "backup", "restore", str(tmp_path / "backup"))
         queue = restored.queue("jobs")
         ids.append(queue.put("d"))
-        assert (restored.queues(), sorted(set(ids))) == ([QueueInfo("jobs", 3, 0)], ids)
-        jobs = [queue.take() for _ in range(3)]
-        assert [(job.value, job.deliveries) for job in jobs] == [(b"b", 2), (b"c", 1), (b"d", 1)]
-        assert jobs[0].id == held.id
+        assert (restored.queues(), sorted(set(ids))) == ([QueueInfo("jobs", 2, 1)], ids)
+        jobs = [queue.take() for _ in range(2)]
+        assert [(job.value, job.deliveries) for job in jobs] == [(b"c", 1), (b"d", 1)]
+        assert held.id not in [job.id for job in jobs]
