@@ -47,8 +47,8 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     """Take a full backup into DIRECTORY, and then record every change, until the command is stopped. `kvctl
     backup restore --at` can then restore any moment, to about a second.
 
-    Run it again after a stop or a crash, and it goes on where it was. If the cluster no longer has the
-    changes since then, it says so and begins with a new full backup. --rate applies to full backups only.
+    After a stop or a crash, run it again: it resumes at its last cut. If the cluster has compacted the later
+    changes, it says so and begins with a new full backup. --rate applies to full backups only.
 
     \b
     Examples:
