@@ -36,7 +36,7 @@ WORKERS = 3
 """Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
 """These tests run in sequence on one worker: there are too few cores for several clusters at once."""
-LONGEST = (PROCESSES, "tests/sim/test_seeds.py", "tests/sim/")
+LONGEST = (PROCESSES, "tests/sim/runs/test_seeds.py", "tests/sim/")
 """Started first, so that the run does not end with one worker still busy with them."""
 
 

@@ -12,7 +12,7 @@ from kvstore.apps.limit_responses import set_fields, status_of
 from kvstore.apps.middleware import Requests, refusal
 from kvstore.apps.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.apps.verdict import Verdict
-from kvstore.patterns import canonical
+from kvstore.rules.patterns import canonical
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -32,8 +32,8 @@ from kvstore.client.exchange import Event
 from kvstore.client.following import AsyncBackgroundWatch, WatchCallbacks
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
-from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
+from kvstore.rules.limits.matching import Rule
 
 if TYPE_CHECKING:
     from kvstore.client import Change

@@ -13,7 +13,14 @@ from numbers import Integral, Real
 from typing import Any, Final
 from uuid import UUID
 
-from kvstore.experiments.targeting import COLLECTION, MET_BY_ABSENCE, ORDERS, PLAIN, Condition, types_for
+from kvstore.rules.experiments.targeting import (
+    COLLECTION,
+    MET_BY_ABSENCE,
+    ORDERS,
+    PLAIN,
+    Condition,
+    types_for,
+)
 
 WARNED_MAX: Final = 1000
 """How many conditions and types are remembered, so that each is logged only once."""

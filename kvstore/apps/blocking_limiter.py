@@ -20,6 +20,7 @@ from kvstore.apps.shared_limits import (
 )
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.waiting import Queues
+from kvstore.base.forks import now_s
 from kvstore.client import Client, codec
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
@@ -28,9 +29,8 @@ from kvstore.client.exchange import Event
 from kvstore.client.following import BackgroundWatch, WatchCallbacks
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.errors import KvError
-from kvstore.forks import now_s
-from kvstore.limiter.matching import Rule
 from kvstore.reserved import LIMITS
+from kvstore.rules.limits.matching import Rule
 
 if TYPE_CHECKING:
     from kvstore.client import Change

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.apps.contact import Contact
+from kvstore.base.forks import now_s
 from kvstore.client.plan import is_session_unknown
 from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
-from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client

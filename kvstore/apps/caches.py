@@ -22,8 +22,8 @@ from kvstore.apps.functions import (
     warn_if_impossible,
 )
 from kvstore.apps.loads import ABSENT, Absent, Loads
-from kvstore.cache.entries import Entries
 from kvstore.errors import InvalidArgument
+from kvstore.rules.caches.entries import Entries
 from kvstore.units import duration_ms
 
 K = TypeVar("K", bound=Hashable)

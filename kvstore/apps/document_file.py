@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.errors import InvalidArgument
 
 BYTES_MAX: Final = 256 << 20

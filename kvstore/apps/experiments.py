@@ -18,14 +18,14 @@ from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.exposures import Exposure as Exposure
 from kvstore.apps.exposures import OnExposure, Reporter
 from kvstore.apps.flag_overrides import overridden, overrides
+from kvstore.base.forks import now_s
 from kvstore.client import Resynced, arguments
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
-from kvstore.documents import refuse
 from kvstore.errors import InvalidArgument, KvError, Unavailable
-from kvstore.experiments import stored
-from kvstore.experiments.experiment import UNAVAILABLE, UNKNOWN, Experiment, Variant
-from kvstore.forks import now_s
 from kvstore.reserved import EXPERIMENTS
+from kvstore.rules.documents import refuse
+from kvstore.rules.experiments import stored
+from kvstore.rules.experiments.experiment import UNAVAILABLE, UNKNOWN, Experiment, Variant
 
 if TYPE_CHECKING:
     from kvstore.apps.document_file import FilePath

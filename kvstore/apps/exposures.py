@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.client import arguments
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.experiment import Variant
+from kvstore.rules.experiments.experiment import Variant
 
 REPORTED_MAX: Final = 100_000
 """How many exposures `exposure_once` remembers. Beyond that, the least recently seen is forgotten."""

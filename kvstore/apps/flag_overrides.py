@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from kvstore.documents import check_name
-from kvstore.experiments.experiment import Variant
+from kvstore.rules.documents import check_name
+from kvstore.rules.experiments.experiment import Variant
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.apps.limiter import POLICY
 from kvstore.apps.verdict import Verdict
-from kvstore.limiter.headers import tightest_of
+from kvstore.rules.limits.headers import tightest_of
 
 _STATE: Final = re.compile(r'"(?P<policy>[^"]+)";r=(?P<remaining>[0-9]{1,20});t=[0-9]+')
 

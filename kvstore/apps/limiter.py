@@ -8,14 +8,14 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, overload
 
-from kvstore import forks
 from kvstore.apps import verdict
 from kvstore.apps.waiting import Queues
+from kvstore.base import forks
 from kvstore.errors import CostTooHigh, InvalidArgument
-from kvstore.limiter.algorithms import Verdict
-from kvstore.limiter.counters import Counters
-from kvstore.limiter.headers import PolicyVerdict
-from kvstore.limiter.policy import parse_limit
+from kvstore.rules.limits.algorithms import Verdict
+from kvstore.rules.limits.counters import Counters
+from kvstore.rules.limits.headers import PolicyVerdict
+from kvstore.rules.limits.policy import parse_limit
 
 if TYPE_CHECKING:
     from kvstore.apps.blocking_limiter import BlockingLimiter

@@ -30,8 +30,8 @@ from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.exchange import Event
 from kvstore.client.plan import Plan, execute
 from kvstore.errors import InvalidArgument, KvError
-from kvstore.limiter.limit import RATE_MAX
-from kvstore.limiter.policy import STORAGE_NAME
+from kvstore.rules.limits.limit import RATE_MAX
+from kvstore.rules.limits.policy import STORAGE_NAME
 
 if TYPE_CHECKING:
     from kvstore.client.trust import Trust

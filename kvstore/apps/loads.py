@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
-from kvstore import forks
+from kvstore.base import forks
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")

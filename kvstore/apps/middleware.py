@@ -11,8 +11,8 @@ from typing import Final
 from kvstore.apps.callers import Callers, Network, network_of
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.subject import MOUNTED, parse_address, read_endpoint
-from kvstore.patterns import Pattern, canonical, escaped
+from kvstore.rules.limits.subject import MOUNTED, parse_address, read_endpoint
+from kvstore.rules.patterns import Pattern, canonical, escaped
 
 log = logging.getLogger(__name__)
 

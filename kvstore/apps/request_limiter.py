@@ -17,7 +17,7 @@ from kvstore.apps.middleware import UNKNOWN, Requests
 from kvstore.apps.shared_limits import check_cost
 from kvstore.apps.verdict import Verdict
 from kvstore.errors import CostTooHigh, Unavailable
-from kvstore.limiter.subject import caller, subject_of
+from kvstore.rules.limits.subject import caller, subject_of
 
 R = TypeVar("R")
 

@@ -16,9 +16,9 @@ from kvstore.client import Item, api_calls, arguments, cached, op
 from kvstore.client.following import check_client
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall, is_session_unknown
-from kvstore.documents import check_name
 from kvstore.errors import Conflict, KvError, OutcomeUnknown
 from kvstore.reserved import CACHED, CACHES
+from kvstore.rules.documents import check_name
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client

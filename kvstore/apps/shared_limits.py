@@ -25,15 +25,15 @@ from kvstore.client import arguments
 from kvstore.client.changes import Change, Resynced
 from kvstore.client.plan import ApiCall
 from kvstore.errors import InvalidArgument, Unavailable
-from kvstore.limiter import algorithms
-from kvstore.limiter.allowance import Allowance, life_ms, outstanding_limit
-from kvstore.limiter.counters import Counters
-from kvstore.limiter.headers import PolicyVerdict, never_passes
-from kvstore.limiter.limit import RATE_MAX, Algorithm, Block, Limit
-from kvstore.limiter.matching import Match, Rule, matches
-from kvstore.limiter.policy import ALGORITHMS, OwnLimit, parse_policy
-from kvstore.limiter.subject import caller
 from kvstore.reserved import LIMITS
+from kvstore.rules.limits import algorithms
+from kvstore.rules.limits.allowance import Allowance, life_ms, outstanding_limit
+from kvstore.rules.limits.counters import Counters
+from kvstore.rules.limits.headers import PolicyVerdict, never_passes
+from kvstore.rules.limits.limit import RATE_MAX, Algorithm, Block, Limit
+from kvstore.rules.limits.matching import Match, Rule, matches
+from kvstore.rules.limits.policy import ALGORITHMS, OwnLimit, parse_policy
+from kvstore.rules.limits.subject import caller
 
 KINDS_MAX: Final = 20_000
 """The maximum number of cached kinds of requests, and of subjects with an allowance."""

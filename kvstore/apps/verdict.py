@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.base.encoding.api import problem_document
 from kvstore.errors import RateLimited, Unavailable
-from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of, whole_seconds
-from kvstore.wire.api import problem_document
+from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of, whole_seconds
 
 
 class Verdict(msgspec.Struct, frozen=True):

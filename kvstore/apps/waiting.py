@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from kvstore.apps.verdict import Verdict
+from kvstore.base.forks import now_s
 from kvstore.errors import InvalidArgument, RateLimited
-from kvstore.forks import now_s
 from kvstore.units import period_ms_of
 
 if TYPE_CHECKING:

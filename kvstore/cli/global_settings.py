@@ -193,7 +193,7 @@ class Settings:
             if given := [f"--{name}" for name in files if self.sources.get(name) == f"--{name}"]:
                 raise click.UsageError(f"{given[0]} is for endpoints that begin with https://")
             return None
-        from kvstore.tls.certificates import CertificateError, client_context
+        from kvstore.base.tls.certificates import CertificateError, client_context
 
         try:
             return client_context(files["ca"], files["cert"], files["key"])

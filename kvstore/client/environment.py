@@ -33,7 +33,7 @@ def client_arguments(variables: Mapping[str, str], given: dict[str, Any]) -> tup
         except InvalidArgument as error:
             raise InvalidArgument(f"KVCTL_TOKEN: {error}") from None
     if is_tls and "tls" not in given:
-        from kvstore.tls.certificates import CertificateError, client_context
+        from kvstore.base.tls.certificates import CertificateError, client_context
 
         # Under `kvctl watch --exec`, KVCTL_KEY is the changed key and not a file.
         key = None if "KVCTL_EVENT" in variables else read("KEY")

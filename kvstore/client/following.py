@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client.base.client import Commands
 from kvstore.errors import Denied, KvError, Unauthenticated
 

@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
-from kvstore.forks import now_s
+from kvstore.base.forks import now_s
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""

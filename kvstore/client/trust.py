@@ -11,7 +11,7 @@ from kvstore.errors import InvalidArgument
 if TYPE_CHECKING:
     import ssl
 
-    from kvstore.tls.client import ClientTls
+    from kvstore.base.tls.client import ClientTls
 
     Trust = str | os.PathLike[str] | ssl.SSLContext
     """The path of a CA file, or a fully configured context."""
@@ -26,8 +26,8 @@ def tls_of(routes: Routes, trust: Trust | None) -> ClientTls | None:
         if trust is None:
             return None
         raise InvalidArgument("tls is for endpoints that begin with https://, and these are plain")
-    from kvstore.tls.certificates import CertificateError, client_context
-    from kvstore.tls.client import ClientTls
+    from kvstore.base.tls.certificates import CertificateError, client_context
+    from kvstore.base.tls.client import ClientTls
 
     if trust is not None and not isinstance(trust, str | os.PathLike):
         return ClientTls(trust)

@@ -12,11 +12,11 @@ import inspect
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from kvstore.base.forks import now_s
 from kvstore.client import codec
 from kvstore.client.live import AsyncLive, Live
 from kvstore.client.typed_json import InvalidValue, JsonCodec, codec_of
 from kvstore.errors import Conflict, KeyNotFound
-from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from kvstore.base.runtime.metrics import Family, Metrics, Number
 from kvstore.node.replication.calls import Shortcut
 from kvstore.ports.http.documents import document_routes
 from kvstore.ports.http.routes import Route
-from kvstore.runtime.metrics import Family, Metrics, Number
 from kvstore.service.backend import Backend
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.documents import Documents

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from kvstore import __version__
-from kvstore.config.errors import ConfigError, printable
+from kvstore.base.config.errors import ConfigError, printable
+from kvstore.base.runtime.log_lines import LogLines
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.loading import Source, as_config_error, load
-from kvstore.runtime.log_lines import LogLines
 
 OK, USAGE = 0, 2
 STDERR = 2

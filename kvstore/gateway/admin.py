@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from kvstore.base.encoding.api import flag_of, parse_query, problem, split_target
+from kvstore.base.http.messages import JSON, Request, Response
+from kvstore.base.runtime.metrics import CONTENT_TYPE
 from kvstore.errors import KvError, MethodNotAllowed, NotFound
-from kvstore.http.messages import JSON, Request, Response
-from kvstore.runtime.metrics import CONTENT_TYPE
-from kvstore.wire.api import flag_of, parse_query, problem, split_target
 
 
 class Readiness(NamedTuple):

@@ -32,7 +32,7 @@ from kvstore.gateway.steps.scopes import Scopes
 from kvstore.gateway.steps.section_paths import PageParameters
 from kvstore.gateway.steps.sticky import Sticky
 from kvstore.gateway.steps.tokens import TokenAuthentication
-from kvstore.patterns import Pattern
+from kvstore.rules.patterns import Pattern
 
 _TOKEN_TAKERS: Final[dict[object, Step]] = {"protocol": from_protocol, "query": from_query}
 

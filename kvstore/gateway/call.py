@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
+from kvstore.base.http.messages import BodyStream, Request, Response
+from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.tokens import Token
-from kvstore.http.messages import BodyStream, Request, Response
-from kvstore.runtime.promises import Promise
 
 
 class Principal(msgspec.Struct, frozen=True):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from kvstore.tls.certificates import Certificate
-from kvstore.tls.dates import Dates
+from kvstore.base.tls.certificates import Certificate
+from kvstore.base.tls.dates import Dates
 
 log = logging.getLogger(__name__)
 

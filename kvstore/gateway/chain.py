@@ -24,6 +24,7 @@ from typing import Final
 from multidict import istr
 
 from kvstore.apps.callers import Callers
+from kvstore.base.encoding.api import split_target
 from kvstore.errors import InvalidArgument, KvError, MethodNotAllowed
 from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.steps.cors import Cors
@@ -32,7 +33,6 @@ from kvstore.gateway.steps.preflights import asked_method
 from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.routes import Routes, requested_host
 from kvstore.gateway.steps.trace import next_traceparent
-from kvstore.wire.api import split_target
 
 _NONE: Final = ()
 _HOST: Final = istr("Host")

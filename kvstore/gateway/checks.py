@@ -10,10 +10,9 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from kvstore.access.tokens import id_of
 from kvstore.apps.callers import network_of
+from kvstore.base.config import split_address
 from kvstore.client.routes import addresses_of
-from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.caller_checks import wrong_for_callers
@@ -21,8 +20,9 @@ from kvstore.gateway.route_checks import wrong_in_host, wrong_in_route
 from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, RouteSettings, Settings, origin_of
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
 from kvstore.gateway.steps.routes import covers_host, in_order
-from kvstore.limiter.policy import parse_rate
-from kvstore.patterns import Pattern
+from kvstore.rules.access.tokens import id_of
+from kvstore.rules.limits.policy import parse_rate
+from kvstore.rules.patterns import Pattern
 
 _HOST: Final = re.compile(rb"[\w.:%-]+")
 """A host name or an IP address. Rejects unexpanded templates like `${HOST}`."""

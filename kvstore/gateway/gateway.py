@@ -8,6 +8,8 @@ from typing import Final
 
 from multidict import istr
 
+from kvstore.base.encoding.api import REQUEST_ID, problem
+from kvstore.base.http.messages import Headers, Request, Response
 from kvstore.errors import InvalidArgument, KvError, Unauthenticated
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import GatewayCall, run_steps
@@ -15,8 +17,6 @@ from kvstore.gateway.chain import Chain
 from kvstore.gateway.problems import CallerGone, InsufficientScope, LimitReached
 from kvstore.gateway.steps.cors import with_cors
 from kvstore.gateway.steps.preflights import is_preflight
-from kvstore.http.messages import Headers, Request, Response
-from kvstore.wire.api import REQUEST_ID, problem
 
 _REQUEST_ID: Final = istr("X-Request-Id")
 

@@ -11,9 +11,9 @@ from typing import Final
 
 from multidict import istr
 
+from kvstore.base.http.messages import Headers
 from kvstore.gateway.backends.heads import HOP_BY_HOP, NO_BODY, AnswerHead
 from kvstore.gateway.problems import Loop
-from kvstore.http.messages import Headers
 
 _DROPPED_FROM_REQUESTS: Final = HOP_BY_HOP | {
     "host",

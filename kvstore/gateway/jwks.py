@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.target import Target
@@ -16,7 +17,6 @@ from kvstore.gateway.settings import JwtSettings
 from kvstore.gateway.steps.claims import ClaimReader
 from kvstore.gateway.steps.pages import Timer
 from kvstore.gateway.steps.proxy import Proxy
-from kvstore.runtime.promises import Promise
 
 if TYPE_CHECKING:
     from kvstore.gateway.steps.jwt import JwtVerifier

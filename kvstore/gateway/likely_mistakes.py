@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from kvstore.gateway.settings import CorsSettings, PageSettings, Settings
 from kvstore.gateway.steps.section_paths import PageParameters, placeholders_of
-from kvstore.patterns import METHODS
+from kvstore.rules.patterns import METHODS
 
 
 def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:

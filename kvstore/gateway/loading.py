@@ -12,13 +12,19 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvstore.apps.document_file import DocumentFile
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
+from kvstore.base.tls.certificates import (
+    Certificate,
+    CertificateError,
+    PemFiles,
+    client_context,
+    client_dates,
+)
+from kvstore.base.tls.dates import Dates
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings
 from kvstore.reserved import LIMITS
-from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, client_context, client_dates
-from kvstore.tls.dates import Dates
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore import __version__
+from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
+from kvstore.base.runtime.metrics import Metrics
 from kvstore.gateway.journal import RequestRecord
 from kvstore.gateway.registry import Registry
-from kvstore.runtime.measures import REQUEST_BOUNDS_S
-from kvstore.runtime.metrics import Metrics
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 

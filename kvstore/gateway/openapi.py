@@ -8,7 +8,7 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.gateway.settings import PageSettings, RouteSettings, Settings
-from kvstore.patterns import Pattern, is_placeholder
+from kvstore.rules.patterns import Pattern, is_placeholder
 
 Schema = dict[str, Any]
 

@@ -8,10 +8,10 @@ from string import punctuation
 from typing import Final
 from urllib.parse import quote
 
+from kvstore.base.http.messages import NO_HEADERS, BodyStream, Request, Response
+from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import GatewayCall, Step, run_steps
-from kvstore.http.messages import NO_HEADERS, BodyStream, Request, Response
-from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 1_048_576
 

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.config import conversion
-from kvstore.config.blanks import check_blanks
-from kvstore.config.errors import ConfigError, printable
-from kvstore.config.yaml_scalars import schema_of
-from kvstore.config.yaml_text import read_yaml, shown
+from kvstore.base.config import conversion
+from kvstore.base.config.blanks import check_blanks
+from kvstore.base.config.errors import ConfigError, printable
+from kvstore.base.config.yaml_scalars import schema_of
+from kvstore.base.config.yaml_text import read_yaml, shown
 from kvstore.gateway.checks import contradictions, idle_settings, ineffective_settings
 from kvstore.gateway.likely_mistakes import likely_mistakes
 from kvstore.gateway.settings import JwtSettings, Settings

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
+from kvstore.base.tls.certificates import CertificateError
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.health import HealthCheck
@@ -27,7 +28,6 @@ from kvstore.gateway.settings import (
 from kvstore.gateway.steps.paths import base_path_of
 from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.shedder import Shedder
-from kvstore.tls.certificates import CertificateError
 
 
 class _Key(NamedTuple):

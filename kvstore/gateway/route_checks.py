@@ -12,7 +12,7 @@ from msgspec import UNSET
 from kvstore.gateway.backends.heads import HOP_BY_HOP
 from kvstore.gateway.settings import HeaderSettings, HostSettings, RouteSettings
 from kvstore.gateway.steps.sticky import STICKY
-from kvstore.patterns import Pattern
+from kvstore.rules.patterns import Pattern
 
 _HOST: Final = re.compile(r"(?:\*\.)?[a-z0-9_-]+(?:\.[a-z0-9_-]+)*|\[[0-9a-f:.]+\]")
 _NAME: Final = re.compile(r"[0-9A-Za-z!#$%&'+.^_`|~-]+")

@@ -16,7 +16,10 @@ import time
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from kvstore.config import ConfigError, split_address
+from kvstore.base.config import ConfigError, split_address
+from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.runtime.allocator import keep_large_blocks
+from kvstore.base.runtime.open_files import raise_limit
 from kvstore.errors import Fatal
 from kvstore.gateway.access_log import AccessLog
 from kvstore.gateway.admin import Admin, Readiness
@@ -38,9 +41,6 @@ from kvstore.gateway.steps.idempotency import Idempotency
 from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
-from kvstore.http.server import HttpLimits, HttpServer, TlsPort
-from kvstore.runtime.allocator import keep_large_blocks
-from kvstore.runtime.open_files import raise_limit
 
 log = logging.getLogger(__name__)
 

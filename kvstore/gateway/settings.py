@@ -8,10 +8,10 @@ from urllib.parse import urlsplit
 
 from msgspec import UNSET, Meta, UnsetType
 
-from kvstore.config.conversion import SettingsGroup
+from kvstore.base.config.conversion import SettingsGroup
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.origins import AMBIGUOUS_LETTERS, ascii_host
-from kvstore.patterns import Pattern
+from kvstore.rules.patterns import Pattern
 from kvstore.units import bytes_of, duration_ms
 
 DURATION_MS_MAX: Final = 86_400_000

@@ -12,11 +12,11 @@ from typing import Any, Final, TypeVar
 from kvstore.apps.async_limiter import AsyncLimiter
 from kvstore.apps.near_caches import AsyncNearCache
 from kvstore.apps.shared_limits import WithoutPolicies
+from kvstore.base.runtime.promises import Promise
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
 from kvstore.gateway.failure_log import FailureLog
-from kvstore.runtime.promises import Promise
 
 TOKENS_MAX: Final = 50_000
 """Size of the token cache, including entries for tokens that do not exist."""

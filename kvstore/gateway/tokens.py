@@ -13,9 +13,9 @@ import msgspec
 
 from kvstore import reserved
 from kvstore.errors import InvalidArgument
-from kvstore.limiter.limit import RATE_MAX
-from kvstore.limiter.policy import OwnLimit, parse_rate
-from kvstore.patterns import Pattern, canonical
+from kvstore.rules.limits.limit import RATE_MAX
+from kvstore.rules.limits.policy import OwnLimit, parse_rate
+from kvstore.rules.patterns import Pattern, canonical
 
 PREFIX: Final = f"{reserved.GATEWAY.decode()}tokens/"
 ID_CHARS: Final = 16

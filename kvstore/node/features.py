@@ -14,12 +14,12 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvstore import __version__
+from kvstore.core.raft import messages as raft
+from kvstore.core.wal import record as wal
+from kvstore.core.wire import boot_messages, peer, snapshot_messages
 from kvstore.errors import Unsupported
-from kvstore.raft import messages as raft
 from kvstore.reserved import RESERVED
 from kvstore.store import commands, queries
-from kvstore.wal import record as wal
-from kvstore.wire import boot_messages, peer, snapshot_messages
 
 LEVEL_KEY: Final = b"level"
 """The meta shard key that holds the current level, in decimal."""

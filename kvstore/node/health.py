@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.access.directory import ON
+from kvstore.rules.access.directory import ON
 
 if TYPE_CHECKING:
     from kvstore.node.node import Node

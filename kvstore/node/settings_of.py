@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from kvstore.config import Config, split_address
+from kvstore.base.config import Config, split_address
+from kvstore.core.raft import RaftSettings
+from kvstore.core.wal import WalSettings
+from kvstore.core.wire.peer import FRAME_BYTES_MAX
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import ReplicaLimits
-from kvstore.raft import RaftSettings
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId
-from kvstore.wal import WalSettings
-from kvstore.wire.peer import FRAME_BYTES_MAX
 
 ENTRY_BYTES_MAX = FRAME_BYTES_MAX - (512 << 10)
 """A log entry must fit into a frame between nodes. It may be larger than any request: that of a Redis command

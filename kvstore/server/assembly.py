@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvstore.config import Config
+from kvstore.base.config import Config
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.extensions import registry
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.router import Router
 from kvstore.node.watch import Watches
 from kvstore.ports.http.dispatch import Api
-from kvstore.runtime.protocols import Runtime
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.node_view import NodeView

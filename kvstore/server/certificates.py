@@ -7,11 +7,11 @@ from collections.abc import Callable
 from os.path import dirname, join
 from typing import Final
 
-from kvstore.config import Config
-from kvstore.config.settings import PeerTlsFiles, TlsFiles
+from kvstore.base.config import Config
+from kvstore.base.config.settings import PeerTlsFiles, TlsFiles
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.tls.certificates import Certificate, CertificateError, PemFiles, node_uri
 from kvstore.errors import Fatal
-from kvstore.runtime.protocols import Runtime
-from kvstore.tls.certificates import Certificate, CertificateError, PemFiles, node_uri
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kvstore.config import Config
+from kvstore.base.config import Config
 from kvstore.files import OsFiles
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DirectoryRefused, peek

@@ -18,16 +18,16 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.access.tokens import id_of
-from kvstore.config import Config, ConfigError, NodeConfig, parse_config, split_address
-from kvstore.config.settings import PeerTlsFiles, Tls, TlsFiles
+from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
+from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
+from kvstore.base.http.single_request import request_once
+from kvstore.base.tls.certificates import CertificateError, client_context
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
-from kvstore.http.single_request import request_once
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import Features
 from kvstore.node.meta.joining import CONFIG, certificate_files, enter, has_entered
-from kvstore.tls.certificates import CertificateError, client_context
+from kvstore.rules.access.tokens import id_of
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvstore import __version__
-from kvstore.config import Config, ConfigError, parse_config
-from kvstore.config.extras import has_etcd_extra, has_redis_extra
+from kvstore.base.config import Config, ConfigError, parse_config
+from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
+from kvstore.base.runtime.log_lines import LogLines
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
-from kvstore.runtime.log_lines import LogLines
 from kvstore.types import NodeId
 
 log = logging.getLogger("kvstore")

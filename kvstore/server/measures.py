@@ -6,9 +6,9 @@ import time
 from collections import defaultdict
 from typing import Final
 
-from kvstore.diagnosis import checks, load
+from kvstore.core.wire.peer import Measures
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.wire.peer import Measures
+from kvstore.service.diagnosis import checks, load
 
 _NAMES: Final = frozenset((*checks.METRICS, *load.METRICS))
 _OBSERVING: Final = frozenset(

@@ -1,8 +1,8 @@
 """`kvstored --probe`: whether a running node is ready, for supervisors that can only run a command."""
 
-from kvstore.config import NodeConfig
-from kvstore.config.addresses import split_address
-from kvstore.http.single_request import request_once
+from kvstore.base.config import NodeConfig
+from kvstore.base.config.addresses import split_address
+from kvstore.base.http.single_request import request_once
 
 ANSWER_S = 2.0
 

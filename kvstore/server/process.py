@@ -20,11 +20,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvstore.config import Config, config_hash, split_address
-from kvstore.config.extras import has_redis_extra
+from kvstore.base.config import Config, config_hash, split_address
+from kvstore.base.config.extras import has_redis_extra
+from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.runtime.aio import AioRuntime
+from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
+from kvstore.base.runtime.gc_pauses import GcPauses
+from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
+from kvstore.base.runtime.stacks import sample_stacks
+from kvstore.base.tls.certificates import Certificate
+from kvstore.base.tls.failures import is_broken_connection
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
-from kvstore.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.watchdog import watch_log
 from kvstore.node.features import REDIS_LEVEL, Features
@@ -32,11 +39,6 @@ from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
-from kvstore.runtime.aio import AioRuntime
-from kvstore.runtime.allocator import keep_large_blocks, release_free_memory
-from kvstore.runtime.gc_pauses import GcPauses
-from kvstore.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
-from kvstore.runtime.stacks import sample_stacks
 from kvstore.server import certificates
 from kvstore.server.assembly import build_api
 from kvstore.server.measures import measures_of
@@ -47,14 +49,12 @@ from kvstore.service.service import Service
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
-from kvstore.tls.certificates import Certificate
-from kvstore.tls.failures import is_broken_connection
 from kvstore.types import NodeId
 
 if TYPE_CHECKING:
-    from kvstore.server.etcd_listener import EtcdListener
-    from kvstore.server.redis_listener import RedisListener
-    from kvstore.service.redis.scripts import Interpreter
+    from kvstore.ports.etcd.listener import EtcdListener
+    from kvstore.ports.redis.listener import RedisListener
+    from kvstore.ports.redis.service.scripts import Interpreter
 
 log = logging.getLogger(__name__)
 
@@ -141,17 +141,17 @@ class Server:
         return TlsPort(certificate.accepting, self._config.tls.allow_plain, plain_paths)
 
     def _make_etcd_port(self, service: Service) -> EtcdListener:
-        from kvstore.server.etcd_listener import EtcdListener
+        from kvstore.ports.etcd.listener import EtcdListener
 
         return EtcdListener(service, self._http)
 
     def _start_interpreter(self) -> Interpreter | None:
-        from kvstore.lua.process import LuaProcess
+        from kvstore.ports.redis.lua.process import LuaProcess
 
         return LuaProcess(self._runtime, self._config.redis.script_bytes_max) if has_redis_extra() else None
 
     def _make_redis_port(self, service: Service) -> RedisListener:
-        from kvstore.server.redis_listener import RedisListener
+        from kvstore.ports.redis.listener import RedisListener
 
         return RedisListener(service, self._http)
 

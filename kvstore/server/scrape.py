@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.http.server import HttpServer
+from kvstore.base.http.server import HttpServer
+from kvstore.base.runtime.gc_pauses import GcPauses
+from kvstore.core.placement import splits
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.status import last_cut
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.placement import splits
-from kvstore.runtime.gc_pauses import GcPauses
 from kvstore.server.certificates import NodeCertificates
 from kvstore.types import node_of
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final, Required, TypedDict
 
-from kvstore.access.caller import Caller
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.wire.peer import ActivityReply
 from kvstore.node.telemetry.activity import SLOW_S
-from kvstore.runtime.promises import Promise
+from kvstore.rules.access.caller import Caller
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_spaces import InSpace, fields_of, may_read
 from kvstore.types import NodeId
-from kvstore.wire.peer import ActivityReply
 
 FRESH_S: Final = 1.0
 """Callers share the nodes' reports for this long."""

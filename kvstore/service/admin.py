@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.access.caller import joiner_name
-from kvstore.access.grants import ADMIN
+from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
+from kvstore.core.placement import ShardMap
 from kvstore.errors import NotFound
 from kvstore.node.meta.audit import audit
-from kvstore.placement import ShardMap
+from kvstore.rules.access.caller import joiner_name
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.cluster_state import (
@@ -30,7 +31,6 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.context import Context
 from kvstore.types import META_SHARD, NodeId, ShardId
-from kvstore.wire.admin_bodies import NewNode, Recover, Resize, check_fields
 
 
 class Admin:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import KvError, Overloaded, TooLarge
 
 SMALL_BYTES: Final = 1 << 20

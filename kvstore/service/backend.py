@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore import __version__
-from kvstore.config import Config
+from kvstore.base.config import Config
+from kvstore.base.runtime.promises import then
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import Turns
 from kvstore.errors import KvError, Unavailable, WrongRoute
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
@@ -15,9 +18,6 @@ from kvstore.node.replication.calls import Answer, in_doubt
 from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
-from kvstore.runtime.promises import then
-from kvstore.runtime.protocols import Runtime
-from kvstore.runtime.turns import Turns
 from kvstore.service.answer_budget import AnswerBudget
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import Guard
@@ -30,7 +30,7 @@ from kvstore.store.results import REFUSED, CommandResult, require_ok
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
-    from kvstore.service.redis.scripts import Interpreter
+    from kvstore.ports.redis.service.scripts import Interpreter
 
 _BODY_HASH_INDEX: Final = 1 << 40
 """A session stores each op's result under the op's index. The hash of the request's body is stored under this

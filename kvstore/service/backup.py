@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.access.grants import ADMIN
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import (
     Compacted,
     OutcomeUnknown,
@@ -30,7 +30,7 @@ from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
-from kvstore.runtime.promises import Promise, gather, spawn
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context

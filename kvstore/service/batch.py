@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.access.caller import UNRESTRICTED, Caller
+from kvstore.base.runtime.promises import then
 from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
 from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
 from kvstore.node.replication.parts import Part, numbered
-from kvstore.runtime.promises import then
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.bulk_puts import BulkPuts, KeyValue

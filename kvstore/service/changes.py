@@ -9,8 +9,8 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
-from kvstore.access.grants import ADMIN
-from kvstore.backup.messages import (
+from kvstore.base.runtime.promises import gather, sleep, spawn
+from kvstore.core.backup.messages import (
     FOLLOWER_NAME,
     CutAnswer,
     CutRequest,
@@ -26,7 +26,7 @@ from kvstore.errors import Compacted, DiskFull, InvalidArgument, NotFound, Shard
 from kvstore.node.backup.running_cut import running_cut
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
-from kvstore.runtime.promises import gather, sleep, spawn
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store import commands

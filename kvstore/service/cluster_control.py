@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
+from kvstore.base.runtime.promises import sleep
+from kvstore.core.raft.quorum import majority
+from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import (
     InvalidArgument,
     KvError,
@@ -26,8 +30,6 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
 from kvstore.node.replication.status import newest_leaders
-from kvstore.raft.quorum import majority
-from kvstore.runtime.promises import sleep
 from kvstore.service.cluster_state import (
     AddedNodeRow,
     KeptHistoryRow,
@@ -41,8 +43,6 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.node_view import NodeView, replica_count
 from kvstore.types import NodeId, ReplicaId, ShardId, incarnation_of, node_of
-from kvstore.wire.admin_bodies import NewNode, Recover, Resize
-from kvstore.wire.peer import LedShard, StatusReply
 
 TRANSFER_POLL_S: Final = 0.02
 REBUILD_POLL_S: Final = 0.1

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from kvstore.access.caller import Caller
 from kvstore.node.meta.access import Credentials
+from kvstore.rules.access.caller import Caller
 from kvstore.store.commands import RequestIdentity
 from kvstore.types import ShardId
 

@@ -19,6 +19,9 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import Slices, Turns, detach
 from kvstore.errors import InvalidArgument, KvError, NotReady, ShardSealed
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
@@ -27,9 +30,6 @@ from kvstore.node.watch import Interest, Watches
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.watcher import Subscription
 from kvstore.reserved import prefix_end
-from kvstore.runtime.promises import Promise, sleep
-from kvstore.runtime.protocols import Runtime
-from kvstore.runtime.turns import Slices, Turns, detach
 from kvstore.service.document_kind import DocumentKind
 from kvstore.store.kv.queries import Row
 from kvstore.types import ShardId

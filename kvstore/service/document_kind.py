@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 
 T = TypeVar("T")
 

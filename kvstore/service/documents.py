@@ -12,11 +12,13 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.access.grants import ADMIN, printable
-from kvstore.documents import check_name, depth_of
+from kvstore.base.encoding import bodies
+from kvstore.base.encoding.object_count import check_objects
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, KvError, NotFound, TooLarge
 from kvstore.node.features import SUPPORTED
-from kvstore.runtime.turns import Slices
+from kvstore.rules.access.grants import ADMIN, printable
+from kvstore.rules.documents import check_name, depth_of
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.document_copy import Document, DocumentCopy, run_parser
@@ -24,8 +26,6 @@ from kvstore.service.document_kind import DocumentKind
 from kvstore.service.key_ops import outcome_of
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, DeleteOptions, DeleteResult, Item, Put, PutOptions
-from kvstore.wire import bodies
-from kvstore.wire.object_count import check_objects
 
 T = TypeVar("T")
 

@@ -6,17 +6,17 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvstore.access.caller import UNRESTRICTED, Caller
-from kvstore.access.grants import PLAIN, printable
-from kvstore.config import Limits
+from kvstore.base.config import Limits
+from kvstore.base.encoding.api import INT64_MAX, check_content_type, check_key, too_large
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
 from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, is_queue_key, prefix_end
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
+from kvstore.rules.access.grants import PLAIN, printable
 from kvstore.service.context import Context
 from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
-from kvstore.wire.api import INT64_MAX, check_content_type, check_key, too_large
 
 LEASE_ID_CHARS_MAX: Final = 64
 LEASE_ID: Final = re.compile(rb"[A-Za-z0-9._~:@-]{1,%d}" % LEASE_ID_CHARS_MAX)

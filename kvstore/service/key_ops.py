@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from kvstore.access.caller import UNRESTRICTED, Caller
 from kvstore.errors import InvalidArgument, KvError
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, ExpiringIncr, Incr, Item, Put, Touch

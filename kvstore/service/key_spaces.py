@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, Required, TypedDict
 
-from kvstore.access.caller import Caller
+from kvstore.base.encoding.bodies import named_bytes
 from kvstore.reserved import ETCD_KEYS
+from kvstore.rules.access.caller import Caller
 from kvstore.store.queues.layout import SUMMARIES, name_in
 from kvstore.store.redis.space import PREFIXES, database_of
-from kvstore.wire.bodies import named_bytes
 
 
 class InSpace(TypedDict, total=False):

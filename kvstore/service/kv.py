@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
-from kvstore.access.caller import UNRESTRICTED
+from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
-from kvstore.runtime.promises import then
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE, check_duration, check_revision

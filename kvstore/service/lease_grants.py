@@ -14,12 +14,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvstore.access.caller import Caller
-from kvstore.access.grants import ADMIN, printable
 from kvstore.errors import Denied
 from kvstore.node.leases.owners import leases_with_keys_outside, owners_of, uses_of
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.router import Router
+from kvstore.rules.access.caller import Caller
+from kvstore.rules.access.grants import ADMIN, printable
 from kvstore.service.context import Context
 from kvstore.service.node_view import NodeView
 from kvstore.store.kv.ops import Put, lease_of

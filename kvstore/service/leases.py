@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Final, NamedTuple
 
-from kvstore.access.grants import ADMIN
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, prefetched, spawn
 from kvstore.errors import (
     Conflict,
     IdempotencyMismatch,
@@ -23,7 +24,7 @@ from kvstore.node.leases.owners import owners_of
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
-from kvstore.runtime.promises import Promise, prefetched, spawn
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import LEASE_ID, check_lease_id
@@ -35,7 +36,6 @@ from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 PAGE_ITEMS: Final = 1_000
 PAGE_ITEMS_MAX: Final = 10_000

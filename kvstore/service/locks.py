@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict
 
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import InvalidArgument, KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ELECTIONS, LOCKS
-from kvstore.runtime.promises import Promise
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_duration
@@ -30,7 +31,6 @@ from kvstore.store.locks.queries import ClaimAnswer, HolderAnswer
 from kvstore.store.locks.queue import AHEAD_MS_MAX
 from kvstore.store.results import REFUSED, require_ok
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 ANSWER_S: Final = 5.0
 """The time between the end of a request's wait and its deadline."""

@@ -7,10 +7,10 @@ from typing import Any, Final, NamedTuple, Required, TypedDict, cast
 import msgspec
 
 from kvstore import __version__
-from kvstore.access.grants import ADMIN
+from kvstore.core.placement import hash_tag, token_of
 from kvstore.errors import NotReady
 from kvstore.node.health import Check
-from kvstore.placement import hash_tag, token_of
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_state import RouteRow, Routes, StandbyRow
 from kvstore.service.context import Context

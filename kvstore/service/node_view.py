@@ -7,6 +7,9 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.protocols import Transport
+from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 from kvstore.node.features import LEVELS
 from kvstore.node.health import PUT_ASIDE, Check
 from kvstore.node.meta.cluster_map import (
@@ -17,8 +20,6 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.progress import Move, moves_of
 from kvstore.node.node import Node
 from kvstore.node.replication.status import last_cut, newest_leaders
-from kvstore.runtime.promises import Promise, sleep
-from kvstore.runtime.protocols import Transport
 from kvstore.service.cluster_state import (
     ClusterRow,
     MovingShard,
@@ -33,7 +34,6 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.route_epoch import epoch_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
-from kvstore.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 
 DOWN: Final = "down"
 """The state that is shown for a member that does not answer."""

@@ -6,14 +6,14 @@ from typing import Final, TypedDict
 
 import msgspec
 
-from kvstore.access.grants import ADMIN
-from kvstore.diagnosis import checks
-from kvstore.diagnosis.load import ClusterLoad, cluster_load
-from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.runtime.promises import Promise, sleep, spawn
+from kvstore.base.runtime.promises import Promise, sleep, spawn
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_state import ClusterRow, NodeRow, ShardRow
 from kvstore.service.context import Context
+from kvstore.service.diagnosis import checks
+from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from kvstore.service.node_view import Survey
 
 FRESH_S: Final = 1.0

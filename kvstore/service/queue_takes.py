@@ -13,9 +13,9 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise, settled, spawn
 from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown, Overloaded
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.runtime.promises import Promise, settled, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
 from kvstore.service.queues import Queue, Token, result_of

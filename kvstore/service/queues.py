@@ -6,11 +6,12 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.backup.changes import clocks_by_key
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.core.backup.changes import clocks_by_key
 from kvstore.errors import InvalidArgument, ItemLost, KvError, NotApplied, OutcomeUnknown
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import QUEUES
-from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_duration
@@ -23,7 +24,6 @@ from kvstore.store.queues.layout import Layout, Summary
 from kvstore.store.results import Ok, foreign_result, require_ok
 from kvstore.store.standby.queries import StandbyAnswer
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
-from kvstore.wire import api
 
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""

@@ -8,14 +8,14 @@ from typing import Any, Final, Required, TypedDict
 
 import msgspec
 
-from kvstore.access.grants import ADMIN
+from kvstore.base.runtime.promises import sleep
 from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
 from kvstore.node.features import QUOTAS_KEY, QUOTAS_LEVEL
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.quotas import record
 from kvstore.node.quotas.record import Quota
 from kvstore.node.replication.parts import ask_shards
-from kvstore.runtime.promises import sleep
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_spaces import InSpace, fields_of

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
+from kvstore.base.runtime.promises import settled, spawn
 from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import settled, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.scans import Count, Cursor, Freshness, KeyRange, Scan

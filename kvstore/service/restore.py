@@ -17,15 +17,16 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.access import directory
-from kvstore.access.directory import ON, Directory
-from kvstore.access.grants import ADMIN
+from kvstore.base.encoding.admin_bodies import Restore, check_fields
+from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
 from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ETCD, QUEUES, REDIS
-from kvstore.runtime.promises import gather, spawn
+from kvstore.rules.access import directory
+from kvstore.rules.access.directory import ON, Directory
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_lease_id
@@ -43,7 +44,6 @@ from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
 from kvstore.store.restore.queries import RestoreAnswer
 from kvstore.store.results import REFUSED, Result, require_ok
 from kvstore.types import ShardId
-from kvstore.wire.admin_bodies import Restore, check_fields
 
 _Row = TypeVar("_Row")
 _TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from kvstore.base.runtime.promises import gather, spawn
+from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.router import Router
 from kvstore.node.watch.lineage import UnknownShards, inherit
-from kvstore.placement import ShardMap
-from kvstore.runtime.promises import gather, spawn
 from kvstore.store.kv.queries import Revisions
 from kvstore.types import ShardId
 

@@ -17,19 +17,19 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import InvalidArgument, ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.watch import positions
 from kvstore.node.watch.lineage import collapse, inherit, spread
 from kvstore.reserved import prefix_end
-from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_ops import ttl_ms
 from kvstore.service.revisions import locate_in_shards
 from kvstore.store.kv.queries import CountPage, Row, ScanPage
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 _SLACK_ITEMS: Final = 4
 _SLACK_BYTES: Final = 65_536

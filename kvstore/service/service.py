@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from kvstore.core.wire import peer
+from kvstore.ports.etcd.service.service import Etcd
 from kvstore.service.activity import Activities
 from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
@@ -12,7 +14,6 @@ from kvstore.service.backup import Backups
 from kvstore.service.batch import Batches
 from kvstore.service.changes import Changes
 from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.etcd.service import Etcd
 from kvstore.service.kv import Keys
 from kvstore.service.leases import Leasing
 from kvstore.service.locks import Locks
@@ -27,11 +28,10 @@ from kvstore.service.standby import Standbys
 from kvstore.service.txn import Txns
 from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
-from kvstore.wire import peer
 
 if TYPE_CHECKING:
-    from kvstore.service.redis.browsing import Browser
-    from kvstore.service.redis.service import Redis
+    from kvstore.ports.redis.service.browsing import Browser
+    from kvstore.ports.redis.service.service import Redis
 
 
 class Service:
@@ -66,12 +66,12 @@ class Service:
     @cached_property
     def redis(self) -> Redis:
         """Imported at its first use. That may be another node's batch, for a shard that this node leads."""
-        from kvstore.service.redis.service import Redis
+        from kvstore.ports.redis.service.service import Redis
 
         return Redis(self.backend)
 
     @cached_property
     def redis_browser(self) -> Browser:
-        from kvstore.service.redis.browsing import Browser
+        from kvstore.ports.redis.service.browsing import Browser
 
         return Browser(self.backend, self.redis)

@@ -12,13 +12,14 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.access import directory
-from kvstore.access.directory import EMPTY, ON, Directory
-from kvstore.access.grants import ADMIN
+from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument, StandbyRefused
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
+from kvstore.rules.access import directory
+from kvstore.rules.access.directory import EMPTY, ON, Directory
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.quotas import quotas_in
@@ -41,7 +42,6 @@ from kvstore.store.standby.state import (
     standby_of,
 )
 from kvstore.types import ShardId
-from kvstore.wire.admin_bodies import MirrorClaim, MirrorFeed
 
 WORK_S: Final = 1.0
 """A step begins no further round of ops after this time."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvstore.access.caller import Caller
 from kvstore.errors import InvalidArgument, NotApplied, OutcomeUnknown, ShardSealed
 from kvstore.node.txn.coordinator import CommittedTxn, Transactions
 from kvstore.node.txn.plan import TxnPlan
+from kvstore.rules.access.caller import Caller
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context

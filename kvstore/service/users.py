@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from kvstore.access.directory import OFF, ON, Directory
-from kvstore.access.grants import ADMIN
-from kvstore.access.tokens import owner_of
 from kvstore.errors import InvalidArgument
 from kvstore.node.meta.audit import RefusalRow
+from kvstore.rules.access.directory import OFF, ON, Directory
+from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.tokens import owner_of
 from kvstore.service.admin import audit_change
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context

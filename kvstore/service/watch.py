@@ -7,7 +7,6 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
-from kvstore.access.caller import Caller
 from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture, TooLarge
 from kvstore.node.watch import Interest, positions
 from kvstore.node.watch.events import Encoding, Stream
@@ -15,6 +14,7 @@ from kvstore.node.watch.lineage import inherit
 from kvstore.node.watch.positions import At, Position
 from kvstore.node.watch.watcher import Watcher
 from kvstore.reserved import prefix_end
+from kvstore.rules.access.caller import Caller
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.revisions import locate_in_shards, read_revisions

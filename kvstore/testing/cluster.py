@@ -12,12 +12,12 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from kvstore.base.config.addresses import split_address
+from kvstore.base.forks import now_s
+from kvstore.base.http.single_request import request_once
 from kvstore.cli.cluster.init import cluster_yaml
 from kvstore.client import Client
-from kvstore.config.addresses import split_address
 from kvstore.errors import KvError
-from kvstore.forks import now_s
-from kvstore.http.single_request import request_once
 from kvstore.node.features import SUPPORTED
 from kvstore.testing.fork_server import ForkServer
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgpack
 
-from kvstore.http.connection import Connection
-from kvstore.http.server import HttpServer
+from kvstore.base.http.connection import Connection
+from kvstore.base.http.server import HttpServer
+from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
-from kvstore.placement import ShardMap
 from kvstore.server.assembly import build_api
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult

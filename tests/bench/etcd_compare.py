@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from chaos.targets.local import PROJECT, LocalCluster
-from kvstore import interpreter
+from kvstore.base import interpreter
 from tests.bench.load import Load
 from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out

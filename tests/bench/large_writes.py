@@ -17,7 +17,7 @@ from base64 import b64encode
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from kvstore.config import split_address
+from kvstore.base.config import split_address
 from tests.bench.timed_node import TimedCluster
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from kvstore.config import split_address
+from kvstore.base.config import split_address
 from tests.bench.timed_node import TimedCluster
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from chaos.targets.local import LocalCluster
+from kvstore.base.config.auto_shards import shards_for
 from kvstore.client import AsyncClient
-from kvstore.config.auto_shards import shards_for
 from tests.bench.foreground import Foreground
 from tests.bench.processes import cpu_s
 

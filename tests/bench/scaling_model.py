@@ -10,9 +10,9 @@ import argparse
 from collections import Counter
 from random import Random
 
-from kvstore.config.auto_shards import shards_for
+from kvstore.base.config.auto_shards import shards_for
 from kvstore.types import NodeId
-from tests.sim.script import N1, Script
+from tests.sim.stages.script import N1, Script
 
 JSON = {"Content-Type": "application/json"}
 

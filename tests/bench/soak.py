@@ -23,8 +23,8 @@ from statistics import linear_regression
 import redis
 
 from chaos.targets.local import LocalCluster
+from kvstore.base.config import split_address
 from kvstore.client import Client
-from kvstore.config import split_address
 from tests.bench.processes import rss_mib
 
 KEYS = 1_000

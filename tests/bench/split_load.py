@@ -15,7 +15,7 @@ from pathlib import Path
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient, Client
-from kvstore.placement import ShardMap
+from kvstore.core.placement import ShardMap
 from tests.bench.foreground import SMALL_KEYS, Foreground, report, wait_for_rest
 
 BATCH = 500

@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from chaos.targets.local import LocalCluster
-from kvstore.runtime.gc_pauses import GcPauses
+from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.server.main import main
 from kvstore.server.process import Server
 

@@ -6,7 +6,7 @@ has a sample with the new fields set.
 
 from msgspec.structs import replace
 
-from kvstore.raft.messages import (
+from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,
@@ -19,10 +19,9 @@ from kvstore.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire import peer
-from kvstore.wire.boot_messages import PROPOSED, Ballot, BootState, Directory, Proposal, ShardPlan
-from kvstore.wire.cache_messages import (
+from kvstore.core.wire import peer
+from kvstore.core.wire.boot_messages import PROPOSED, Ballot, BootState, Directory, Proposal, ShardPlan
+from kvstore.core.wire.cache_messages import (
     CacheCounts,
     CachedDelete,
     CachedGet,
@@ -30,7 +29,7 @@ from kvstore.wire.cache_messages import (
     CacheIdentity,
     CacheRequest,
 )
-from kvstore.wire.snapshot_messages import (
+from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
     SnapshotFile,
@@ -38,6 +37,7 @@ from kvstore.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
+from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 
 A, B = ReplicaId("n1/1"), ReplicaId("n2/3")
 N1, N2 = NodeId("n1"), NodeId("n2")

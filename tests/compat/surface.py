@@ -16,8 +16,8 @@ from typing import Any
 import click
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore.base.config.settings import describe_settings
 from kvstore.cli.main import cli
-from kvstore.config.settings import describe_settings
 from kvstore.gateway import __main__ as kvgateway
 from kvstore.gateway.metrics import GatewayMetrics
 from kvstore.server import main as kvstored

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from kvstore.experiments import stored
+from kvstore.rules.experiments import stored
 
 DOCUMENT = {"enabled": True, "target": [{"a": {"ends_with": "x"}}, {"b": {"eq": 1}, "traffic": "5%"}]}
 STORED = (

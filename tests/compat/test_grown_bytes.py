@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from kvstore.core.wire.peer import decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
-from kvstore.wire.peer import decode, encode
 from tests.compat.peer_samples import GROWN, PROPOSAL
 from tests.compat.test_peer_bytes import IDENTITY
 

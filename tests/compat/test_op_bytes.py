@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvstore.limiter.limit import Algorithm, Limit
+from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands, ops
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.etcd import tree

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.core.wire.boot_messages import MEMBER
+from kvstore.core.wire.peer import decode, encode
 from kvstore.node.boot.identity import DirectoryIdentity, decode_identity, encode_identity
-from kvstore.wire.boot_messages import MEMBER
-from kvstore.wire.peer import decode, encode
 from tests.compat.peer_samples import ADDRESS, BALLOT, GROWN, ID, N1, PROPOSAL, SAMPLES
 
 GOLDEN = Path(__file__).with_name("peer_frames.txt")

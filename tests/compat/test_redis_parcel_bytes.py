@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.service.redis import parcel
-from kvstore.service.redis.batch import Batch, Multi, Watch
+from kvstore.ports.redis.service import parcel
+from kvstore.ports.redis.service.batch import Batch, Multi, Watch
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.types import NodeId
 

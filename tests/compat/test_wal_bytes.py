@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.raft.messages import Configuration, Entry, SnapshotMeta
-from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
-from kvstore.wal import (
+from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
+from kvstore.core.wal import (
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -26,8 +25,9 @@ from kvstore.wal import (
     WalSettings,
     batch,
 )
-from kvstore.wal.record import Inventory, InventoryLine, Relocated, decode, encode
-from kvstore.wal.segment import Header, encode_header, parse_header
+from kvstore.core.wal.record import Inventory, InventoryLine, Relocated, decode, encode
+from kvstore.core.wal.segment import Header, encode_header, parse_header
+from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
 from tests.support.sim_files import SimFiles
 
 GOLDEN = Path(__file__).with_name("wal_bytes.txt")

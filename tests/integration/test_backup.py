@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, op
+from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
-from kvstore.placement import ShardMap
 from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts

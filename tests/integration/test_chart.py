@@ -19,8 +19,8 @@ import yaml
 
 from chaos.targets.network import can_make_networks
 from kvstore import __version__
+from kvstore.base.config import parse_config
 from kvstore.cli.backup.archive_commands import follow
-from kvstore.config import parse_config
 from kvstore.gateway.reading import parse
 from tests.support.certificates import Certificates
 from tests.support.kvctl import run_kvctl

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from playwright.sync_api import expect
 
-from kvstore.access import tokens
+from kvstore.rules.access import tokens
 from kvstore.service.cluster_state import StandbyRow
 from tests.support.balancers import haproxy, nginx
 from tests.support.console import LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis

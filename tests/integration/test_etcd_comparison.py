@@ -15,8 +15,8 @@ import pytest
 from kvstore.errors import InvalidArgument
 from kvstore.ports.etcd import kv
 from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.status import Status
-from kvstore.service.etcd import checks
 from kvstore.store import StoreLimits
 from kvstore.store.etcd import evaluation, pages, selection
 from tests.support.etcd_calls import EtcdNode

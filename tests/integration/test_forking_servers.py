@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.tls.certificates import Certificate
 from kvstore.client import Client
-from kvstore.tls.certificates import Certificate
 from tests.support.certificates import Certificates
 from tests.support.live_cluster import LiveCluster
 from tests.support.local_cluster import served_cluster

@@ -17,9 +17,9 @@ import redis
 
 from chaos import moments
 from chaos.moments import kvctl_command
-from kvstore.access import tokens
 from kvstore.client import Client
 from kvstore.errors import KvError, ReadOnly, Unauthenticated
+from kvstore.rules.access import tokens
 from tests.support.local_cluster import PROJECT, kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 

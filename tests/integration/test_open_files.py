@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.runtime.open_files import OWN_FILES
+from kvstore.base.runtime.open_files import OWN_FILES
 from tests.support.local_cluster import LocalCluster, kvctl
 
 pytestmark = pytest.mark.skipif(shutil.which("prlimit") is None, reason="needs prlimit (util-linux)")

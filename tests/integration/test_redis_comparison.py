@@ -9,9 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.config import split_address
-from kvstore.redis import tree
-from kvstore.redis.table import COMMANDS
+from kvstore.base.config import split_address
+from kvstore.ports.redis.engine import tree
+from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison.draws import GENERATORS
 from tests.integration.redis_comparison.memory_server import MemoryServer
 from tests.integration.redis_comparison.runs import Run

@@ -1,11 +1,12 @@
-"""Scripts on real nodes. `tests/unit/lua` has the details of the sandbox and the child process."""
+"""Scripts on real nodes. `tests/unit/ports/redis/lua` has the details of the sandbox and the child
+process."""
 
 from contextlib import closing
 
 import pytest
 
-from kvstore.config import split_address
-from kvstore.redis.stored_scripts import sha_of
+from kvstore.base.config import split_address
+from kvstore.ports.redis.engine.stored_scripts import sha_of
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import redis_cluster
 

@@ -8,16 +8,16 @@ from contextlib import closing
 import pytest
 import redis
 
+from kvstore.base.config import split_address
 from kvstore.client import Client
-from kvstore.config import split_address
-from kvstore.redis import window
-from kvstore.redis.table import COMMANDS
+from kvstore.ports.redis.engine import window
+from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison import families  # noqa: F401 - fills GENERATORS
 from tests.integration.redis_comparison.draws import GENERATORS, Draw
 from tests.support.local_cluster import kvctl
 from tests.support.real_redis import RespPeer, real_redis
 from tests.support.redis_nodes import redis_cluster, url_of
-from tests.unit.redis.memory import as_words
+from tests.unit.ports.redis.engine.memory import as_words
 
 pytestmark = pytest.mark.slow
 

@@ -1,13 +1,13 @@
 """A test per claim of the Raft paper (Ongaro and Ousterhout, 2014), cited as "Raft n".
 
-The claims are about one server and its messages. `tests/unit/raft/test_random_network.py` tests a group under
-faults, and `test_raft_thesis.py` has the claims of the thesis.
+The claims are about one server and its messages. `tests/unit/core/raft/test_random_network.py` tests a group
+under faults, and `test_raft_thesis.py` has the claims of the thesis.
 """
 
 import pytest
 
-from kvstore.raft import Role
-from kvstore.raft.messages import (
+from kvstore.core.raft import Role
+from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
     Heartbeat,

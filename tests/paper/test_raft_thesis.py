@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvstore.raft import Change, NotLeader, Role
-from kvstore.raft.messages import (
+from kvstore.core.raft import Change, NotLeader, Role
+from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,

@@ -14,7 +14,7 @@ limits.entry_commands_max limits.entry_bytes_max limits.peer_outbox_bytes_max ti
 timeouts.election_ms_max
 """
 CONSTANTS = """
-access.grants: PRINTABLE_CHARS_MAX
+rules.access.grants: PRINTABLE_CHARS_MAX
 apps.attributes: WARNED_MAX
 apps.caches: TTL_MS_MAX
 apps.experiments: WARNED_MAX
@@ -24,9 +24,9 @@ apps.limiter: HELD_S_MAX
 apps.near_caches: SILENCE_S_MAX
 apps.shared_limits: KINDS_MAX PREFETCH_MIN
 apps.waiting: PAUSE_S_MAX
-backup.blocks: BLOCK_BYTES_MAX
-backup.pace: REST_S_MAX ROW_REST_S_MAX
-cache.lfu: USES_MAX
+core.backup.blocks: BLOCK_BYTES_MAX
+core.backup.pace: REST_S_MAX ROW_REST_S_MAX
+rules.caches.lfu: USES_MAX
 cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.options: RATE_MIN
 cli.backup.requests: IN_FLIGHT_MAX
@@ -59,22 +59,22 @@ client.session: BACKGROUND_S_MAX
 client.sharing: END_S_MAX
 client.transactions: RERUN_S_MIN RERUN_S_MAX
 client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
-diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
-diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX
-documents: _FIELD_CHARS_MAX
+service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
+service.diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX
+rules.documents: _FIELD_CHARS_MAX
 gateway.backends.heads: _KINDS_MAX
 gateway.steps.jwt: REMEMBERED_MAX
 gateway.steps.lookups: UNKNOWN_MAX
 gateway.store: TOKENS_MAX
 gateway.workers.supervisor: PAUSE_S_MIN PAUSE_S_MAX
-http.known_heads: HEAD_BYTES_MAX COUNT_MAX
-http.parser: _BODY_BYTES_MAX
-http.single_request: BODY_BYTES_MAX
-http.upload: WAITING_BYTES_MAX
-limiter.algorithms: AFTER_MAX
-limiter.allowance: GROWTH_MAX
-lua.process: _HOLD_S_MAX _FRAME_BYTES_MAX
-lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
+base.http.known_heads: HEAD_BYTES_MAX COUNT_MAX
+base.http.parser: _BODY_BYTES_MAX
+base.http.single_request: BODY_BYTES_MAX
+base.http.upload: WAITING_BYTES_MAX
+rules.limits.algorithms: AFTER_MAX
+rules.limits.allowance: GROWTH_MAX
+ports.redis.lua.process: _HOLD_S_MAX _FRAME_BYTES_MAX
+ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
@@ -89,7 +89,7 @@ node.meta.upgrade: NAMED_MAX
 node.moves.driver: ADDING_MAX
 node.peers.in_links: SOCKETS_PER_LANE_MAX
 node.peers.links: STRANGERS_MAX
-node.redis_sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
+ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
@@ -104,41 +104,41 @@ node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
 node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
 node.watch.interests: FILTERED_MAX
 node.watch.positions: _ORDINAL_MAX
-placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
-placement.balancer: LEADERS_FACTOR_MAX
-placement.planner: LOAD_FACTOR_MAX
+core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
+core.placement.balancer: LEADERS_FACTOR_MAX
+core.placement.planner: LOAD_FACTOR_MAX
 ports.etcd.grpc: TEXT_CHARS_MAX
 ports.etcd.http2: FLUSH_BYTES_MAX HEADER_TABLE_BYTES_MAX
-ports.redis.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
-redis.commands.hashes: _ORDERED_SIZE_MAX
-redis.commands.keys: _DROPPED_KEYS_MAX
-redis.commands.streams: _SEQUENCE_MAX _ID_MAX _ID_TEXT_BYTES_MAX
-redis.commands.strings: _REDIS_STRING_BYTES_MAX
-redis.cursors: _STRETCHES_MAX _SMALL_SIZE_MAX
-redis.database: PAGE_ROWS_MAX SLICE_WORK_MAX
-redis.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
-redis.replies: _PARTS_IN_A_PIECE_MAX
-redis.requests: ARGUMENTS_MAX
-redis.scores: NAMED_BYTES_MAX
-redis.table: _QUOTED_BYTES_MAX
-redis.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
-runtime.open_files: CONNECTIONS_MIN
-runtime.stacks: DEPTH_MAX
+ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
+ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
+ports.redis.engine.commands.keys: _DROPPED_KEYS_MAX
+ports.redis.engine.commands.streams: _SEQUENCE_MAX _ID_MAX _ID_TEXT_BYTES_MAX
+ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
+ports.redis.engine.cursors: _STRETCHES_MAX _SMALL_SIZE_MAX
+ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX
+ports.redis.engine.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
+ports.redis.engine.replies: _PARTS_IN_A_PIECE_MAX
+ports.redis.engine.requests: ARGUMENTS_MAX
+ports.redis.engine.scores: NAMED_BYTES_MAX
+ports.redis.engine.table: _QUOTED_BYTES_MAX
+ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
+base.runtime.open_files: CONNECTIONS_MIN
+base.runtime.stacks: DEPTH_MAX
 service.batch: HISTORY_READS_MAX
-service.etcd.ranges: COUNTS_MAX
-service.etcd.space: GATHERED_OPS_MAX
+ports.etcd.service.ranges: COUNTS_MAX
+ports.etcd.service.space: GATHERED_OPS_MAX
 service.locks: _ENTER_TRIES_MAX
 service.overview: INTERVAL_S_MAX INTERVAL_S_MIN
 service.ranges: _DELETE_PASSES_MAX
-service.redis.batch: STEPS_MAX
-service.redis.confirmations: _AHEAD_MAX
-service.redis.delivery: STORED_BYTES_MAX
-service.redis.dispatch: PARCEL_BYTES_MAX
-service.redis.group: TASKS_MAX
-service.redis.overlay: SCAN_BYTES_MAX
-service.redis.parcel: BATCHES_MAX
-service.redis.script_store: _LOOKUPS_MAX
-service.redis.scripts: START_S_MAX IDLE_S_MAX
+ports.redis.service.batch: STEPS_MAX
+ports.redis.service.confirmations: _AHEAD_MAX
+ports.redis.service.delivery: STORED_BYTES_MAX
+ports.redis.service.dispatch: PARCEL_BYTES_MAX
+ports.redis.service.group: TASKS_MAX
+ports.redis.service.overlay: SCAN_BYTES_MAX
+ports.redis.service.parcel: BATCHES_MAX
+ports.redis.service.script_store: _LOOKUPS_MAX
+ports.redis.service.scripts: START_S_MAX IDLE_S_MAX
 service.standby: ROWS_MAX
 store.counters.apply: LOOK_MS_MIN
 store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX
@@ -174,12 +174,12 @@ store.txn.apply: GROUP_MAX
 store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
 store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
-tls.transport: RECORD_BYTES_MAX
-wal.reclaim: READ_BYTES_MAX
-wal.recovery: INVENTORY_BYTES_MAX
-wal.segment: IDENTITY_BYTES_MAX
-wire.peer: FRAME_BYTES_MAX
-wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
+base.tls.transport: RECORD_BYTES_MAX
+core.wal.reclaim: READ_BYTES_MAX
+core.wal.recovery: INVENTORY_BYTES_MAX
+core.wal.segment: IDENTITY_BYTES_MAX
+core.wire.peer: FRAME_BYTES_MAX
+core.wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
 """
 
 

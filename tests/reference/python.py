@@ -14,7 +14,7 @@ from kvstore.client import op
 from kvstore.client.base.client import TTL_S_DEFAULT
 from kvstore.client.blocking.client import Scan
 from kvstore.client.transactions import When
-from kvstore.experiments.experiment import Variant
+from kvstore.rules.experiments.experiment import Variant
 from kvstore.testing import async_plugin, plugin
 from kvstore.testing.cluster import Cluster
 from tests.reference.markdown import WIDTH, bullets, codes, link, page, paragraph, prose, table

@@ -3,8 +3,8 @@
 import re
 from itertools import groupby
 
-import kvstore.redis.commands  # noqa: F401 - fills the table
-from kvstore.redis.table import COMMANDS
+import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
+from kvstore.ports.redis.engine.table import COMMANDS
 from tests.reference.markdown import COMMAND, bullets, codes
 from tests.support.pages import ROOT
 

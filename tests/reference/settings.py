@@ -7,9 +7,9 @@ from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hin
 
 import msgspec
 
-from kvstore.config import reading as node_reading
-from kvstore.config import settings as node
-from kvstore.config.conversion import SettingsGroup
+from kvstore.base.config import reading as node_reading
+from kvstore.base.config import settings as node
+from kvstore.base.config.conversion import SettingsGroup
 from kvstore.gateway import __main__ as kvgateway
 from kvstore.gateway import reading as gateway_reading
 from kvstore.gateway import settings as gateway

@@ -8,10 +8,12 @@ import contextlib
 import json
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from inspect import signature
 
 import msgspec
 
+CONFIG = "kvstore.base.config" if find_spec("kvstore.base") else "kvstore.config"
 DOCUMENTS = {
     "policies": ("_POLICIES", "kvstore.cli.apps.rate_limit", "kvstore.cli.limit"),
     "experiments": ("_EXPERIMENTS", "kvstore.cli.apps.experiment", "kvstore.cli.experiment"),
@@ -21,14 +23,13 @@ DOCUMENTS = {
 
 
 def documents_reader(documents):
-    from kvstore.config.yaml_text import read_yaml
-
+    read_yaml = import_module(f"{CONFIG}.yaml_text").read_yaml
     schema = [{"*": documents.schema()}] if "schema" in signature(read_yaml).parameters else []
     return lambda text: documents.parse(read_yaml(text, "f", *schema))
 
 
 def readers():
-    yield "cluster.yaml", import_module("kvstore.config").parse_config
+    yield "cluster.yaml", import_module(CONFIG).parse_config
     with contextlib.suppress(ModuleNotFoundError):
         gateway = import_module("kvstore.gateway.reading")
         yield "gateway.yaml", lambda text: gateway.parse(text, "f", {})

@@ -17,14 +17,14 @@ from contextlib import nullcontext
 from functools import partial
 from tempfile import TemporaryDirectory
 
-from tests.sim.bad_day.scenario import BadDay
-from tests.sim.cluster_changes import splits_shards
-from tests.sim.coverage import Coverage
-from tests.sim.from_one_node import FromOneNode
-from tests.sim.scenario import FAULT_PHASE_S, Outcome, Scenario
-from tests.sim.through_etcd import ThroughEtcd
-from tests.sim.through_redis import ThroughRedis
-from tests.sim.world import World
+from tests.sim.checks.coverage import Coverage
+from tests.sim.runs.bad_day.scenario import BadDay
+from tests.sim.runs.cluster_changes import splits_shards
+from tests.sim.runs.from_one_node import FromOneNode
+from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
+from tests.sim.runs.through_etcd import ThroughEtcd
+from tests.sim.runs.through_redis import ThroughRedis
+from tests.sim.world.world import World
 
 KINDS: dict[str, type[Scenario]] = {
     "from-one-node": FromOneNode,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.rebuild_story import Story
+from tests.sim.stages.rebuild_story import Story
 
 
 @pytest.fixture

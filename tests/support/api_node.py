@@ -18,9 +18,14 @@ import msgpack
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from kvstore.config import Config, NodeConfig
+from kvstore.base.config import Config, NodeConfig
+from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
+from kvstore.base.http.messages import Headers, Request, Response
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.placement import ShardMap
+from kvstore.core.raft.messages import NORMAL, Configuration, Entry
+from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
-from kvstore.http.messages import Headers, Request, Response
 from kvstore.node.backup.followers import Followers
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
@@ -30,9 +35,6 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
-from kvstore.placement import ShardMap
-from kvstore.raft.messages import NORMAL, Configuration, Entry
-from kvstore.runtime.promises import Promise
 from kvstore.server.assembly import build_api
 from kvstore.service.cluster_state import (
     AddedNodeRow,
@@ -60,8 +62,6 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.admin_bodies import NewNode, Recover, Resize
-from kvstore.wire.peer import Measures
 from tests.support.sim_files import SimFiles
 
 REPEATABLE_TXN_OPS = {

@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from kvstore.base.tls.certificates import PemFiles
 from kvstore.cli.security import authority
-from kvstore.tls.certificates import PemFiles
 
 
 class Certificates:

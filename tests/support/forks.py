@@ -6,7 +6,7 @@ import signal
 import traceback
 from unittest.mock import patch
 
-from kvstore import forks
+from kvstore.base import forks
 
 CHILD_S_MAX = 20
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.gateway import Gateway
@@ -21,7 +22,6 @@ from kvstore.gateway.steps.idempotency import Idempotency
 from kvstore.gateway.steps.rate_limit import SharedLimits
 from kvstore.gateway.steps.tokens import TokenAuthentication
 from kvstore.gateway.store import Store
-from kvstore.http.server import HttpLimits, HttpServer
 from tests.support.http_socket import Running
 from tests.support.steady_clock import ignore_stalls
 

@@ -9,9 +9,9 @@ import socket
 import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 
-from kvstore.http.connection import Connection
-from kvstore.http.messages import Request, Response
-from kvstore.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.http.connection import Connection
+from kvstore.base.http.messages import Request, Response
+from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
 from tests.support.steady_clock import ignore_stalls
 
 HOST = b"Host: x\r\n"

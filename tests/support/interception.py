@@ -12,8 +12,8 @@ from typing import Any
 
 import msgpack
 
-from kvstore.http.connection import Connection
-from kvstore.http.messages import BodyStream, Request, Response, Sink
+from kvstore.base.http.connection import Connection
+from kvstore.base.http.messages import BodyStream, Request, Response, Sink
 
 SHARED = "/v1/requests"
 

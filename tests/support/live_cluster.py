@@ -22,15 +22,15 @@ from typing import Any, TypeVar
 import msgpack
 from msgspec.structs import replace
 
+from kvstore.base.http.messages import Request, Response
+from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.client import Item
-from kvstore.http.messages import Request, Response
-from kvstore.http.server import HttpLimits, HttpServer, TlsPort
-from kvstore.placement import ShardMap
+from kvstore.core.placement import ShardMap
 from kvstore.ports.http.dispatch import Api
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId, ShardId
-from tests.sim.cluster import SimCluster
-from tests.sim.world import World
+from tests.sim.world.cluster import SimCluster
+from tests.sim.world.world import World
 from tests.support.interception import Answer, Drop, Interceptor, Seen, problem
 
 __all__ = ["SHARDS", "Answer", "Drop", "LiveCluster", "Seen", "change_before_put", "problem"]

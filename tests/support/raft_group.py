@@ -12,10 +12,18 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings, Restored, Role
-from kvstore.raft.invariants import ClusterHistory, View, check, check_cluster
-from kvstore.raft.membership import decode
-from kvstore.raft.messages import CONFIGURATION, Configuration, Entry, HardState, Message, Ready, SnapshotMeta
+from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored, Role
+from kvstore.core.raft.invariants import ClusterHistory, View, check, check_cluster
+from kvstore.core.raft.membership import decode
+from kvstore.core.raft.messages import (
+    CONFIGURATION,
+    Configuration,
+    Entry,
+    HardState,
+    Message,
+    Ready,
+    SnapshotMeta,
+)
 from kvstore.types import LogIndex, ReplicaId, Term
 
 QUICK = RaftSettings(election_ticks_min=10, election_ticks_max=20, heartbeat_ticks=1)

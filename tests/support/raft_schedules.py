@@ -1,14 +1,15 @@
 """Schedules that broke other systems, replayed on bare cores. Each asserts the property that must hold.
 
-`tests/unit/raft/test_pitfalls.py` runs them as they are, `test_pitfall_guards.py` with their guard removed.
+`tests/unit/core/raft/test_pitfalls.py` runs them as they are, `test_pitfall_guards.py` with their guard
+removed.
 """
 
 from collections.abc import Callable
 
 import pytest
 
-from kvstore.raft import Change, Core, ProposalDropped
-from kvstore.raft.messages import (
+from kvstore.core.raft import Change, Core, ProposalDropped
+from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,

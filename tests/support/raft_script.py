@@ -27,10 +27,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from kvstore.errors import Fatal, KvError
-from kvstore.raft import Change, RaftSettings
-from kvstore.raft.membership import decode
-from kvstore.raft.messages import (
+from kvstore.core.raft import Change, RaftSettings
+from kvstore.core.raft.membership import decode
+from kvstore.core.raft.messages import (
     CONFIGURATION,
     AppendReply,
     AppendRequest,
@@ -44,6 +43,7 @@ from kvstore.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from kvstore.errors import Fatal, KvError
 from kvstore.types import LogIndex, ReplicaId, Term, node_of
 from tests.support.raft_group import QUICK, Group, Replica, voters
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from kvstore.config import split_address
+from kvstore.base.config import split_address
 from tests.support.local_cluster import LocalCluster, served_cluster
 
 QUICK = {"tick_ms": 10, "heartbeat_ms": 20, "election_ms_min": 60, "election_ms_max": 80, "lease_ms": 50}

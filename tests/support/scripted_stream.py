@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
-from kvstore.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.cli.backup import folding, following
 from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.following import Follower, Options
 from kvstore.cli.backup.sources import no_progress
+from kvstore.core.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
+from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 
 EPOCH_MS = 1_700_000_000_000
 

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from kvstore.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import Promise, spawn
 from tests.support.api_node import ApiNode
 from tests.support.users import as_user
 

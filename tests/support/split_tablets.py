@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from kvstore.limiter.limit import Algorithm, Limit
-from kvstore.placement.hashing import ShardMap
+from kvstore.core.placement.hashing import ShardMap
+from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.counters.ops import Charge, Reset, Take

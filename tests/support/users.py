@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.access import tokens
+from kvstore.rules.access import tokens
 from tests.support.api_node import ApiNode, Reply
 
 

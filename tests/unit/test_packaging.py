@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.config.settings import Limits, Timeouts
+from kvstore.base.config.settings import Limits, Timeouts
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from kvstore.config.settings import describe_settings
+from kvstore.base.config.settings import describe_settings
 from tests.reference import internal_bounds, limits, markdown, metrics
 from tests.reference.pages import WRITERS
 from tests.support.pages import ROOT

@@ -25,9 +25,9 @@ cache = LazyGroup("cache", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.cache.definition import document_of, parse_definition
-    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
+    from kvstore.rules.caches.definition import document_of, parse_definition
+    from kvstore.rules.documents import check_name
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected caches by name")

@@ -21,7 +21,7 @@ from kvstore.cli.keys.kv import value_of
 from kvstore.errors import Conflict, InvalidArgument, KvError, NotFound
 
 if TYPE_CHECKING:
-    from kvstore.config.yaml_scalars import Schema
+    from kvstore.base.config.yaml_scalars import Schema
 
 Document = Mapping[str, Any]
 
@@ -47,7 +47,7 @@ class Documents(NamedTuple):
     """Raises InvalidArgument for a parsed document that nodes no longer accept. If an earlier release has
     stored that document, `apply` only warns."""
     may_be_empty: tuple[str, ...] = ()
-    """The fields that may be left without a value in YAML. See `kvstore.config.blanks`."""
+    """The fields that may be left without a value in YAML. See `kvstore.base.config.blanks`."""
 
     def add_commands(
         self, group: click.Group, columns: tuple[str, ...], example: str, **remarks: str
@@ -106,9 +106,9 @@ class Documents(NamedTuple):
 
     def _apply(self, settings: Settings, file: str, *, is_dry: bool) -> None:
         """Writes the documents of a YAML file that differ from the stored ones, and shows the differences."""
-        from kvstore.config.blanks import check_blanks
-        from kvstore.config.errors import ConfigError
-        from kvstore.config.yaml_text import read_yaml
+        from kvstore.base.config.blanks import check_blanks
+        from kvstore.base.config.errors import ConfigError
+        from kvstore.base.config.yaml_text import read_yaml
 
         content = value_of(file if file == "-" else f"@{file}")
         try:

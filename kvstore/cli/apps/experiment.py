@@ -15,7 +15,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
 if TYPE_CHECKING:
-    from kvstore.config.yaml_scalars import Schema
+    from kvstore.base.config.yaml_scalars import Schema
 
 _HELP = """Manage flags and experiments, which assign a variant to each user.
 
@@ -31,10 +31,10 @@ experiment = LazyGroup("experiment", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.documents import check_name
     from kvstore.errors import InvalidArgument
-    from kvstore.experiments.document import document_of, parse_definition
-    from kvstore.experiments.validation import likely_mistakes
+    from kvstore.rules.documents import check_name
+    from kvstore.rules.experiments.document import document_of, parse_definition
+    from kvstore.rules.experiments.validation import likely_mistakes
 
     if not isinstance(tree, Mapping):
         raise InvalidArgument("expected experiments by name")
@@ -46,15 +46,15 @@ def _parse(tree: Any) -> Mapping[str, Document]:
 
 
 def _check_new(name: str, document: Document) -> None:
-    from kvstore.experiments.document import parse_definition
-    from kvstore.experiments.validation import validate_definition
+    from kvstore.rules.experiments.document import parse_definition
+    from kvstore.rules.experiments.validation import validate_definition
 
     validate_definition(parse_definition(document), f"{name}.")
 
 
 def _schema() -> Schema:
-    from kvstore.config.yaml_scalars import Expected
-    from kvstore.experiments.targeting import AFFIXES, ORDERS, VERSIONS
+    from kvstore.base.config.yaml_scalars import Expected
+    from kvstore.rules.experiments.targeting import AFFIXES, ORDERS, VERSIONS
 
     conditions = dict.fromkeys((*AFFIXES, *VERSIONS), Expected.TEXT) | dict.fromkeys(ORDERS, Expected.ORDERED)
     return {
@@ -133,9 +133,9 @@ def evaluate(
     Example:
       kvctl experiment eval button ann country=de age=31 || true
     """
-    from kvstore.experiments.document import parse_definition
-    from kvstore.experiments.experiment import Experiment
-    from kvstore.experiments.targeting import VERSIONS
+    from kvstore.rules.experiments.document import parse_definition
+    from kvstore.rules.experiments.experiment import Experiment
+    from kvstore.rules.experiments.targeting import VERSIONS
 
     if no_user and user is not None:
         attributes = (user, *attributes)

@@ -281,7 +281,7 @@ def _new_record(document: Any, at: str = "") -> Record:
     """Parses a token's record. Raises InvalidArgument, also for a route that can never match."""
     from kvstore.gateway.steps.paths import why_unmatchable
     from kvstore.gateway.tokens import parse_record
-    from kvstore.patterns import Pattern
+    from kvstore.rules.patterns import Pattern
 
     record = parse_record(document, at)
     for route in record.allowed_routes:

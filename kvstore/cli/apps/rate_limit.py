@@ -29,7 +29,7 @@ limit = LazyGroup("limit", help=_HELP, no_args_is_help=True)
 
 
 def _parse(tree: Any) -> Mapping[str, Document]:
-    from kvstore.limiter.policy import document_of, parse_policies
+    from kvstore.rules.limits.policy import document_of, parse_policies
 
     policies = parse_policies(tree)
     for name, policy in policies.items():

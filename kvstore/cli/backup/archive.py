@@ -19,14 +19,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.backup import change_files
-from kvstore.backup.change_files import TRAILER_BYTES, Reader, Span
-from kvstore.backup.changes import Position
-from kvstore.backup.manifest import MANIFEST, Manifest
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.backup.sources import OnBlock
 from kvstore.cli.failures import Failure
+from kvstore.core.backup import change_files
+from kvstore.core.backup.change_files import TRAILER_BYTES, Reader, Span
+from kvstore.core.backup.changes import Position
+from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt
 
 OPEN: Final = "open"

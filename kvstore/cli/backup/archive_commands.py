@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 
-from kvstore.backup.messages import FOLLOWER_NAME
 from kvstore.cli import output
 from kvstore.cli.backup import folder
 from kvstore.cli.backup.archive import Catalog
@@ -23,6 +22,7 @@ from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress
+from kvstore.core.backup.messages import FOLLOWER_NAME
 
 
 def _checked_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:

@@ -12,12 +12,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from kvstore.backup import change_files
-from kvstore.backup.change_files import Header, Span
-from kvstore.backup.changes import Cut, Item, Position
-from kvstore.backup.manifest import MANIFEST
 from kvstore.cli.backup import archive
 from kvstore.cli.backup.archive import OPEN, SERIES_FORMAT, ChangeFile, Full
+from kvstore.core.backup import change_files
+from kvstore.core.backup.change_files import Header, Span
+from kvstore.core.backup.changes import Cut, Item, Position
+from kvstore.core.backup.manifest import MANIFEST
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 

@@ -1,4 +1,4 @@
-"""Reads the change stream of a running cluster. `kvstore/backup/reader.py` makes the decisions."""
+"""Reads the change stream of a running cluster. `kvstore/core/backup/reader.py` makes the decisions."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Self
 
-from kvstore.backup.changes import Cut, Item, Position
-from kvstore.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
 from kvstore.client.exchange import Reply
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.changes import Cut, Item, Position
+from kvstore.core.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.errors import KvError, NotFound, Unsupported
 
 REPORT_S = 1.0

@@ -14,9 +14,6 @@ from typing import Any
 
 import click
 
-from kvstore.backup import stream
-from kvstore.backup.manifest import Manifest
-from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup import archive, folder, moments, sources
 from kvstore.cli.backup import files as backup_files
@@ -34,6 +31,9 @@ from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
+from kvstore.core.backup import stream
+from kvstore.core.backup.manifest import Manifest
+from kvstore.core.backup.pace import Pace
 from kvstore.errors import Corrupt, InvalidArgument, NoLeader, OutcomeUnknown, ReadTimeout
 from kvstore.reserved import ETCD
 

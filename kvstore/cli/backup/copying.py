@@ -15,8 +15,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
-from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.backup.files import PartFile, PartWriter
@@ -27,6 +25,8 @@ from kvstore.cli.progress import Progress
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.core.backup.pace import Pace
 from kvstore.errors import Compacted
 
 KEEPALIVE_S = 30.0

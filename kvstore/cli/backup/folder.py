@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
-from kvstore.backup.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup import files
 from kvstore.cli.failures import Failure
+from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 

@@ -13,14 +13,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backup.blocks import Row
-from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records
-from kvstore.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files, moments, scratch
 from kvstore.cli.backup.archive import Catalog, ChangeFile, Restorable
 from kvstore.cli.backup.sources import OnBlock, checked, no_progress
 from kvstore.cli.failures import Failure
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
+from kvstore.core.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.errors import Corrupt, NotFound, Unsupported
 from kvstore.store.queues.layout import hold_in
 

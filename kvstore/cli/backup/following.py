@@ -20,10 +20,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.backup.change_files import GAP_MS_MAX
-from kvstore.backup.changes import Cut, Position, Records, StreamLost
-from kvstore.backup.manifest import MANIFEST, Manifest
-from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup import archive, archive_writing, files
 from kvstore.cli.backup.archive import Catalog, ChangeFile
@@ -37,6 +33,10 @@ from kvstore.cli.backup.sources import checked
 from kvstore.cli.failures import Failure
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
+from kvstore.core.backup.change_files import GAP_MS_MAX
+from kvstore.core.backup.changes import Cut, Position, Records, StreamLost
+from kvstore.core.backup.manifest import MANIFEST, Manifest
+from kvstore.core.backup.pace import Pace
 from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 

@@ -11,11 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
-from kvstore.backup.blocks import Row
-from kvstore.backup.changes import Cut, Item, Keys, Leases, Position, Records, StreamLost
-from kvstore.backup.manifest import LEASES, BackupFile, ShardFile
-from kvstore.backup.mirror import Feeder, Step, position_of
-from kvstore.backup.pace import Pace
 from kvstore.cli import exit_codes
 from kvstore.cli.backup.change_stream import ChangeStream
 from kvstore.cli.backup.copying import Copier
@@ -27,6 +22,11 @@ from kvstore.cli.progress import Progress
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, StreamLost
+from kvstore.core.backup.manifest import LEASES, BackupFile, ShardFile
+from kvstore.core.backup.mirror import Feeder, Step, position_of
+from kvstore.core.backup.pace import Pace
 from kvstore.errors import Compacted, DiskFull, KvError, OutcomeUnknown, StandbyRefused, Unauthenticated
 
 LEVEL = 3

@@ -14,9 +14,6 @@ from typing import Any
 
 import msgspec
 
-from kvstore.access import directory as directories
-from kvstore.access.directory import EMPTY, Directory
-from kvstore.backup.manifest import BackupFile, encode
 from kvstore.cli import exit_codes
 from kvstore.cli.backup.requests import IN_FLIGHT_MAX, cluster_of, records, redis_records, restore_step
 from kvstore.cli.backup.sources import Source, no_progress
@@ -25,8 +22,11 @@ from kvstore.cli.keys.item_lines import TTL_MS_MIN
 from kvstore.cli.progress import Progress
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
+from kvstore.core.backup.manifest import BackupFile, encode
 from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
+from kvstore.rules.access import directory as directories
+from kvstore.rules.access.directory import EMPTY, Directory
 from kvstore.store.queues.layout import DUES, HOLDS, hold_in
 
 CLOCK_RATE_MAX = 1.1

@@ -10,12 +10,12 @@ from typing import IO, Protocol, TypeVar
 
 import click
 
-from kvstore.backup import stream
-from kvstore.backup.blocks import Row
-from kvstore.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
 from kvstore.cli import exit_codes
 from kvstore.cli.backup import files
 from kvstore.cli.failures import Failure
+from kvstore.core.backup import stream
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
 from kvstore.errors import Corrupt, Unsupported
 
 _Read = TypeVar("_Read")

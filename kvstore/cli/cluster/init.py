@@ -119,7 +119,7 @@ def _line(setting: str, comment: str) -> str:
 
 
 def _optional() -> Iterator[str]:
-    from kvstore.config import describe_settings
+    from kvstore.base.config import describe_settings
 
     yield "# What follows are the defaults: to change one, remove the # before it."
     section = None
@@ -149,7 +149,7 @@ _YAML_WORDS = {"null", "true", "false", "yes", "no", "on", "off", "y", "n"}
 
 def _check(text: str, file: str) -> None:
     """Parses the generated file as a node would, which also validates the command's options."""
-    from kvstore.config import ConfigError, parse_config
+    from kvstore.base.config import ConfigError, parse_config
 
     try:
         parse_config(text, file=file)

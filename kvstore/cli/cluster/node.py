@@ -7,12 +7,12 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.access import tokens
 from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object, rows_of, troubles_of
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
+from kvstore.rules.access import tokens
 
 POLL_S = 0.5
 REQUEST_S = 15.0

@@ -14,8 +14,8 @@ from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.diagnosis.checks import split_progress_of
 from kvstore.errors import MethodNotAllowed
+from kvstore.service.diagnosis.checks import split_progress_of
 
 if TYPE_CHECKING:
     from kvstore.client import Client

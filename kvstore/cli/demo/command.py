@@ -21,7 +21,9 @@ from urllib.parse import quote
 import click
 
 import kvstore
-from kvstore.access.tokens import claimed_user
+from kvstore.base.config.addresses import split_address
+from kvstore.base.config.extras import has_etcd_extra
+from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
@@ -30,9 +32,7 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes import background
 from kvstore.cli.processes.child import graceful_termination, run
-from kvstore.config.addresses import split_address
-from kvstore.config.extras import has_etcd_extra
-from kvstore.http.single_request import request_once
+from kvstore.rules.access.tokens import claimed_user
 
 if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway

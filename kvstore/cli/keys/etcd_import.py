@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.access.grants import printable
 from kvstore.cli.keys.etcd_dump import Dump, DumpedKey
 from kvstore.cli.progress import Progress
 from kvstore.client import codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, TooLarge
+from kvstore.rules.access.grants import printable
 
 KEYS_AT_ONCE = 250
 BYTES_AT_ONCE = 1 << 20

@@ -7,6 +7,7 @@ import re
 from base64 import b64decode
 from typing import Any, NamedTuple
 
+from kvstore.base.encoding.bodies import json_number
 from kvstore.cli import output
 from kvstore.client import op
 from kvstore.client.arguments import INT64_MAX
@@ -14,7 +15,6 @@ from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.results import PutResult
 from kvstore.errors import InvalidArgument
-from kvstore.wire.bodies import json_number
 
 TTL_MS_MIN = 1000
 """The minimum time to live of an imported key. Shorter ones are raised to it, because the store rejects a TTL

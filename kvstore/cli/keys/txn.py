@@ -23,8 +23,8 @@ from kvstore.client.transactions import Committed, Compare, when
 from kvstore.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from kvstore.wire.bodies import BatchOp
-    from kvstore.wire.txn_bodies import Test
+    from kvstore.base.encoding.bodies import BatchOp
+    from kvstore.base.encoding.txn_bodies import Test
 
 _Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
 
@@ -163,8 +163,8 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
 
 def _of_document(content: bytes) -> _Parts:
     """Parses a JSON transaction with the node's own parser, so that kvctl accepts what a node accepts."""
-    from kvstore.wire.bodies import decode
-    from kvstore.wire.txn_bodies import EXPECTED, Txn, tests_of
+    from kvstore.base.encoding.bodies import decode
+    from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
 
     try:
         found = decode(Txn, {}, text_of(content).encode(), EXPECTED)
@@ -190,7 +190,7 @@ def _document_compare(test: Test) -> Compare:
 def _document_op(parsed: BatchOp, where: str) -> Operation[Any]:
     from msgspec import to_builtins
 
-    from kvstore.wire.bodies import bytes_of
+    from kvstore.base.encoding.bodies import bytes_of
 
     given: dict[str, Any] = to_builtins(parsed, builtin_types=(bytes,))
     fields = {name: value for name, value in given.items() if value is not None and value is not False}

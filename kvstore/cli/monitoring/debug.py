@@ -19,6 +19,8 @@ from typing import IO, Any
 import click
 
 from kvstore import __version__
+from kvstore.base.config.addresses import split_address
+from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.failures import Failure, writing_to, writing_whole
@@ -26,9 +28,7 @@ from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
 from kvstore.client.routes import address_of
-from kvstore.config.addresses import split_address
 from kvstore.errors import Denied, KvError, Unauthenticated
-from kvstore.http.single_request import request_once
 
 _OF_CLUSTER = {
     "cluster.json": "/v1/cluster",

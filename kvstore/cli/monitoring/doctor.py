@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.backup.manifest import MANIFEST, Manifest
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup.files import incomplete, read_manifest
 from kvstore.cli.command import Command, pass_settings, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
-from kvstore.diagnosis import checks
-from kvstore.diagnosis.checks import FAILED, OK, WARNING, Finding
+from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt, Unsupported
+from kvstore.service.diagnosis import checks
+from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client

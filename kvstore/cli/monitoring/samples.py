@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING
 
-from kvstore.config.addresses import split_address
-from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.http.single_request import request_once
+from kvstore.base.config.addresses import split_address
+from kvstore.base.http.single_request import request_once
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 
 if TYPE_CHECKING:
     import ssl

@@ -6,13 +6,13 @@ import json
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cli.monitoring.stored_patterns import NAMED_MAX
-from kvstore.diagnosis.checks import OK, WARNING, Finding
-from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
-from kvstore.experiments import stored
-from kvstore.experiments.experiment import Definition
-from kvstore.experiments.validation import likely_mistakes, validate_definition
 from kvstore.reserved import EXPERIMENTS
+from kvstore.rules.documents import check_name
+from kvstore.rules.experiments import stored
+from kvstore.rules.experiments.experiment import Definition
+from kvstore.rules.experiments.validation import likely_mistakes, validate_definition
+from kvstore.service.diagnosis.checks import OK, WARNING, Finding
 
 if TYPE_CHECKING:
     from kvstore.client import Client

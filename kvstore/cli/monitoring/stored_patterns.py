@@ -6,15 +6,15 @@ import json
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from kvstore.diagnosis.checks import OK, WARNING, Finding
-from kvstore.documents import check_name
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway.steps.paths import why_unmatchable
 from kvstore.gateway.tokens import PREFIX as TOKENS
 from kvstore.gateway.tokens import read_token
-from kvstore.limiter.policy import parse_policy
-from kvstore.patterns import Pattern
 from kvstore.reserved import LIMITS
+from kvstore.rules.documents import check_name
+from kvstore.rules.limits.policy import parse_policy
+from kvstore.rules.patterns import Pattern
+from kvstore.service.diagnosis.checks import OK, WARNING, Finding
 
 if TYPE_CHECKING:
     from kvstore.client import Client

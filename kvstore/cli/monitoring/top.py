@@ -14,9 +14,9 @@ from kvstore.cli import output
 from kvstore.cli.command import Command, pass_settings
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
-from kvstore.diagnosis.load import node_load
-from kvstore.diagnosis.samples import ClusterSample
 from kvstore.errors import KvError, NotFound
+from kvstore.service.diagnosis.load import node_load
+from kvstore.service.diagnosis.samples import ClusterSample
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client

@@ -63,8 +63,8 @@ role = LazyGroup("role", help=_ROLE_HELP, no_args_is_help=True)
 
 def new_token(name: str) -> tuple[str, dict[str, str]]:
     """Generates a token for the user. Returns the token, and `{token id: hash}` for the cluster to store."""
-    from kvstore.access import tokens
-    from kvstore.access.directory import check_name
+    from kvstore.rules.access import tokens
+    from kvstore.rules.access.directory import check_name
 
     check_name(name, "a user")
     token = tokens.make(name, secrets.token_bytes(tokens.TAG_BYTES), secrets.token_bytes(tokens.SECRET_BYTES))

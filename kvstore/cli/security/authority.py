@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.tls.certificates import node_uri
-from kvstore.tls.dates import Period
+from kvstore.base.tls.certificates import node_uri
+from kvstore.base.tls.dates import Period
 
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """New certificates are backdated by this much, because other machines' clocks may be behind."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.coalesce import NO_SHARD, Combiner, Group, InFlight, Lane, LaneKey, Lanes, ShardCalls

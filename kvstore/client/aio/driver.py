@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakSet
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client.aio.http import Connections, Stream
 from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn

@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
 from kvstore.client.resolver import Resolver
 
 if TYPE_CHECKING:
-    from kvstore.tls.client import ClientTls
+    from kvstore.base.tls.client import ClientTls
 
 CONNECT_S_MAX = 1.0
 CONNECT_SHARE = 0.9

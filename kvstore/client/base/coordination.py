@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client import coordination
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.coordination import Claim, Claimed, ClaimQueue, Granted, Release

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from kvstore import forks
+from kvstore.base import forks
 from kvstore.client import arguments
 from kvstore.client.exchange import CLOSED, Event, Send, Sleep
 from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
@@ -18,9 +18,9 @@ from kvstore.client.session import Sessions
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
+    from kvstore.base.tls.client import ClientTls
     from kvstore.client.arguments import Duration
     from kvstore.client.trust import Trust
-    from kvstore.tls.client import ClientTls
 
 T = TypeVar("T")
 U = TypeVar("U")

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore import forks
+from kvstore.base import forks
+from kvstore.base.forks import now_s
 from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.plan import Plan
 from kvstore.client.session import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
-from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.sharing import SharedPlan

@@ -11,14 +11,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from kvstore import forks
+from kvstore.base import forks
+from kvstore.base.forks import now_s
 from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
-from kvstore.forks import now_s
 
 if TYPE_CHECKING:
+    from kvstore.base.tls.client import ClientTls
     from kvstore.client.resolver import Resolver
-    from kvstore.tls.client import ClientTls
 
 CONNECT_S_MAX = 1.0
 IDLE_CONNECTIONS_MAX = 8

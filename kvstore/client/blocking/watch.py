@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from kvstore.base.forks import now_s
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
@@ -15,7 +16,6 @@ from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
 from kvstore.client.results import Leader
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
 from kvstore.errors import Unavailable
-from kvstore.forks import now_s
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration

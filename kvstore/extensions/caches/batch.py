@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.core.wire.cache_messages import CachedGet, CacheRequest
 from kvstore.errors import KvError, ShardSealed
 from kvstore.extensions.caches.pools import Hit, LeaderAnswer, Outcome, Pools, outcome_of
 from kvstore.node.replication.calls import ReadAnswer
@@ -16,14 +17,14 @@ from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.types import ShardId
-from kvstore.wire.cache_messages import CachedGet, CacheRequest
 
 
 class BatchOutcomes(msgspec.Struct):
     held: AnswerBytes
     outcomes: list[Outcome] = []
     epoch: int | None = None
-    """The epoch (`kvstore.cache.dedup`) of the last shard leader that answered; None if none answered."""
+    """The epoch (`kvstore.rules.caches.dedup`) of the last shard leader that answered; None if none
+    answered."""
     replayed: bool | None = None
     """True if every shard had already applied its ops in an earlier attempt. None if no shard was asked."""
 

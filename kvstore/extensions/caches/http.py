@@ -6,22 +6,22 @@ from typing import Annotated, Any, Final, Required, TypedDict
 import msgspec
 from msgspec import Meta
 
-from kvstore.cache.definition import document_of
-from kvstore.cache.entries import POLICIES
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
+from kvstore.base.http.messages import Response
+from kvstore.core.wire.cache_messages import CachedDelete, CachedGet, CachedPut, EntryOp
 from kvstore.errors import InvalidArgument, KeyNotFound
 from kvstore.extensions.caches.batch import BatchOutcomes
 from kvstore.extensions.caches.pools import Hit, Outcome
 from kvstore.extensions.caches.service import Caches, EntryOutcome
-from kvstore.http.messages import Response
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.documents import revision_head
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.kv import VALUE_HEADERS, content_type_of, ttl_ms_of
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
-from kvstore.wire import api
-from kvstore.wire.bodies import Duration, Text, bytes_of, named_bytes
-from kvstore.wire.cache_messages import CachedDelete, CachedGet, CachedPut, EntryOp
+from kvstore.rules.caches.definition import document_of
+from kvstore.rules.caches.entries import POLICIES
 
 _CACHE: Final = "/v1/caches/{name}"
 _ENTRY: Final = "/v1/caches/{name}/{key}"

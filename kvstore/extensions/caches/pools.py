@@ -3,7 +3,7 @@
 Entries belong to one term of their shard's leader, and are lost when that term ends or the shard splits. The
 leader answers only under its lease with all committed entries applied, or after a quorum has confirmed its
 leadership (`Shortcut`). So a get returns the last acknowledged put or nothing. A late duplicate of an earlier
-put has no effect (`kvstore.cache.dedup`).
+put has no effect (`kvstore.rules.caches.dedup`).
 """
 
 from __future__ import annotations
@@ -11,16 +11,18 @@ from __future__ import annotations
 import logging
 from typing import Any, Final, NamedTuple
 
-from kvstore.cache.dedup import PutStatus, RecentPuts
-from kvstore.cache.definition import CacheDefinition
-from kvstore.cache.entries import Entries
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import detach
+from kvstore.core.wire import peer
+from kvstore.core.wire.cache_messages import CacheCounts, CachedGet, CachedPut, CacheRequest, EntryOp
 from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
 from kvstore.node.replication.calls import Call, Done, Shortcut
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import sleep
-from kvstore.runtime.protocols import Runtime
-from kvstore.runtime.turns import detach
+from kvstore.rules.caches.dedup import PutStatus, RecentPuts
+from kvstore.rules.caches.definition import CacheDefinition
+from kvstore.rules.caches.entries import Entries
 from kvstore.service.document_copy import DocumentCopy
 from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX, too_large
 from kvstore.store.results import (
@@ -33,16 +35,14 @@ from kvstore.store.results import (
     Result,
 )
 from kvstore.types import ShardId, node_of
-from kvstore.wire import peer
-from kvstore.wire.cache_messages import CacheCounts, CachedGet, CachedPut, CacheRequest, EntryOp
 
 log = logging.getLogger(__name__)
 
 ENTRY_BYTES: Final = 900
 """An upper bound of the memory that an entry needs besides its key and value. A test measures it."""
 REMEMBERED_PUTS: Final = 65_536
-"""How many puts a node remembers per epoch (see `kvstore.cache.dedup`), to detect duplicates. Each shard gets
-a share by the width of its range."""
+"""How many puts a node remembers per epoch (see `kvstore.rules.caches.dedup`), to detect duplicates. Each
+shard gets a share by the width of its range."""
 SWEEP_S: Final = 1.0
 SWEPT_AT_ONCE: Final = 1000
 """The sweep pauses after visiting this many entries, so that it does not block the event loop."""

@@ -8,26 +8,26 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cache.definition import CacheDefinition, parse_definition
+from kvstore.base.runtime.promises import Promise, then
+from kvstore.core.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, CacheRequest, EntryOp
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.extensions.caches.batch import BatchOutcomes, BatchRun
 from kvstore.extensions.caches.pools import Counts, LeaderAnswer, Outcome, Pool, Pools, outcome_of, weight_of
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.parts import ask_shards, grouped
 from kvstore.reserved import CACHED, CACHES
-from kvstore.runtime.promises import Promise, then
+from kvstore.rules.caches.definition import CacheDefinition, parse_definition
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.documents import Documents
 from kvstore.types import ShardId
-from kvstore.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, CacheRequest, EntryOp
 
 
 class EntryOutcome(msgspec.Struct, frozen=True):
     outcome: Outcome
     epoch: int
-    """The leader's current epoch (see `kvstore.cache.dedup`). The client sends it with later puts, so that
-    the leader can refuse a retry that is too old to be recognised as a duplicate."""
+    """The leader's current epoch (see `kvstore.rules.caches.dedup`). The client sends it with later puts, so
+    that the leader can refuse a retry that is too old to be recognised as a duplicate."""
     replayed: bool
 
 

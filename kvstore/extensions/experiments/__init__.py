@@ -1,9 +1,9 @@
 """Experiments and feature flags."""
 
 from kvstore import reserved
-from kvstore.experiments import stored
 from kvstore.extensions.experiments import http, service
 from kvstore.extensions.extension import Extension
+from kvstore.rules.experiments import stored
 from kvstore.service.document_kind import DocumentKind
 
 EXTENSION = Extension(

@@ -7,16 +7,16 @@ from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypedD
 import msgspec
 from msgspec import Meta
 
+from kvstore.base.encoding.api import percent_decoded
+from kvstore.base.http.messages import JSON, Response
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
-from kvstore.experiments.buckets import HASHES
-from kvstore.experiments.experiment import Reason
 from kvstore.extensions.experiments.service import GRANT, Evaluation, Experiments
-from kvstore.http.messages import JSON, Response
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
-from kvstore.runtime.turns import Slices
-from kvstore.wire.api import percent_decoded
+from kvstore.rules.experiments.buckets import HASHES
+from kvstore.rules.experiments.experiment import Reason
 
 routes = Routes()
 

@@ -8,12 +8,12 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
-from kvstore.experiments import stored
-from kvstore.experiments.experiment import Experiment, Variant
-from kvstore.experiments.validation import validate_definition
 from kvstore.reserved import EXPERIMENTS, RESERVED
-from kvstore.runtime.turns import Slices
+from kvstore.rules.experiments import stored
+from kvstore.rules.experiments.experiment import Experiment, Variant
+from kvstore.rules.experiments.validation import validate_definition
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.documents import Documents

@@ -4,7 +4,7 @@ from kvstore import reserved
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.extensions.limits import http, run, service
 from kvstore.extensions.limits.policies import load_rule
-from kvstore.limiter.policy import as_written, levels_needed, parse_new_policy, stored_form
+from kvstore.rules.limits.policy import as_written, levels_needed, parse_new_policy, stored_form
 from kvstore.service.document_kind import DocumentKind
 from kvstore.store.counters.ops import CHARGE
 

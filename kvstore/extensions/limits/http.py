@@ -6,18 +6,18 @@ from typing import Any, Final, NotRequired, Required, TypedDict, TypeVar
 
 import msgspec
 
+from kvstore.base.encoding import api
+from kvstore.base.encoding.object_count import check_objects
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.extensions.limits.requests import Allowance, Numbers, OneCheck, Peek, Reset
 from kvstore.extensions.limits.run import Outcome
 from kvstore.extensions.limits.service import GRANT, RateLimits
-from kvstore.limiter.headers import PolicyVerdict, headers_of, tightest_of
-from kvstore.limiter.policy import OnOutage
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
-from kvstore.runtime.turns import Slices
-from kvstore.wire import api
-from kvstore.wire.object_count import check_objects
+from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of
+from kvstore.rules.limits.policy import OnOutage
 
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)

@@ -9,11 +9,11 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.errors import CostTooHigh, InvalidArgument, NotFound
 from kvstore.extensions.limits.requests import CallerFields, OneCheck
-from kvstore.limiter.limit import RATE_MAX, Algorithm, Limit
-from kvstore.limiter.matching import Match, Rule, matches
-from kvstore.limiter.policy import LOG_COST_MAX, STORAGE_NAME, parse_own_limit, parse_policy
-from kvstore.limiter.subject import Caller, caller
-from kvstore.patterns import problems_of
+from kvstore.rules.limits.limit import RATE_MAX, Algorithm, Limit
+from kvstore.rules.limits.matching import Match, Rule, matches
+from kvstore.rules.limits.policy import LOG_COST_MAX, STORAGE_NAME, parse_own_limit, parse_policy
+from kvstore.rules.limits.subject import Caller, caller
+from kvstore.rules.patterns import problems_of
 from kvstore.service.document_copy import DocumentCopy
 from kvstore.store.counters.ops import COUNTERS_MAX, SUBJECT_BYTES_MAX, Counted
 

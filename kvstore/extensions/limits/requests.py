@@ -5,7 +5,7 @@ from typing import Annotated, Any, Required, TypedDict
 import msgspec
 from msgspec import Meta
 
-from kvstore.limiter.policy import ALGORITHMS
+from kvstore.rules.limits.policy import ALGORITHMS
 
 
 class Numbers(TypedDict, total=False):

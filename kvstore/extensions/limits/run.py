@@ -28,16 +28,17 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.base.runtime.turns import Turns, detach
+from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
 from kvstore.extensions.limits.policies import MatchedCheck
-from kvstore.limiter import algorithms
-from kvstore.limiter.algorithms import Verdict
-from kvstore.limiter.headers import PolicyVerdict, never_passes
 from kvstore.node.replication.calls import Answer, Call, Shortcut
 from kvstore.node.replication.parts import Part, ask_by_key
-from kvstore.placement import ShardMap
-from kvstore.runtime.promises import Promise, gather, sleep, spawn
-from kvstore.runtime.turns import Turns, detach
+from kvstore.rules.limits import algorithms
+from kvstore.rules.limits.algorithms import Verdict
+from kvstore.rules.limits.headers import PolicyVerdict, never_passes
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
@@ -46,7 +47,6 @@ from kvstore.store.counters.queries import CountersAnswer
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result, error_of, foreign_result
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 REFUND_S: Final = 10.0
 COUNTERS_PER_ROUND: Final = 1024

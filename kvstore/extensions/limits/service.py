@@ -10,18 +10,19 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from kvstore.documents import check_name
+from kvstore.base.encoding.api import INT64_MAX
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, KvError, TooLarge
 from kvstore.extensions.limits import run
 from kvstore.extensions.limits.policies import MatchedCheck, Policies, alone, caller_of
 from kvstore.extensions.limits.requests import Allowance, CallerFields, OneCheck, Peek, Reset
 from kvstore.extensions.limits.run import Outcome, Run
-from kvstore.limiter.allowance import outstanding_limit
-from kvstore.limiter.limit import RATE_MAX
-from kvstore.limiter.matching import Rule
-from kvstore.limiter.subject import parse_subject
 from kvstore.reserved import LIMITS, RESERVED
-from kvstore.runtime.turns import Slices
+from kvstore.rules.documents import check_name
+from kvstore.rules.limits.allowance import outstanding_limit
+from kvstore.rules.limits.limit import RATE_MAX
+from kvstore.rules.limits.matching import Rule
+from kvstore.rules.limits.subject import parse_subject
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.documents import Documents
@@ -30,7 +31,6 @@ from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Result, require_ok
-from kvstore.wire.api import INT64_MAX
 
 GRANT: Final = RESERVED[LIMITS].grant
 COMPARISONS_ON_LOOP: Final = 20_000

@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol, cast
 
+from kvstore.base.http.body import Body, ChunkedBody, SizedBody
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
-from kvstore.http.body import Body, ChunkedBody, SizedBody
 
 HEAD_BYTES_MAX: Final = 98_304
 IDLE_S: Final = 1.5

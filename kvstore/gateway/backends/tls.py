@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from kvstore.tls.certificates import CertificateError, client_context, client_dates
+from kvstore.base.tls.certificates import CertificateError, client_context, client_dates
 
 log = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ import os
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.http.messages import BodyStream
+from kvstore.base.http.upgrade import Upgrade
 from kvstore.gateway.backends.connection import TIMER_STEP_S, BackendConnection
 from kvstore.gateway.backends.frames import Frames
-from kvstore.http.messages import BodyStream
-from kvstore.http.upgrade import Upgrade
 
 CLOSING_S: Final = 5.0
 """How long a backend has to close its connection, once the gateway has sent a Close frame or the caller has

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from kvstore.base.http.messages import Headers
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, StoreUnavailable
 from kvstore.gateway.steps.preflights import is_preflight
-from kvstore.http.messages import Headers
-from kvstore.runtime.promises import Promise, spawn
 
 
 class UnknownKey(Unauthenticated):

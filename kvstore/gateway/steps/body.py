@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.http.refusals import body_too_large
+from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
-from kvstore.http.refusals import body_too_large
-from kvstore.runtime.promises import Promise
 
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 ALL_HELD_BYTES_MAX: Final = 256 * 1024 * 1024

@@ -9,9 +9,9 @@ from urllib.parse import unquote
 
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from kvstore.base.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import GatewayCall
-from kvstore.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
 
 _PROTOCOLS: Final = "Sec-WebSocket-Protocol"
 _MARK: Final = "bearer"

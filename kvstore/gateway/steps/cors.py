@@ -6,12 +6,12 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.base.http.messages import BodyStream, Headers, RelayedResponse, Request, Response, Sink
 from kvstore.errors import Denied, InvalidArgument
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.origins import origin_pattern
 from kvstore.gateway.settings import CorsSettings
 from kvstore.gateway.steps.preflights import asked_method
-from kvstore.http.messages import BodyStream, Headers, RelayedResponse, Request, Response, Sink
 
 _EXPOSED: Final = (
     *("X-Request-Id", "Retry-After", "RateLimit", "RateLimit-Policy"),

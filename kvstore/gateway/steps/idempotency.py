@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import Final
 
+from kvstore.base.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError, TooLarge
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.idempotent_answers import IdempotencyRecord, RecordKeys, SavedAnswers
 from kvstore.gateway.problems import InProgress, LimitReached, NotReplayable, StoreUnavailable
 from kvstore.gateway.steps.routes import host_name_of, requested_host
 from kvstore.gateway.store import Store
-from kvstore.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
-from kvstore.runtime.promises import Promise
 
 ANSWER_BYTES_MAX: Final = 256 * 1024
 RUNNING_S: Final = 300

@@ -7,11 +7,11 @@ from base64 import urlsafe_b64decode
 from collections.abc import Mapping
 from typing import Any
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.steps.authentication import bearer_token
 from kvstore.gateway.steps.preflights import is_preflight
-from kvstore.runtime.promises import Promise
 
 
 class ByIssuer:

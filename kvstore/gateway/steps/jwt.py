@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import Principal
 from kvstore.gateway.problems import StoreUnavailable
 from kvstore.gateway.steps.authentication import UnknownKey
 from kvstore.gateway.steps.claims import ClaimReader
-from kvstore.runtime.promises import Promise
 
 LEEWAY_S: Final = 10
 """Allowed difference between the clocks of the issuer and the gateway."""

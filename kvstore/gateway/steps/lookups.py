@@ -12,11 +12,11 @@ from weakref import WeakValueDictionary
 
 from kvstore.apps.caches import Cache
 from kvstore.apps.limiter import Limiter
+from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.problems import LimitReached
 from kvstore.gateway.store import TOKENS_MAX, Store
 from kvstore.gateway.tokens import PREFIX
-from kvstore.limiter.subject import caller, subject_of
-from kvstore.runtime.promises import Promise
+from kvstore.rules.limits.subject import caller, subject_of
 
 UNKNOWN_MAX: Final = 20_000
 UNKNOWN_S: Final = 10

@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 from msgspec import UNSET
 
+from kvstore.base.http.messages import JSON, Response
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import KvError, Unavailable
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.call import GatewayCall, Step
@@ -21,8 +23,6 @@ from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.problems import CallerGone
 from kvstore.gateway.steps.section_paths import PageParameters, filled, placeholders_of
-from kvstore.http.messages import JSON, Response
-from kvstore.runtime.promises import Promise, spawn
 
 PAGE_ONLY_HEADERS: Final = frozenset(
     {"accept", "accept-encoding", "content-encoding", "content-type", "origin", "range"}

@@ -9,9 +9,9 @@ import re
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+from kvstore.base.encoding.api import plain_path
 from kvstore.errors import InvalidArgument
-from kvstore.patterns import Pattern
-from kvstore.wire.api import plain_path
+from kvstore.rules.patterns import Pattern
 
 _USUAL: Final = re.compile(r"(?:/(?!\.\.?(?:/|$))[A-Za-z0-9._~!$&'()*+,=:@-]+)*/?", re.ASCII)
 _ESCAPE: Final = re.compile(r"%(?:([0-9A-Fa-f]{2})|)")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from kvstore.base.http.messages import Response
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.call import GatewayCall
-from kvstore.http.messages import Response
 
 _METHOD: Final = re.compile(r"[A-Za-z-]{1,32}")
 

@@ -10,6 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.http.messages import BodyStream, RelayedResponse
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway import headers
 from kvstore.gateway.backends.backend import Backend
@@ -22,8 +24,6 @@ from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone
 from kvstore.gateway.steps.rewriting import Rewriting
 from kvstore.gateway.steps.sticky import Sticky
-from kvstore.http.messages import BodyStream, RelayedResponse
-from kvstore.runtime.promises import Promise
 
 REPEATABLE: Final = frozenset({"GET", "HEAD"})
 ATTEMPTS_MAX: Final = 3

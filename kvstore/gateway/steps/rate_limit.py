@@ -8,13 +8,13 @@ from typing import Any
 
 from kvstore.apps.limiter import Limiter
 from kvstore.apps.verdict import Verdict
+from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
-from kvstore.limiter.limit import Algorithm
-from kvstore.limiter.policy import parse_rate
-from kvstore.limiter.subject import caller, subject_of
-from kvstore.runtime.promises import Promise
+from kvstore.rules.limits.limit import Algorithm
+from kvstore.rules.limits.policy import parse_rate
+from kvstore.rules.limits.subject import caller, subject_of
 
 
 class AddressLimit:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 
+from kvstore.base.http.messages import Response
 from kvstore.gateway.backends.links import moved, moved_cookies
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.settings import HeaderSettings
 from kvstore.gateway.steps.routes import requested_host
-from kvstore.http.messages import Response
 
 
 class Rewriting:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Generic, TypeVar
 
+from kvstore.base.http.messages import Request
 from kvstore.errors import MethodNotAllowed
 from kvstore.gateway.problems import NoRoute
 from kvstore.gateway.steps.paths import host_of
-from kvstore.http.messages import Request
-from kvstore.patterns import Pattern, canonical_path
+from kvstore.rules.patterns import Pattern, canonical_path
 
 T = TypeVar("T")
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from hmac import compare_digest
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Denied, InvalidArgument, KvError, Unauthenticated
 from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
@@ -16,8 +17,7 @@ from kvstore.gateway.steps.paths import why_unmatchable
 from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import ID_CHARS, PREFIX, Token, hash_of, read_token
-from kvstore.patterns import Pattern
-from kvstore.runtime.promises import Promise
+from kvstore.rules.patterns import Pattern
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,8 @@ import logging
 import signal
 from typing import Final
 
+from kvstore.base.http.messages import Request
+from kvstore.base.http.server import HttpServer
 from kvstore.errors import Fatal
 from kvstore.gateway.admin import Admin, Readiness
 from kvstore.gateway.loading import Loaded, Source
@@ -20,8 +22,6 @@ from kvstore.gateway.server import DRAIN_S, listen_on
 from kvstore.gateway.workers.messages import Report, Start
 from kvstore.gateway.workers.process import WorkerProcess
 from kvstore.gateway.workers.totals import Totals, samples_of
-from kvstore.http.messages import Request
-from kvstore.http.server import HttpServer
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 10.0

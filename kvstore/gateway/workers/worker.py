@@ -14,12 +14,12 @@ import sys
 
 from prometheus_client import ProcessCollector
 
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
+from kvstore.base.runtime.log_lines import LogLines
 from kvstore.gateway.loading import Source, as_config_error, load
 from kvstore.gateway.server import Server, run_loop
 from kvstore.gateway.workers.messages import Report, Start, receive, send
 from kvstore.gateway.workers.totals import samples_of
-from kvstore.runtime.log_lines import LogLines
 
 log = logging.getLogger("kvstore.gateway.worker")
 

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import gather, sleep, spawn
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Unavailable
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, sleep, spawn
-from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.majority_loss.queries import ROWS_MAX, TxnPage, TxnRow
 from kvstore.store.txn.apply import COMMITTED, YES

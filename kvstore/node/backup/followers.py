@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import FollowerSeen
 from kvstore.errors import InvalidArgument, NotFound
 from kvstore.node.features import FOLLOWERS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
-from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
-from kvstore.wire.peer import FollowerSeen
 
 FOLLOWERS_MAX: Final = 16
 

@@ -20,12 +20,12 @@ from contextlib import suppress
 from itertools import starmap
 from typing import Final
 
-from kvstore.backup.messages import ShardCut
+from kvstore.base.runtime.promises import gather, sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.backup.messages import ShardCut
 from kvstore.errors import ShardSealed, Unavailable
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, sleep
-from kvstore.runtime.protocols import Runtime
 from kvstore.store.journal import Commit
 from kvstore.store.stream.queries import CommitsAnswer
 from kvstore.types import ShardId

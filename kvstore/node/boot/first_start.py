@@ -13,12 +13,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.config import Config, agreed_facts, as_text, config_hash
+from kvstore.base.config import Config, agreed_facts, as_text, config_hash
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Fatal
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.peers.handshake import Addresses
-from kvstore.runtime.protocols import Runtime
 
 log = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.config import AUTO, Config, NodeConfig, config_hash
+from kvstore.base.config import AUTO, Config, NodeConfig, config_hash
+from kvstore.core.wire.boot_messages import Proposal
 from kvstore.node.boot.identity import DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId
-from kvstore.wire.boot_messages import Proposal
 
 
 def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[str]]:

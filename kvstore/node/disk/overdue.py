@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.runtime.promises import Promise, sleep, spawn
 from kvstore.errors import Fatal, KvError
 from kvstore.node.replication.calls import Answer, Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.runtime.promises import Promise, sleep, spawn
 from kvstore.store import commands
 from kvstore.store.kv.ops import CompactHistory
 from kvstore.store.stream.ops import PinFollower

@@ -10,6 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise, sleep, spawn
+from kvstore.core.wal import Wal
+from kvstore.core.wire.peer import ReclaimReply, ReclaimRequest
 from kvstore.errors import Fatal, KvError, ShardSealed, Unsupported
 from kvstore.files import Files, join
 from kvstore.node.disk.maintenance import Maintenance
@@ -17,13 +20,10 @@ from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import Promise, sleep, spawn
 from kvstore.store import commands
 from kvstore.store.kv.ops import CompactHistory, CompactResult
 from kvstore.store.results import require_ok
 from kvstore.types import NodeId, ShardId
-from kvstore.wal import Wal
-from kvstore.wire.peer import ReclaimReply, ReclaimRequest
 
 WATCHES_S: Final = 1.0
 """Watches get this long to read the changes that are about to be deleted."""

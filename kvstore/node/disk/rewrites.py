@@ -14,12 +14,12 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.machine import Machine
 
 DELETED_SHARE_MIN: Final = 0.25

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from kvstore.base.runtime.promises import settled
+from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import holders_of
 from kvstore.node.replication.router import Router
-from kvstore.placement import ShardMap
-from kvstore.runtime.promises import settled
 from kvstore.store import commands
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.ops import Ended, EndedGeneration, EndedResult, ShardDone

@@ -21,14 +21,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.scatter import Scatter
 from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ShardSealed, Unavailable
 from kvstore.node.leases.deletion import delete_keys, shards_with_keys
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.parts import Part, ask_by_key
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import Promise, gather, sleep, spawn
-from kvstore.runtime.protocols import Runtime
-from kvstore.runtime.scatter import Scatter
 from kvstore.store import commands
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of

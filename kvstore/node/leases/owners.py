@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.leases.ops import HOME_PREFIX, Own, OwnResult
 from kvstore.store.leases.queries import LeaseUse

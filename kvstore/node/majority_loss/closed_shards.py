@@ -11,13 +11,13 @@ import logging
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import ShardSealed
 from kvstore.node.majority_loss.plan import Survey
 from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.descendants import holders_of
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import Promise, gather, spawn
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
 from kvstore.store.majority_loss.queries import TxnPage, TxnRow

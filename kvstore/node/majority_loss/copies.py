@@ -19,6 +19,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.promises import Promise, gather
+from kvstore.base.runtime.protocols import Transport
+from kvstore.core.raft import membership
+from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
+from kvstore.core.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
+from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -29,16 +35,10 @@ from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.raft import membership
-from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
-from kvstore.runtime.promises import Promise, gather
-from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery
 from kvstore.store.splits.copier import FIRST_INDEX
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
-from kvstore.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
-from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

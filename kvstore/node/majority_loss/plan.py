@@ -15,11 +15,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.core.placement import ShardMap
+from kvstore.core.raft.quorum import majority
+from kvstore.core.wire.peer import ReplicaCopy
 from kvstore.node.repair.lineage import UNKNOWN_MAX, supersedes, with_ancestors
-from kvstore.placement import ShardMap
-from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
-from kvstore.wire.peer import ReplicaCopy
 
 EMPTY_TABLET_BYTES: Final = 128 << 10
 

@@ -22,6 +22,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.promises import gather, sleep, spawn
+from kvstore.core.wire.peer import CopiesReply, ReplicaCopy, TakeCopy
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, Unsupported
 from kvstore.node.features import FINAL_REMOVALS_LEVEL, PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
@@ -42,12 +44,10 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.splitter import OBSTACLES
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, sleep, spawn
 from kvstore.store import commands
 from kvstore.store.results import require_ok
 from kvstore.store.splits.ops import Seal, SealResult
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
-from kvstore.wire.peer import CopiesReply, ReplicaCopy, TakeCopy
 
 LOOK_S: Final = 0.1
 LINK_S: Final = 3.0

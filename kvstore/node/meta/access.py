@@ -12,11 +12,8 @@ from collections.abc import Callable
 from hmac import compare_digest
 from typing import Final
 
-from kvstore.access import directory as directories
-from kvstore.access.caller import UNRESTRICTED, Caller, joiner_name
-from kvstore.access.directory import EMPTY, OBSERVE, OFF, Directory
-from kvstore.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS, Rights
-from kvstore.access.tokens import claimed_user, hash_of, token_in
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
 from kvstore.node.meta.audit import NO_CREDENTIALS, RefusalLog
@@ -25,8 +22,11 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
 from kvstore.reserved import ETCD, QUEUES, REDIS, reserved_at
-from kvstore.runtime.promises import Promise, sleep
-from kvstore.runtime.protocols import Runtime
+from kvstore.rules.access import directory as directories
+from kvstore.rules.access.caller import UNRESTRICTED, Caller, joiner_name
+from kvstore.rules.access.directory import EMPTY, OBSERVE, OFF, Directory
+from kvstore.rules.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS, Rights
+from kvstore.rules.access.tokens import claimed_user, hash_of, token_in
 from kvstore.store.kv.ops import Item
 from kvstore.types import META_SHARD, NodeId
 

@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
+from kvstore.base.runtime.promises import spawn
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import audit
-from kvstore.runtime.promises import spawn
-from kvstore.runtime.protocols import Runtime
 
 log = logging.getLogger(__name__)
 

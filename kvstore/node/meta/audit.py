@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.access.caller import Caller
-from kvstore.runtime.protocols import Runtime
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.rules.access.caller import Caller
 
 log = logging.getLogger("kvstore.audit")
 

@@ -1,8 +1,9 @@
 """The balancer: spreads replicas and leaders over the nodes, and splits shards. It is active on the leader of
 the meta shard.
 
-Each check collects the status of all nodes, computes a plan (`kvstore.placement`) and changes the desired
-placement of a few shards. Repairs come first, then splits, then the moves that only improve the balance.
+Each check collects the status of all nodes, computes a plan (`kvstore.core.placement`) and changes the
+desired placement of a few shards. Repairs come first, then splits, then the moves that only improve the
+balance.
 
 A new leader of the meta shard continues from the records and Raft configurations. Only the timers restart, so
 a leader change can delay a replacement or an automatic split.
@@ -16,7 +17,20 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
-from kvstore.config.settings import PlacementSettings
+from kvstore.base.config.settings import PlacementSettings
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.protocols import Timer
+from kvstore.core.placement import Member, Placement, ShardMap, plan_placement, splits
+from kvstore.core.placement.auto import MEMBER_S_MIN, auto_shards
+from kvstore.core.placement.balancer import (
+    BalancerSteps,
+    Observation,
+    is_moving,
+    next_steps,
+    next_transfer,
+    starting_map,
+)
+from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import KvError
 from kvstore.node.meta.cluster_map import (
     DEAD,
@@ -34,20 +48,7 @@ from kvstore.node.meta.splitter import Splitter
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.placement import Member, Placement, ShardMap, plan_placement, splits
-from kvstore.placement.auto import MEMBER_S_MIN, auto_shards
-from kvstore.placement.balancer import (
-    BalancerSteps,
-    Observation,
-    is_moving,
-    next_steps,
-    next_transfer,
-    starting_map,
-)
-from kvstore.runtime.promises import Promise, spawn
-from kvstore.runtime.protocols import Timer
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.peer import LedShard, StatusReply
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.config import Config
+from kvstore.base.config import Config
+from kvstore.core.placement import ShardMap
+from kvstore.core.placement.splits import Splits
 from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import (
     ACCESS_KEY,
@@ -41,8 +43,6 @@ from kvstore.node.features import (
     SETTINGS_KEY,
     SPLITS_KEY,
 )
-from kvstore.placement import ShardMap
-from kvstore.placement.splits import Splits
 from kvstore.types import NodeId, ShardId
 
 log = logging.getLogger(__name__)

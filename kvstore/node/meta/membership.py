@@ -11,6 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import InvalidArgument, NodeRefused, NotFound
 from kvstore.node.features import Features, release_for
 from kvstore.node.meta.cluster_map import (
@@ -29,10 +32,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import lost_without
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.runtime.promises import sleep
-from kvstore.runtime.protocols import Runtime
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.peer import StatusReply
 
 LOST_SHOWN: Final = 5
 ELECTION_POLL_S: Final = 0.1

@@ -9,14 +9,14 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import Promise, spawn
-from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, PutResult
 from kvstore.store.kv.queries import Row, ScanPage

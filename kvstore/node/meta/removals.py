@@ -11,15 +11,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.promises import spawn
+from kvstore.core.raft import quorum
+from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
 from kvstore.node.meta.cluster_map import REMOVED, ClusterMap, decode_node, encode, node_key
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.raft import quorum
-from kvstore.runtime.promises import spawn
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
-from kvstore.wire.peer import StatusReply
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,13 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.config.settings import REPLICATION_MAX, PlacementSettings
+from kvstore.base.config.settings import REPLICATION_MAX, PlacementSettings
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.placement import splits
+from kvstore.core.placement.balancer import Observation, shard_name
+from kvstore.core.placement.hashing import SHARDS_MAX
+from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import InvalidArgument, NodeRefused, Unsupported
 from kvstore.node.features import SETTINGS_KEY, SPLITS_KEY, Features
 from kvstore.node.meta.cluster_map import MEMBER, ClusterMap, decode_settings, decode_splits, encode
@@ -19,13 +25,7 @@ from kvstore.node.meta.observation import observe
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.placement import splits
-from kvstore.placement.balancer import Observation, shard_name
-from kvstore.placement.hashing import SHARDS_MAX
-from kvstore.runtime.promises import sleep
-from kvstore.runtime.protocols import Runtime
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.peer import StatusReply
 
 POLL_S: Final = 0.05
 REASONS_SHOWN: Final = 3

@@ -1,4 +1,5 @@
-"""Carries out the balancer's steps of a split (`placement/splits.py`): it begins copies, seals, and retires.
+"""Carries out the balancer's steps of a split (`core/placement/splits.py`): it begins copies, seals, and
+retires.
 
 Every step may be repeated, also late and by a deposed leader of the meta shard. A shard is sealed only by its
 own log, and the record `shards` changes only by compare-and-swap.
@@ -12,16 +13,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.placement import Placement, ShardMap
+from kvstore.core.placement.balancer import Observation
+from kvstore.core.placement.splits import Splits, advanced, to_retire
+from kvstore.core.wire.peer import LedShard
 from kvstore.errors import ShardSealed
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_splits, encode, placement_key
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.router import Router
-from kvstore.placement import Placement, ShardMap
-from kvstore.placement.balancer import Observation
-from kvstore.placement.splits import Splits, advanced, to_retire
-from kvstore.runtime.promises import sleep
-from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.results import Result, require_ok
 from kvstore.store.splits.ops import (
@@ -35,7 +37,6 @@ from kvstore.store.splits.ops import (
 )
 from kvstore.store.txn.ops import Pause, PauseResult
 from kvstore.types import ReplicaId, ShardId
-from kvstore.wire.peer import LedShard
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import NotUpgradable
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import LEVELS
@@ -23,9 +25,7 @@ from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import Status
-from kvstore.runtime.promises import Promise, spawn
 from kvstore.types import NodeId
-from kvstore.wire.peer import StatusReply
 
 log = logging.getLogger(__name__)
 

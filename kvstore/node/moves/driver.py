@@ -12,15 +12,15 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.protocols import Transport
+from kvstore.core.raft import NotLeader, ProposalDropped
+from kvstore.core.raft.membership import Change
+from kvstore.core.wire import peer
 from kvstore.errors import KvError, NoLeader, Overloaded
 from kvstore.node.moves.steps import incarnations, next_change
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.raft import NotLeader, ProposalDropped
-from kvstore.raft.membership import Change
-from kvstore.runtime.protocols import Transport
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
-from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

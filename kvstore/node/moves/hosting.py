@@ -18,6 +18,9 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from kvstore.core.raft.messages import Configuration
+from kvstore.core.wal import HardStateRecord, Key, Record, RecoveredReplica, ShardCreated, ShardDestroyed
+from kvstore.core.wire import peer
 from kvstore.errors import Fatal
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.aside import Aside
@@ -25,11 +28,8 @@ from kvstore.node.repair.lineage import supersedes
 from kvstore.node.repair.quarantine import Quarantine, QuarantinedReplica
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.raft.messages import Configuration
 from kvstore.store.engine.interface import Engine
 from kvstore.types import Incarnation, NodeId, ShardId, incarnation_of, node_of, replica_id
-from kvstore.wal import HardStateRecord, Key, Record, RecoveredReplica, ShardCreated, ShardDestroyed
-from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

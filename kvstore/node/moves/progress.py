@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from kvstore.core.wire.peer import LedShard, SnapshotFetch
 from kvstore.types import NodeId, node_of
-from kvstore.wire.peer import LedShard, SnapshotFetch
 
 WAITING: Final = "waiting"
 """The new replica does not exist yet, because other moves go first or its node is unreachable."""

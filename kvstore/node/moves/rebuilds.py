@@ -10,15 +10,15 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane, Timer
+from kvstore.core.wire import peer
 from kvstore.errors import BY_CODE, KvError, NoLeader, OutcomeUnknown
 from kvstore.node.moves.driver import LeaderView, Moves
 from kvstore.node.moves.orphans import Orphans
 from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.protocols import Lane, Timer
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
-from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import PROTOCOL, AddressBook, Hello, NodeAddress
 from kvstore.node.features import LEVELS, Features, release_for
-from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
-from kvstore.wire.peer import PROTOCOL, AddressBook, Hello, NodeAddress
 
 
 class Addresses:

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore.core.wire.peer import Hello
 from kvstore.types import NodeId
-from kvstore.wire.peer import Hello
 
 SOCKETS_PER_LANE_MAX: Final = 4
 """The most sockets kept per peer and lane. Besides its link, a peer may have sockets here that it meant for

@@ -5,7 +5,8 @@ not delay control messages.
 
 Every node dials every other. A dialled socket only sends and an accepted one only receives, so the two sides
 need not agree on which of them dials. The first message in both directions is a Hello (`handshake.py`).
-Frames are opaque here (`wire/peer.py`). When a link breaks, its queued frames are dropped, never replayed.
+Frames are opaque here (`core/wire/peer.py`). When a link breaks, its queued frames are dropped, never
+replayed.
 
 Sending needs no task: `send` steps aiohttp's send coroutine by hand, which ends at once unless the socket's
 buffer is full. Then the coroutine is kept until the buffer drains, and further frames wait in a bounded
@@ -31,18 +32,18 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from kvstore.base.http.parser import HttpProcessingError
+from kvstore.base.runtime.aio import boottime
+from kvstore.base.runtime.protocols import Lane
+from kvstore.base.tls.certificates import LoadedCertificate, common_name_of, node_uri, uris_of
+from kvstore.base.tls.failures import describe_tls_error, speaks_plain
+from kvstore.base.tls.transport import ServerTransport
+from kvstore.core.wire import peer
+from kvstore.core.wire.peer import Hello, PeerProtocolError, Refusal
 from kvstore.errors import Fatal
-from kvstore.http.parser import HttpProcessingError
 from kvstore.node.peers.handshake import Handshake
 from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
-from kvstore.runtime.aio import boottime
-from kvstore.runtime.protocols import Lane
-from kvstore.tls.certificates import LoadedCertificate, common_name_of, node_uri, uris_of
-from kvstore.tls.failures import describe_tls_error, speaks_plain
-from kvstore.tls.transport import ServerTransport
 from kvstore.types import NodeId
-from kvstore.wire import peer
-from kvstore.wire.peer import Hello, PeerProtocolError, Refusal
 
 log = logging.getLogger(__name__)
 http_log = log.getChild("http")

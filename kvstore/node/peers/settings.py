@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
-from kvstore.config import Config, agreed_facts, as_text, config_hash
+from kvstore.base.config import Config, agreed_facts, as_text, config_hash
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class PeerSettings:
             self._differences[node] = differences
             log.warning("settings of node %s: %s", node, "; ".join(differences) or "as here again")
         election_ms = theirs.get(ELECTION, "")
-        # The same margin that `config/checks.py` requires between a node's own two settings.
+        # The same margin that `base/config/checks.py` requires between a node's own two settings.
         if election_ms.isdecimal() and self._lease_ms * 10 <= int(election_ms) * 9:
             self.vouched.add(node)
         else:

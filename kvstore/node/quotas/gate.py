@@ -11,6 +11,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.core.placement import hash_tag
 from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.quotas import record
@@ -20,9 +23,6 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
-from kvstore.placement import hash_tag
-from kvstore.runtime.promises import sleep
-from kvstore.runtime.turns import detach
 from kvstore.store import commands
 from kvstore.store.ops import Packed, unpack
 from kvstore.store.quotas.ops import Refuse

@@ -8,9 +8,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from kvstore.access.grants import REDIS_DATABASES
 from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.reserved import ETCD_KEYS, RESERVED
+from kvstore.rules.access.grants import REDIS_DATABASES
 from kvstore.store.queues.layout import Layout
 from kvstore.store.redis.space import prefix_of
 

@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.wal import Key, Recovered
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.runtime.protocols import Runtime
 from kvstore.types import Incarnation, LogIndex, ShardId
-from kvstore.wal import Key, Recovered
 
 log = logging.getLogger(__name__)
 

@@ -18,6 +18,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings
+from kvstore.core.wal import Key, Quarantined, Recovered, RecoveredReplica, Wal, WalSettings
+from kvstore.core.wal.recovery import recover
 from kvstore.errors import Corrupt
 from kvstore.files import Files, join, obstacle_in
 from kvstore.node.boot.identity import FILE, DataDirectory, DirectoryRefused, decode_identity
@@ -30,11 +33,8 @@ from kvstore.node.disk.tablets import (
     restored,
 )
 from kvstore.node.repair.doubts import forget_doubts_if_outdated
-from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings
 from kvstore.store import Engines, read_snapshot_meta
 from kvstore.types import ReplicaId, replica_id
-from kvstore.wal import Key, Quarantined, Recovered, RecoveredReplica, Wal, WalSettings
-from kvstore.wal.recovery import recover
 
 _NOT_OPENED: Final = re.compile(r"tablet \S+ does not open: ")
 _NOT_THERE: Final = re.compile(

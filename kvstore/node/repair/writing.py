@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from typing import Final, NamedTuple
 
+from kvstore.core.placement import ShardMap
+from kvstore.core.raft.messages import NORMAL, Entry, SnapshotMeta
 from kvstore.errors import DiskFull, Fatal, KvError
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.lineage import with_ancestors
 from kvstore.node.replication.replica import Replica
-from kvstore.placement import ShardMap
-from kvstore.raft.messages import NORMAL, Entry, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import SealRecord

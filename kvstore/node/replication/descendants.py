@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
-from kvstore.placement import SHARDS_MAX, ShardMap
-from kvstore.runtime.promises import Promise
 from kvstore.types import ShardId
 
 

@@ -14,6 +14,8 @@ from typing import Any
 import msgpack
 import msgspec
 
+from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.core.wire import peer
 from kvstore.errors import (
     BY_CODE,
     InvalidArgument,
@@ -27,11 +29,9 @@ from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
-from kvstore.runtime.protocols import Lane, Transport
 from kvstore.store import queries
 from kvstore.store.results import CommandResult
 from kvstore.types import NodeId, ShardId
-from kvstore.wire import peer
 
 REMEMBERED_FORWARDS = 8192
 """How many ids of forwarded writes the receiver keeps, to recognise duplicate frames."""

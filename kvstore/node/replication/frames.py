@@ -6,10 +6,10 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.core.wire import peer
 from kvstore.node.features import Features
-from kvstore.runtime.protocols import Lane, Transport
 from kvstore.types import NodeId
-from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from kvstore.raft import Core, quorum
+from kvstore.core.raft import Core, quorum
 from kvstore.types import NodeId, node_of
 
 

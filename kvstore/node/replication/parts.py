@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from kvstore.base.runtime.promises import gather, spawn
+from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
-from kvstore.placement import ShardMap
-from kvstore.runtime.promises import gather, spawn
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:

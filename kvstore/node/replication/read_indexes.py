@@ -15,13 +15,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.core.wire.peer import IndexReply, IndexRequest
 from kvstore.errors import WrongRoute
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.replica import Replica
-from kvstore.runtime.protocols import Lane, Transport
 from kvstore.types import LogIndex, NodeId, node_of
-from kvstore.wire.peer import IndexReply, IndexRequest
 
 RETRY_S = 0.25
 """The time after which a follower repeats an unanswered request, and a leader falls back to a Raft round.

@@ -13,6 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Transport
+from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import (
     DiskFull,
     Fatal,
@@ -30,9 +33,6 @@ from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.waves import Waves
-from kvstore.placement import SHARDS_MAX, ShardMap
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.protocols import Transport
 from kvstore.store import commands
 from kvstore.store.ops import Packed
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane, Timer, Transport
+from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.protocols import Lane, Timer, Transport
 from kvstore.types import NodeId, ShardId, node_of
-from kvstore.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 
 ASK_S = 0.5
 """How long `ask_all` waits for a slow peer before it returns without that peer's status."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.runtime.measures import Peak
+from kvstore.base.runtime.measures import Peak
 
 BACKLOG_S = 0.1
 """A tick that is overdue by more than this indicates a stall. For the same time after a stall, incoming

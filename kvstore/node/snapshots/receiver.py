@@ -19,6 +19,17 @@ from typing import NamedTuple
 
 import google_crc32c
 
+from kvstore.base.runtime.protocols import Lane, Runtime, Timer, Transport
+from kvstore.core.raft.messages import SnapshotMeta
+from kvstore.core.wire import peer
+from kvstore.core.wire.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotChunkRequest,
+    SnapshotFile,
+    SnapshotGone,
+    SnapshotManifest,
+    SnapshotManifestRequest,
+)
 from kvstore.files import Files, is_full, join, parent
 from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
@@ -28,18 +39,7 @@ from kvstore.node.snapshots.transfer import (
     manifest_problem,
     total_bytes,
 )
-from kvstore.raft.messages import SnapshotMeta
-from kvstore.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.types import NodeId, ShardId
-from kvstore.wire import peer
-from kvstore.wire.snapshot_messages import (
-    SnapshotChunk,
-    SnapshotChunkRequest,
-    SnapshotFile,
-    SnapshotGone,
-    SnapshotManifest,
-    SnapshotManifestRequest,
-)
 
 log = logging.getLogger(__name__)
 

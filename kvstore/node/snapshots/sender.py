@@ -14,6 +14,17 @@ from collections.abc import Callable
 
 import google_crc32c
 
+from kvstore.base.runtime.protocols import Lane, Runtime, Transport
+from kvstore.core.raft.messages import SnapshotMeta
+from kvstore.core.wire import peer
+from kvstore.core.wire.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotChunkRequest,
+    SnapshotFile,
+    SnapshotGone,
+    SnapshotManifest,
+    SnapshotManifestRequest,
+)
 from kvstore.files import Files, join
 from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
@@ -22,18 +33,7 @@ from kvstore.node.snapshots.transfer import (
     chunk_count,
     chunk_length,
 )
-from kvstore.raft.messages import SnapshotMeta
-from kvstore.runtime.protocols import Lane, Runtime, Transport
 from kvstore.types import LogIndex, NodeId, ShardId, Term
-from kvstore.wire import peer
-from kvstore.wire.snapshot_messages import (
-    SnapshotChunk,
-    SnapshotChunkRequest,
-    SnapshotFile,
-    SnapshotGone,
-    SnapshotManifest,
-    SnapshotManifestRequest,
-)
 
 log = logging.getLogger(__name__)
 

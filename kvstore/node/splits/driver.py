@@ -11,6 +11,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.runtime.protocols import Timer
+from kvstore.core.placement import ShardMap
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.moves.hosting import Hosting
@@ -19,8 +21,6 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.splits.births import Births
 from kvstore.node.splits.copy import Copy, Step
 from kvstore.node.splits.retirement import Retirement
-from kvstore.placement import ShardMap
-from kvstore.runtime.protocols import Timer
 from kvstore.types import Incarnation, ShardId
 
 log = logging.getLogger(__name__)

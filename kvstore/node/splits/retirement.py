@@ -11,14 +11,14 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from kvstore.base.runtime.promises import gather, spawn
+from kvstore.core.wal import Key
 from kvstore.errors import KvError
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.lineage import supersedes
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
-from kvstore.runtime.promises import gather, spawn
 from kvstore.store.restore.queries import RestoreAnswer
-from kvstore.wal import Key
 
 ANSWER_S: Final = 2.0
 _RECOVERY_ID: Final = re.compile(rb".+/(\d+)")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvstore.placement import ShardMap
+from kvstore.core.placement import ShardMap
 from kvstore.types import NodeId, ShardId
 
 NodesByShard = Mapping[ShardId, tuple[NodeId, ...]]

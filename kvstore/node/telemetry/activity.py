@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from typing import Final, TypeVar
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import ActivityReply, ActivityRequest, HotKey, SlowRequest
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.status import ASK_S
 from kvstore.reserved import GATEWAY
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
-from kvstore.wire.peer import ActivityReply, ActivityRequest, HotKey, SlowRequest
 
 WINDOW_S: Final = 10.0
 """Rates cover the current window and the one before it."""

@@ -27,6 +27,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import (
     KvError,
     NoLeader,
@@ -41,8 +43,6 @@ from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import write_to_heir
 from kvstore.node.replication.router import Router
 from kvstore.node.txn.plan import TxnPlan
-from kvstore.runtime.promises import Promise, gather, sleep, spawn
-from kvstore.runtime.protocols import Runtime
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, attached, lease_of
 from kvstore.store.request_identity import TxnIdentity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from kvstore.placement import ShardMap
+from kvstore.core.placement import ShardMap
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import foreign_result

@@ -19,13 +19,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import KvError
 from kvstore.node.replication.descendants import write_to_heir
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.node.txn.coordinator import ShardReply, reply_of
-from kvstore.runtime.promises import gather, spawn
 from kvstore.store import commands
 from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES, decision_of
 from kvstore.store.txn.intents import Pending

@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, MutableMapping
 from itertools import islice
 from typing import Any, Final
 
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.placement import ShardMap
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.replication.router import Router
 from kvstore.node.watch.events import Encoding, Event, Stream
@@ -21,8 +23,6 @@ from kvstore.node.watch.positions import At, behind, seal_all, seal_some
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.tail import Tail
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
-from kvstore.placement import ShardMap
-from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 
 PROGRESS_S: Final = 10.0

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from kvstore.placement import ShardMap, hash_tag
+from kvstore.core.placement import ShardMap, hash_tag
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from kvstore.base.encoding import api
+from kvstore.core.placement import ShardMap
 from kvstore.errors import InvalidArgument
 from kvstore.node.watch.lineage import UnknownShards, collapse, inherit
-from kvstore.placement import ShardMap
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 At = int
 Position = list[At] | dict[ShardId, At]

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import Call, Done
 from kvstore.node.replication.router import Router
-from kvstore.runtime.protocols import Runtime
 from kvstore.types import ShardId
 
 FRESH_S: Final = 15.0

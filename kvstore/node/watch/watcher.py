@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
 from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
 from kvstore.node.watch.positions import At, before, seal_all, seal_some
-from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:

@@ -6,14 +6,14 @@ import math
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvstore.access.caller import Caller
+from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Method
 from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
-from kvstore.runtime.promises import Promise
+from kvstore.rules.access.caller import Caller
 from kvstore.service.service import Service
 from kvstore.types import ShardId
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvstore.access.caller import UNRESTRICTED
+from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
+from kvstore.base.runtime.promises import then
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.call import Call
@@ -23,8 +24,7 @@ from kvstore.ports.etcd.status import (
     Status,
 )
 from kvstore.reserved import ETCD_KEYS
-from kvstore.runtime.measures import REQUEST_BOUNDS_S
-from kvstore.runtime.promises import then
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.service import Service
 
 _SUBJECTS: Final = (auth, cluster, health, kv, leases, queues, watch)

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
+from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import ReadTimeout
 from kvstore.ports.etcd import not_built
 from kvstore.ports.etcd.call import Call
@@ -31,7 +32,6 @@ from kvstore.ports.etcd.status import (
     over_limit,
     request_too_large,
 )
-from kvstore.runtime.turns import Slices, detach
 
 TEXT_CHARS_MAX: Final = 1000
 _FIELD_BYTES: Final = 32

@@ -29,10 +29,10 @@ from h2.stream import StreamInputs
 from hpack import Encoder, NeverIndexedHeaderTuple
 from hyperframe.frame import GoAwayFrame
 
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.ports.etcd.frame_meter import FrameMeter, Misuse
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.outbox import Outbox
-from kvstore.runtime.protocols import Runtime
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from kvstore.base.http.messages import JSON, BodyStream, Headers, Request, Response, reason_of
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import Denied, KvError, TooLarge
-from kvstore.http.messages import JSON, BodyStream, Headers, Request, Response, reason_of
 from kvstore.ports.etcd import not_built, status
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.dispatch import EtcdPort
@@ -22,8 +24,6 @@ from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
 from kvstore.ports.etcd.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.status import Status, over_limit, request_too_large
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.turns import Slices, detach
 
 SMALL_BODY_BYTES: Final = 4096
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}

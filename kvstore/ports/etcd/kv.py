@@ -9,10 +9,10 @@ from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.large_messages import LARGE_BYTES
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
-from kvstore.service.etcd import checks
-from kvstore.service.etcd.keys import STEP_OPS
-from kvstore.service.etcd.ranges import Found
-from kvstore.service.etcd.reading import Reading
+from kvstore.ports.etcd.service import checks
+from kvstore.ports.etcd.service.keys import STEP_OPS
+from kvstore.ports.etcd.service.ranges import Found
+from kvstore.ports.etcd.service.reading import Reading
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed

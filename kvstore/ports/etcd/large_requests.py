@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.runtime.turns import Turns
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.status import RESOURCE_EXHAUSTED, Status
-from kvstore.runtime.turns import Turns
 
 LARGE_BYTES: Final = 1 << 16
 RUNNING_BYTES_MAX: Final = 16 << 20

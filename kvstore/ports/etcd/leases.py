@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
-from kvstore.runtime.promises import Promise, spawn
 
 handlers = Handlers()
 

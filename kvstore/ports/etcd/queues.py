@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.kv import key_value
 from kvstore.ports.etcd.messages import Message, pb
 from kvstore.ports.etcd.methods import Handlers
+from kvstore.ports.etcd.service.queues import Place
 from kvstore.ports.etcd.status import UNKNOWN, Status
-from kvstore.runtime.promises import Promise
-from kvstore.service.etcd.queues import Place
 from kvstore.store.etcd.space import KeyValue
 from kvstore.store.etcd.tree import Delete
 

@@ -12,7 +12,7 @@ from kvstore.ports.etcd.call import Call
 from kvstore.ports.etcd.kv import key_value
 from kvstore.ports.etcd.messages import EventType, FilterType, Message, pb
 from kvstore.ports.etcd.methods import Handlers
-from kvstore.service.etcd.watches import Wanted, Watch, WatchStream, row_of_item
+from kvstore.ports.etcd.service.watches import Wanted, Watch, WatchStream, row_of_item
 from kvstore.store.etcd.space import PREFIX
 
 handlers = Handlers()

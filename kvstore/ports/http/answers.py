@@ -9,10 +9,10 @@ from typing import Any, Final
 import msgpack
 import msgspec
 
-from kvstore.http.messages import JSON, MSGPACK, BodyStream, Response
+from kvstore.base.http.messages import JSON, MSGPACK, BodyStream, Response
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import Slices
 from kvstore.ports.http.exchange import Exchange, UnencodedResponse
-from kvstore.runtime.promises import Promise
-from kvstore.runtime.turns import Slices
 from kvstore.service import answer_budget
 from kvstore.service.answer_budget import AnswerBytes
 

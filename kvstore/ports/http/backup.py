@@ -6,7 +6,9 @@ from typing import Final, TypedDict
 
 import msgspec
 
-from kvstore.backup.manifest import FORMAT
+from kvstore.base.encoding import api, bodies
+from kvstore.base.encoding.admin_bodies import Restore
+from kvstore.core.backup.manifest import FORMAT
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
@@ -15,8 +17,6 @@ from kvstore.service.backup import PIN_MS, BackupPage, Cut
 from kvstore.service.restore import RestoreProgress
 from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
 from kvstore.types import META_SHARD
-from kvstore.wire import api, bodies
-from kvstore.wire.admin_bodies import Restore
 
 
 class Pinned(TypedDict):

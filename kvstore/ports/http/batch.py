@@ -8,6 +8,8 @@ from typing import Any, TypedDict
 
 import msgspec
 
+from kvstore.base.encoding import api, bodies
+from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
@@ -18,8 +20,6 @@ from kvstore.service.batch import BatchResult
 from kvstore.service.bulk_puts import BulkPuts
 from kvstore.service.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
-from kvstore.wire import api, bodies
-from kvstore.wire.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 
 routes = Routes()
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
-from kvstore.backup.messages import (
+from kvstore.base.encoding import api, bodies
+from kvstore.core.backup.messages import (
     CutAnswer,
     CutRequest,
     FollowerList,
@@ -17,7 +18,6 @@ from kvstore.backup.messages import (
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.ports.http.shards import parse_shard
-from kvstore.wire import api, bodies
 
 _Body = TypeVar("_Body", bound=CutRequest)
 _ERRORS: Final = (404, 410, 501, 503, 504)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, TypedDict
 
+from kvstore.base.encoding import api
+from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster_state import (
@@ -17,8 +19,6 @@ from kvstore.service.cluster_state import (
 )
 from kvstore.service.overview import Overview
 from kvstore.types import NodeId
-from kvstore.wire import api
-from kvstore.wire.admin_bodies import NewNode, Recover, Resize
 
 
 class Nodes(TypedDict):

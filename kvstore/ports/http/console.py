@@ -7,11 +7,11 @@ from functools import cache
 from importlib import resources
 from typing import Final, NamedTuple
 
+from kvstore.base.encoding import api
+from kvstore.base.http.messages import Request, Response
 from kvstore.errors import NotFound
-from kvstore.http.messages import Request, Response
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import PUBLIC, Routes
-from kvstore.wire import api
 
 PATH: Final = "/ui/"
 

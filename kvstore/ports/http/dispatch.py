@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 from multidict import istr
 
 from kvstore import __version__
-from kvstore.access.caller import UNRESTRICTED
+from kvstore.base.encoding import api
+from kvstore.base.http.messages import JSON, Headers, Request, Response
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
-from kvstore.http.messages import JSON, Headers, Request, Response
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http import (
     backup,
@@ -39,8 +39,8 @@ from kvstore.ports.http import (
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, PUBLIC, Route
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.service import Service
-from kvstore.wire import api
 
 _SUBJECTS: Final = (
     kv,

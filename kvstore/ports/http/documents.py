@@ -8,19 +8,19 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from kvstore.documents import depth_of
-from kvstore.http.messages import JSON, MSGPACK, Response
+from kvstore.base.encoding.api import percent_decoded
+from kvstore.base.http.messages import JSON, MSGPACK, Response
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted
 from kvstore.ports.http.kv import add_conditions
 from kvstore.ports.http.routes import IDENTITY, Route, Routes
 from kvstore.reserved import RESERVED
+from kvstore.rules.documents import depth_of
 from kvstore.service.document_copy import Document
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.documents import Documents
 from kvstore.store.kv.ops import PutOptions
-from kvstore.wire.api import percent_decoded
 
 SHOWN_DEPTH_MAX: Final = 256
 """Documents nested deeper than this are not shown, because clients' parsers may fail on them. Only an earlier

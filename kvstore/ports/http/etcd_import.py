@@ -6,9 +6,9 @@ from typing import Annotated, TypedDict
 
 import msgspec
 
+from kvstore.base.encoding import bodies
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
-from kvstore.wire import bodies
 
 
 class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):

@@ -10,21 +10,21 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 from multidict import istr
 
-from kvstore.access.caller import Caller
-from kvstore.access.tokens import claimed_user
+from kvstore.base.encoding import api, bodies
+from kvstore.base.http.messages import JSON, MSGPACK, BodyStream, Request, Response
+from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, drop_frames
-from kvstore.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.node.meta.access import Credentials
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.runtime.promises import then
+from kvstore.rules.access.caller import Caller
+from kvstore.rules.access.tokens import claimed_user
 from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
 from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
 from kvstore.store.queues.layout import Layout
 from kvstore.types import ShardId
-from kvstore.wire import api, bodies
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,10 @@ from typing import Final
 from multidict import istr
 
 from kvstore import units
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import BatchIncr, Increment, NewTtl
+from kvstore.base.http.messages import JSON, Headers, Response
 from kvstore.errors import Conflict, InvalidArgument, KeyNotFound, KvError
-from kvstore.http.messages import JSON, Headers, Response
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted, Incremented, Touched, Written, write_fields
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
@@ -27,8 +29,6 @@ from kvstore.store.kv.ops import (
     PutResult,
     Touch,
 )
-from kvstore.wire import api
-from kvstore.wire.bodies import BatchIncr, Increment, NewTtl
 
 VALUE_HEADERS: Final = b"Content-Security-Policy: sandbox\r\n"
 """Keeps a browser from running a stored value as a page of this origin, whatever its content type."""

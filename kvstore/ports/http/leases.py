@@ -6,6 +6,8 @@ from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import Duration, named_bytes
 from kvstore.errors import KvError
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
@@ -14,8 +16,6 @@ from kvstore.ports.http.routes import ANY_USER, IDENTITY, Parameter, Routes
 from kvstore.service.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
 from kvstore.store.leases.ops import Renewal
 from kvstore.types import META_SHARD, ShardId
-from kvstore.wire import api
-from kvstore.wire.bodies import Duration, named_bytes
 
 
 class Grant(msgspec.Struct, forbid_unknown_fields=True):

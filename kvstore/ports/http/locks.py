@@ -8,13 +8,13 @@ from typing import Any, Final, NotRequired, TypedDict
 import msgspec
 
 from kvstore import units
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.kv import FRESHNESS, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Routes
 from kvstore.service.locks import CurrentHolder, Queue, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
-from kvstore.wire import api
-from kvstore.wire.bodies import Duration, Text, bytes_of, named_bytes
 
 
 class _Request(msgspec.Struct, forbid_unknown_fields=True):

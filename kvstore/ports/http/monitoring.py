@@ -5,15 +5,15 @@ from __future__ import annotations
 import html
 from typing import Any, Final, Required, TypedDict
 
-from kvstore.http.messages import Response
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import named_bytes
+from kvstore.base.http.messages import Response
+from kvstore.base.runtime.metrics import CONTENT_TYPE
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
-from kvstore.runtime.metrics import CONTENT_TYPE
 from kvstore.service import cluster_state
 from kvstore.service.activity import ClusterActivity
 from kvstore.service.monitoring import Diagnostics, Health, Info
-from kvstore.wire import api
-from kvstore.wire.bodies import named_bytes
 
 
 class Explained(TypedDict, total=False):

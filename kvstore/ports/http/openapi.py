@@ -9,9 +9,9 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from kvstore import units
-from kvstore.http.messages import reason_of
+from kvstore.base.encoding import api
+from kvstore.base.http.messages import reason_of
 from kvstore.ports.http.routes import ANY_USER, JOIN, PER_OPERATION, PUBLIC, Route
-from kvstore.wire import api
 
 Schema = dict[str, Any]
 

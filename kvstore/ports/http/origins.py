@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Final
 
+from kvstore.base.http.messages import Headers
 from kvstore.errors import Denied
-from kvstore.http.messages import Headers
 
 _NOT_FOR_SALE: Final = re.compile(
     r"[^.]*|[0-9.]+|\[.*\]"

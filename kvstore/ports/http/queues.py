@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any, Final, NotRequired, TypedDict
 
 from kvstore import units
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import named_bytes
+from kvstore.base.http.messages import Response
 from kvstore.errors import InvalidArgument
-from kvstore.http.messages import Response
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
 from kvstore.service.queue_takes import WAIT_MS_MAX, Taking
 from kvstore.service.queues import Counts, Queue, Token
 from kvstore.store.queues.ops import DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
-from kvstore.wire import api
-from kvstore.wire.bodies import named_bytes
 
 
 class Enqueued(TypedDict):

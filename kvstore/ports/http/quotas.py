@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from kvstore.base.encoding import api
 from kvstore.errors import InvalidArgument
 from kvstore.node.quotas.record import Quota
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.reserved import ETCD_KEYS
 from kvstore.service.quotas import QuotaRow, Usage
-from kvstore.wire import api
 
 
 class QuotaList(TypedDict):

@@ -6,6 +6,7 @@ from typing import Final, Literal, TypedDict
 
 import msgspec
 
+from kvstore.base.encoding import api
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.ports.http.answers import drained
 from kvstore.ports.http.exchange import REPLAYED, Exchange
@@ -15,7 +16,6 @@ from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.scans import Cursor, Freshness, KeyRange, Scan
 from kvstore.store.kv.queries import Row
-from kvstore.wire import api
 
 _STREAM_PAGE_ITEMS: Final = 512
 _RANGE: Final = (

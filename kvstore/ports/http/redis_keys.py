@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
 
-from kvstore.access.grants import REDIS_DATABASES
+from kvstore.base.encoding import api
+from kvstore.base.encoding.bodies import named_bytes
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
-from kvstore.wire import api
-from kvstore.wire.bodies import named_bytes
+from kvstore.rules.access.grants import REDIS_DATABASES
 
 if TYPE_CHECKING:
-    from kvstore.service.redis.browsing import Summary
+    from kvstore.ports.redis.service.browsing import Summary
 
 _CURSOR: Final = Parameter("cursor", "string", "Continue at the `next` of an earlier answer.")
 

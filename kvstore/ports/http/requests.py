@@ -19,13 +19,13 @@ from typing import Final
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from kvstore.base.encoding.bodies import InnerRequest, Requests, is_msgpack
+from kvstore.base.http.messages import MSGPACK, BodyStream, Request, Response
 from kvstore.errors import InvalidArgument, UnsupportedMedia
-from kvstore.http.messages import MSGPACK, BodyStream, Request, Response
 from kvstore.ports.http.exchange import AUTHORIZATION, Exchange, UnencodedResponse
 from kvstore.ports.http.routes import PER_OPERATION, Routes
 from kvstore.ports.http.watch import NOT_BUFFERED
 from kvstore.service.answer_budget import SMALL_BYTES, AnswerBytes
-from kvstore.wire.bodies import InnerRequest, Requests, is_msgpack
 
 log = logging.getLogger(__name__)
 

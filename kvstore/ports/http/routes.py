@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 from msgspec import Meta
 
-from kvstore.access.grants import ADMIN
+from kvstore.rules.access.grants import ADMIN
 
 Handler = Callable[..., Any]
 """Takes the `Exchange` and the arguments in the path, still percent-encoded. It may be a coroutine function.

@@ -6,13 +6,13 @@ from typing import TypedDict
 
 import msgspec
 
+from kvstore.base.encoding import api
 from kvstore.errors import NotFound
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.service.admin import check_shard
 from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred
 from kvstore.types import META_SHARD, NodeId, ShardId
-from kvstore.wire import api
 
 
 class Transfer(msgspec.Struct, forbid_unknown_fields=True):

@@ -6,12 +6,12 @@ from typing import Final
 
 import msgspec
 
+from kvstore.base.encoding import bodies
+from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.service.standby import MirrorProgress, Promotion
-from kvstore.wire import bodies
-from kvstore.wire.admin_bodies import MirrorClaim, MirrorFeed
 
 _DECODER: Final = msgspec.msgpack.Decoder(MirrorClaim | MirrorFeed)
 

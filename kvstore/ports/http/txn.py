@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NotRequired, TypedDict
 
+from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.batch import key_op_of
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, outcome_fields
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
 from kvstore.store.txn.ops import FIELDS, OPERATORS, Compare
-from kvstore.wire.txn_bodies import EXPECTED, Txn, tests_of
 
 routes = Routes()
 

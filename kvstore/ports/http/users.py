@@ -7,11 +7,11 @@ from typing import Annotated, Final, TypedDict
 import msgspec
 from msgspec import Meta
 
-from kvstore.access.directory import MODES
+from kvstore.base.encoding import api
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, Parameter, Routes
+from kvstore.rules.access.directory import MODES
 from kvstore.service.users import Auth, OwnGrants, Role, User
-from kvstore.wire import api
 
 Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.encoding import api
+from kvstore.base.http.messages import BodyStream, Response
 from kvstore.errors import InvalidArgument
-from kvstore.http.messages import BodyStream, Response
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.watch_lines import STYLES, Event
-from kvstore.wire import api
 
 NOT_BUFFERED: Final = b"Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
 """Asks proxies to pass on a stream as it comes."""

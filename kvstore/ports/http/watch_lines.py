@@ -6,12 +6,12 @@ from typing import Any, Final, Literal, Required
 
 import msgspec
 
+from kvstore.base.encoding.api import problem_document
+from kvstore.base.encoding.bodies import named_bytes
 from kvstore.errors import KvError
 from kvstore.node.watch import events
 from kvstore.ports.http.items import Item, ItemFields
 from kvstore.store.kv import ops
-from kvstore.wire.api import problem_document
-from kvstore.wire.bodies import named_bytes
 
 _KINDS: Final = ("put", "delete", "expire")
 """The names of the kinds of events, indexed by `events.Event.kind`."""

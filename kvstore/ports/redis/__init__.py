@@ -1,5 +1,1 @@
-"""The Redis port: RESP2 and RESP3 over `service/redis/`. `server/redis_listener.py` has the socket.
-
-`connection.py` reads a client's commands in order. It gathers those that need a database in a `Pipeline`, and
-answers the others with the handlers of `greeting.py`, `server.py`, `transactions.py` and `pubsub.py`.
-"""
+"""Redis' protocol: connections in `resp`, the way to the leader in `service`, commands in `engine`."""

@@ -21,10 +21,10 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from kvstore.limiter import algorithms, allowance
-from kvstore.limiter.algorithms import Verdict, end_ms, evaluate_all, spent_permille
-from kvstore.limiter.counters import CANDIDATES, reserved_bytes
-from kvstore.limiter.limit import HEAD_BYTES, Limit
+from kvstore.rules.limits import algorithms, allowance
+from kvstore.rules.limits.algorithms import Verdict, end_ms, evaluate_all, spent_permille
+from kvstore.rules.limits.counters import CANDIDATES, reserved_bytes
+from kvstore.rules.limits.limit import HEAD_BYTES, Limit
 from kvstore.store import deadlines
 from kvstore.store.counters.ops import (
     CHARGE,

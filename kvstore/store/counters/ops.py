@@ -14,7 +14,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from kvstore.errors import Corrupt
-from kvstore.limiter.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
+from kvstore.rules.limits.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
 from kvstore.store.ops import BaseOp, Count, Runs, Spec
 from kvstore.store.results import Fields, Ok, Result
 

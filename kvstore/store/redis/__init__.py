@@ -1,1 +1,2 @@
-"""Stores the effects of Redis commands. The commands themselves run at the leader (`service/redis/`)."""
+"""Stores the effects of Redis commands. The commands themselves run at the leader
+(`ports/redis/service/`)."""

@@ -1,8 +1,8 @@
 """Where Redis' databases lie in the store, and the little that the store knows of their records.
 
 All records of a database have one hash tag, so they are in one shard, however often shards split.
-`kvstore/redis/layout.py` describes them all. It is not imported here, because a node without the port loads
-no Redis code; a test compares the two.
+`kvstore/ports/redis/engine/layout.py` describes them all. It is not imported here, because a node without the
+port loads no Redis code; a test compares the two.
 """
 
 from __future__ import annotations

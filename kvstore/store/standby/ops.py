@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from kvstore.backup.changes import are_all_shards
+from kvstore.core.backup.changes import are_all_shards
 from kvstore.store.leases.ops import HOME_PREFIX, LeaseId, Owner, Shard
 from kvstore.store.ops import BaseOp, Key, Positive, Runs, Spec
 from kvstore.store.results import Ok

@@ -7,7 +7,7 @@ from http.client import HTTPConnection
 
 import grpc
 
-from kvstore.config.settings import MIB
+from kvstore.base.config.settings import MIB
 from kvstore.ports.etcd.messages import CompareResult, CompareTarget, SortTarget
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.store.etcd import evaluation, tree

@@ -13,11 +13,11 @@ import msgpack
 import msgspec
 import redis
 
-from kvstore.access import directory
-from kvstore.config.settings import MIB
-from kvstore.experiments import document
+from kvstore.base.config.settings import MIB
 from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
-from kvstore.limiter import policy
+from kvstore.rules.access import directory
+from kvstore.rules.experiments import document
+from kvstore.rules.limits import policy
 from kvstore.service import leases, watch
 from kvstore.store.locks import ops as locks
 from kvstore.store.queues.ops import NAME_BYTES_MAX

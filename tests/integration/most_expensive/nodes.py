@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.config.settings import GIB, MIB, Config
+from kvstore.base.config.settings import GIB, MIB, Config
 from tests.support.local_cluster import served_cluster
 
 CAP_BYTES = GIB

@@ -22,12 +22,12 @@ from functools import partial
 from hashlib import sha1
 from itertools import count, cycle, islice
 
-import kvstore.redis.commands  # noqa: F401 - fills the table
-from kvstore.config.settings import MIB
-from kvstore.ports.redis.greeting import LABEL_BYTES_MAX
-from kvstore.redis.database import MEMBER_BYTES_MAX
-from kvstore.redis.requests import ARGUMENT_BYTES
-from kvstore.redis.table import ALL_KEYS, COMMANDS, ONE_KEY
+import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
+from kvstore.base.config.settings import MIB
+from kvstore.ports.redis.engine.database import MEMBER_BYTES_MAX
+from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
+from kvstore.ports.redis.engine.table import ALL_KEYS, COMMANDS, ONE_KEY
+from kvstore.ports.redis.resp.greeting import LABEL_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, VALUE, WAIT_S, Case, Cases, pieces
 from tests.support.real_redis import RespPeer
 

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import grpc
 import pytest
 
-from kvstore.config.settings import MIB
+from kvstore.base.config.settings import MIB
 from kvstore.ports.etcd.methods import METHODS
 from tests.integration.most_expensive.etcd_port import Etcd
 from tests.integration.most_expensive.http_port import LIMITS, PACKED, Http, inner, routes

@@ -3,13 +3,13 @@
 import io
 import time
 
-from kvstore.redis.execution import run_command, run_multi
-from kvstore.redis.outcomes import Blocked
-from kvstore.redis.replies import OK, CommandError, Error, Status, encode
-from kvstore.redis.table import lookup
+from kvstore.ports.redis.engine.execution import run_command, run_multi
+from kvstore.ports.redis.engine.outcomes import Blocked
+from kvstore.ports.redis.engine.replies import OK, CommandError, Error, Status, encode
+from kvstore.ports.redis.engine.table import lookup
 from tests.support.real_redis import read_reply
-from tests.unit.lua.replayed import Replayed, run
-from tests.unit.redis.memory import MemoryRedis
+from tests.unit.ports.redis.engine.memory import MemoryRedis
+from tests.unit.ports.redis.lua.replayed import Replayed, run
 
 
 class MemoryServer:

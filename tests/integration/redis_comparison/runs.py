@@ -3,10 +3,10 @@
 import time
 from dataclasses import dataclass
 
-from kvstore.redis.table import COMMANDS
+from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison import families  # noqa: F401 - fills GENERATORS
 from tests.integration.redis_comparison.draws import ALL_KEYS, GENERATORS, Draw, exact, unordered
-from tests.unit.redis.memory import as_words
+from tests.unit.ports.redis.engine.memory import as_words
 
 _NONSENSE = [b"", b"nonsense", b"-1", b"1.5x", b"99999999999999999999"]
 _SCRIPTS = [

@@ -1,6 +1,6 @@
 """Random Lua: conversions, errors and libraries. `runs.py` sends the other commands from scripts."""
 
-from kvstore.redis.stored_scripts import sha_of
+from kvstore.ports.redis.engine.stored_scripts import sha_of
 from tests.integration.redis_comparison.draws import generates
 
 _KNOWN = [

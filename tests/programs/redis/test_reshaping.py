@@ -11,7 +11,7 @@ import redis
 
 from kvstore.cli.backup.requests import redis_records, restore_step
 from kvstore.client.blocking.driver import Driver
-from kvstore.redis import layout
+from kvstore.ports.redis.engine import layout
 from kvstore.store.redis.space import prefix_of
 from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.programs.redis import tasks

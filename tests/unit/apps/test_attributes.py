@@ -8,8 +8,8 @@ from uuid import UUID
 import pytest
 
 from kvstore.apps.attributes import Attributes
-from kvstore.experiments.document import parse_definition
-from kvstore.experiments.experiment import Experiment
+from kvstore.rules.experiments.document import parse_definition
+from kvstore.rules.experiments.experiment import Experiment
 
 Plan = Enum("Plan", {"FREE": "free", "SECOND": 2})
 ID = UUID(int=7)

@@ -6,7 +6,7 @@ import pytest
 from kvstore.apps import exposures
 from kvstore.apps.exposures import Exposure, Reporter
 from kvstore.errors import InvalidArgument
-from kvstore.experiments.experiment import Variant
+from kvstore.rules.experiments.experiment import Variant
 
 
 def report(reporter, users):

@@ -22,9 +22,9 @@ from yarl import URL
 
 from kvstore.apps import AsyncLimiter, LimitASGI, LimitWSGI, Verdict, limit_aiohttp
 from kvstore.apps.blocking_limiter import BlockingLimiter
-from kvstore.limiter.matching import Rule
-from kvstore.limiter.policy import parse_policy
-from kvstore.limiter.subject import caller
+from kvstore.rules.limits.matching import Rule
+from kvstore.rules.limits.policy import parse_policy
+from kvstore.rules.limits.subject import caller
 
 ROUTES = ("/hello", "/café", "/files/{name}/raw")
 """Each handler returns the index of its route in the response header `Route`."""

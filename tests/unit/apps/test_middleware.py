@@ -16,8 +16,8 @@ from kvstore.apps import AsyncLimiter, LimitASGI, Limiter, LimitWSGI, Verdict, l
 from kvstore.apps.blocking_limiter import BlockingLimiter
 from kvstore.apps.middleware import Requests
 from kvstore.errors import InvalidArgument, Unavailable
-from kvstore.limiter.headers import PolicyVerdict
-from kvstore.limiter.policy import parse_limit
+from kvstore.rules.limits.headers import PolicyVerdict
+from kvstore.rules.limits.policy import parse_limit
 
 LIMIT = parse_limit({"rate": "2/minute"})
 

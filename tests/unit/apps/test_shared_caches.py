@@ -15,8 +15,8 @@ from uuid import UUID
 import pytest
 
 from kvstore.apps import AsyncSharedCache, SharedCache
+from kvstore.base.config.settings import PlacementSettings
 from kvstore.client import AsyncClient, Client, InvalidArgument
-from kvstore.config.settings import PlacementSettings
 from kvstore.errors import NotFound
 from tests.support.live_cluster import Drop, LiveCluster
 from tests.support.processes import until

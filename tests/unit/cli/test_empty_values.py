@@ -8,13 +8,13 @@ import msgspec
 import pytest
 from msgspec import inspect
 
+from kvstore.base.config import Config, ConfigError, parse_config
+from kvstore.base.config import reading as cluster_file
+from kvstore.base.config.settings import SECTIONS
 from kvstore.cli.apps.cache import _CACHES
 from kvstore.cli.apps.experiment import _EXPERIMENTS
 from kvstore.cli.apps.rate_limit import _POLICIES
 from kvstore.client import Client
-from kvstore.config import Config, ConfigError, parse_config
-from kvstore.config import reading as cluster_file
-from kvstore.config.settings import SECTIONS
 from kvstore.extensions.caches.http import Cache
 from kvstore.extensions.experiments.http import Experiment
 from kvstore.extensions.limits.http import Policy

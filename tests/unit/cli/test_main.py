@@ -192,7 +192,8 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
         "ours = [name for name in added if name.startswith('kvstore')]\n"
         "assert len(ours) <= 34, sorted(ours)\n"
         "assert len(added) <= 128, (len(added), sorted(added))\n"
-        "heavy = ('aiohttp', 'asyncio', 'msgspec', 'rich', 'yaml', 'mmh3', 'rocksdict', 'kvstore.config')\n"
+        "heavy = ('aiohttp', 'asyncio', 'msgspec', 'rich', 'yaml', 'mmh3', 'rocksdict', "
+        "'kvstore.base.config')\n"
         "print([name for name in heavy if name in sys.modules])"
     )
     environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}

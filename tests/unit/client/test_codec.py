@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.base.encoding.api import percent_decoded, split_target
 from kvstore.client import codec
 from kvstore.client.exchange import Reply
 from kvstore.errors import BY_CODE, InvalidArgument, KvError, NotApplied, OutcomeUnknown, Unavailable
-from kvstore.wire.api import percent_decoded, split_target
 
 
 def reply(content: object, status: int = 200, **headers: str) -> Reply:

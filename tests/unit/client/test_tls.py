@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import uvloop
 
+from kvstore.base.http.server import TlsPort
+from kvstore.base.tls.certificates import Certificate, client_context
 from kvstore.client import AsyncClient, Client, InvalidArgument, Unavailable
 from kvstore.client.routes import Routes
-from kvstore.http.server import TlsPort
-from kvstore.tls.certificates import Certificate, client_context
 from tests.support.certificates import Certificates
 from tests.support.http_socket import serving
 from tests.support.kvctl import run_kvctl

@@ -6,13 +6,13 @@ from typing import Any, TypedDict
 import pytest
 
 from kvstore import reserved
-from kvstore.access.grants import PLAIN, SCOPED, Grant, Rights
-from kvstore.documents import refuse
 from kvstore.errors import NotFound
 from kvstore.extensions import registry
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
+from kvstore.rules.access.grants import PLAIN, SCOPED, Grant, Rights
+from kvstore.rules.documents import refuse
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.document_kind import DocumentKind

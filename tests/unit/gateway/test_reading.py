@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import Settings, origin_of
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
 from kvstore.gateway.reading import parse
 from tests.support.gateway import gateway, to
 

@@ -6,14 +6,14 @@ import re
 
 import pytest
 
-from kvstore.access.directory import EMPTY, ON
-from kvstore.access.tokens import hash_of
+from kvstore.base.runtime.promises import spawn
 from kvstore.errors import DiskFull
 from kvstore.node.health import JOIN_S, Health
-from kvstore.runtime.promises import spawn
+from kvstore.rules.access.directory import EMPTY, ON
+from kvstore.rules.access.tokens import hash_of
 from kvstore.store.txn.intents import Pending
 from kvstore.types import META_SHARD, NodeId
-from tests.sim.script import N1, N2, N3, Script
+from tests.sim.stages.script import N1, N2, N3, Script
 
 
 @pytest.fixture

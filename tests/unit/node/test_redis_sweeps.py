@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.files import OsFiles
-from kvstore.node import redis_sweeps
+from kvstore.ports.redis.service import sweeps as redis_sweeps
 from kvstore.store.engine.interface import TooManyDeleted
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format.keys import HEAD, HEAD_END

@@ -1,8 +1,8 @@
 """The settings that each part of a node derives from the configuration."""
 
-from kvstore.config import Config, parse_config
+from kvstore.base.config import Config, parse_config
 from kvstore.node.settings_of import host_settings, raft_settings
-from tests.unit.config.test_reading import TEXT
+from tests.unit.base.config.test_reading import TEXT
 
 
 def with_timeouts(timeouts: str) -> Config:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.config import Config, parse_config
+from kvstore.base.config import Config, parse_config
 from kvstore.errors import Fatal
 from kvstore.server.certificates import REFRESH_S, load
 from kvstore.types import NodeId

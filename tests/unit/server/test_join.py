@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvstore.config import ConfigError, parse_config
+from kvstore.base.config import ConfigError, parse_config
 from kvstore.errors import Fatal
 from kvstore.server import join
 from kvstore.server import main as command

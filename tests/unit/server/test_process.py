@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.config import parse_config
+from kvstore.base.config import parse_config
 from kvstore.errors import Fatal
 from kvstore.server import process as server
 from kvstore.types import NodeId

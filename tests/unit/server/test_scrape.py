@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvstore.http.server import HttpServer
+from kvstore.base.http.server import HttpServer
+from kvstore.base.runtime import metrics as metrics_module
+from kvstore.base.runtime.gc_pauses import GcPauses
+from kvstore.base.runtime.measures import Histogram
+from kvstore.base.runtime.metrics import Number
+from kvstore.base.tls.dates import Dates, Period
 from kvstore.node.peers.links import LinkCounters
-from kvstore.runtime import metrics as metrics_module
-from kvstore.runtime.gc_pauses import GcPauses
-from kvstore.runtime.measures import Histogram
-from kvstore.runtime.metrics import Number
 from kvstore.server.certificates import NodeCertificates
 from kvstore.server.scrape import scraper
-from kvstore.tls.dates import Dates, Period
 from kvstore.types import NodeId
-from tests.sim.script import N1, N2, N3, Script
-from tests.sim.split_stages import holding, seal
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stages.split_stages import holding, seal
 
 
 class Watched(Number):

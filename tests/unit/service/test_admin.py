@@ -11,15 +11,15 @@ import msgspec
 import pytest
 
 from kvstore import __version__
-from kvstore.access.caller import UNRESTRICTED
+from kvstore.base.runtime.promises import spawn
 from kvstore.errors import InvalidArgument, NoLeader, NotFound
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.status import newest_leaders
-from kvstore.runtime.promises import spawn
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.node_view import NodeView
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
-from tests.sim.script import N1, N2, N3, SHARD, Script
+from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 
 
 @pytest.fixture

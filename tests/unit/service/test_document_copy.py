@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NotReady
 from kvstore.node.watch import Watches
-from kvstore.runtime.promises import Promise, spawn
 from kvstore.service.document_copy import Document, DocumentCopy
 from kvstore.service.document_kind import DocumentKind
 from kvstore.store import StoreLimits, commands

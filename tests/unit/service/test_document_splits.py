@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.runtime.promises import spawn
+from kvstore.base.runtime.promises import spawn
 from kvstore.service.document_copy import DocumentCopy
 from kvstore.store import StoreLimits, commands
 from tests.support.api_node import ApiNode

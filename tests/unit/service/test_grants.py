@@ -15,19 +15,20 @@ import pytest
 import kvstore
 import kvstore.extensions
 import kvstore.service
-from kvstore.backup import messages
-from kvstore.config import Limits
+from kvstore.base.config import Limits
+from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.backup import messages
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.quotas.record import Quota
 from kvstore.node.watch import Interest
+from kvstore.ports.etcd.service.queues import Place
 from kvstore.ports.http.watch_lines import STYLES
-from kvstore.redis.replies import CommandError
-from kvstore.runtime.promises import Promise
-from kvstore.service.etcd.queues import Place
+from kvstore.ports.redis.engine.replies import CommandError
+from kvstore.ports.redis.service.batch import Batch, Multi, Watch
+from kvstore.ports.redis.service.subscriptions import Subscriptions
 from kvstore.service.key_ops import Get
 from kvstore.service.locks import Terms
-from kvstore.service.redis.batch import Batch, Multi, Watch
-from kvstore.service.redis.subscriptions import Subscriptions
 from kvstore.service.scans import Freshness, KeyRange
 from kvstore.service.service import Service
 from kvstore.service.watch import WatchPlan
@@ -37,7 +38,6 @@ from kvstore.store.kv.ops import Delete, Incr, Put
 from kvstore.store.locks.ops import VALUE_BYTES_MAX
 from kvstore.store.txn.ops import Compare
 from kvstore.types import NodeId, ShardId
-from kvstore.wire.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
 from tests.support.api_node import ApiNode, ListStream
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
 from tests.support.users import secured
@@ -105,7 +105,7 @@ def redis_replies(service: Service, context: Any, *steps: Any, database: int = 3
     def note(dispatch: Any, batch: Batch, deadline: float, done: Any) -> None:
         done([b"-sent" if batch.may_publish else b"-sent without messages"] * len(batch.steps))
 
-    with patch("kvstore.service.redis.dispatch.Dispatch.run", note):
+    with patch("kvstore.ports.redis.service.dispatch.Dispatch.run", note):
         if steps:
             service.redis.run(context, Batch(database, 2, list(steps)), replies.extend)
         else:
@@ -119,7 +119,9 @@ def in_redis(*steps: Any, database: int = 3) -> Call:
 
 
 async def browsed(work: Any) -> Any:
-    with patch("kvstore.service.redis.dispatch.Dispatch.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])):
+    with patch(
+        "kvstore.ports.redis.service.dispatch.Dispatch.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
+    ):
         return await work
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.raft.messages import VoteRequest
+from kvstore.core.raft.messages import VoteRequest
 from kvstore.types import NodeId
-from tests.sim.script import N1, N2, N3, Script
+from tests.sim.stages.script import N1, N2, N3, Script
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-from kvstore.placement import ShardMap
+from kvstore.core.placement import ShardMap
 from kvstore.service.route_epoch import epoch_of, predates
 
 

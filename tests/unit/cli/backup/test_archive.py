@@ -13,12 +13,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.backup.changes import Cut, StreamLost
 from kvstore.cli.backup import archive, archive_writing, folder, following, requests, restoring
 from kvstore.cli.backup.archive import Catalog
 from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.sources import no_progress
 from kvstore.cli.failures import Failure
+from kvstore.core.backup.changes import Cut, StreamLost
 from kvstore.files import OsFile, OsFiles
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import EPOCH_MS, Script, all_restored, restored

@@ -1,4 +1,5 @@
-"""The reader of the change stream over HTTP. `tests/sim/test_change_stream.py` has the faults."""
+"""The reader of the change stream over HTTP. `tests/sim/stories/backup/test_change_stream.py` has the
+faults."""
 
 from __future__ import annotations
 
@@ -9,14 +10,14 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup import reader
-from kvstore.backup.changes import Cut, Position, StreamLost
-from kvstore.backup.pace import Pace
 from kvstore.cli.backup.change_stream import ChangeStream
 from kvstore.cli.backup.copying import Copier
 from kvstore.cli.progress import Progress
 from kvstore.client import Client
-from tests.sim.stream_clients import Copy
+from kvstore.core.backup import reader
+from kvstore.core.backup.changes import Cut, Position, StreamLost
+from kvstore.core.backup.pace import Pace
+from tests.sim.clients.stream_clients import Copy
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 

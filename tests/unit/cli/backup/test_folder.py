@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.manifest import MANIFEST, encode
 from kvstore.cli.backup import files, folder
+from kvstore.core.backup.manifest import MANIFEST, encode
 from kvstore.files import OsFiles
 from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run

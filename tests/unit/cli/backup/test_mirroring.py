@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from kvstore.backup.mirror import Feeder
 from kvstore.cli.backup import following, mirroring
 from kvstore.cli.backup.mirroring import Mirror
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.diagnosis import checks
-from kvstore.diagnosis.samples import ClusterSample
+from kvstore.core.backup.mirror import Feeder
+from kvstore.service.diagnosis import checks
+from kvstore.service.diagnosis.samples import ClusterSample
 from kvstore.store.standby.ops import CutFacts
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script

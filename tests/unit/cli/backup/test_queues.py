@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.backup.changes import Cut, Keys, Position, ShardPosition
 from kvstore.cli.backup import folding, restoring, scratch
 from kvstore.client import Client
+from kvstore.core.backup.changes import Cut, Keys, Position, ShardPosition
+from kvstore.core.placement.hashing import ShardMap
 from kvstore.errors import InvalidArgument
-from kvstore.placement.hashing import ShardMap
 from kvstore.store.queues.layout import Layout, hold_in
 
 

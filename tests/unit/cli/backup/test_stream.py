@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import blocks
 from kvstore.cli.backup.sources import StreamSource, no_progress
+from kvstore.core.backup import blocks
 from kvstore.errors import Corrupt
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run

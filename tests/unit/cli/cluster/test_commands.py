@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from kvstore.base.config.settings import PlacementSettings
 from kvstore.cli.cluster import node
-from kvstore.config.settings import PlacementSettings
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.unit.cli.conftest import Run, cluster_of
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.config import Config, describe_settings, parse_config
 from kvstore.cli.cluster.init import render
-from kvstore.config import Config, describe_settings, parse_config
 from tests.unit.cli.conftest import Run
 
 

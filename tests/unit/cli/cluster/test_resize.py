@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.base.config.settings import PlacementSettings
 from kvstore.cli.cluster import resize
 from kvstore.cli.monitoring import doctor
-from kvstore.config.settings import PlacementSettings
 from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 

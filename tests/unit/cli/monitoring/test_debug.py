@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.runtime import stacks
 from kvstore.cli.monitoring import doctor
-from kvstore.runtime import stacks
 from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run, cluster_of
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.manifest import encode
 from kvstore.cli.backup.files import read_manifest
 from kvstore.cli.monitoring import doctor
-from kvstore.diagnosis import checks as checkup
-from kvstore.diagnosis.checks import FAILED, OK, WARNING, Finding
-from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile
+from kvstore.core.backup.manifest import encode
+from kvstore.service.diagnosis import checks as checkup
+from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile
 from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 

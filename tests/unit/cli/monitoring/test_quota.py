@@ -98,7 +98,7 @@ def test_a_backup_with_quotas_is_refused_below_their_level_before_it_begins(run:
     run("backup", "create", str(tmp_path / "with"))
     run("quota", "rm", "logs")
     run("backup", "create", str(tmp_path / "without"))
-    with patch("tests.sim.cluster.SUPPORTED", 2), LiveCluster() as other:
+    with patch("tests.sim.world.cluster.SUPPORTED", 2), LiveCluster() as other:
         restore = ("--endpoints", other.endpoints[0], "backup", "restore")
         refused = run_kvctl(*restore, str(tmp_path / "with"))
         assert (refused.exit_code, "feature level 3" in refused.stderr, list(other.keys)) == (7, True, [])

@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 from kvstore.cli.monitoring import stored_experiments
-from kvstore.experiments import stored
+from kvstore.rules.experiments import stored
 
 
 def finding_for(**documents):
@@ -32,7 +32,7 @@ def test_a_file_is_applied_again_although_its_stored_experiment_would_be_refused
     text = b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}"
     with monkeypatch.context() as as_earlier:
         as_earlier.setattr(stored, "validate_definition", lambda *_: None)
-        as_earlier.setattr("kvstore.experiments.validation.validate_definition", lambda *_: None)
+        as_earlier.setattr("kvstore.rules.experiments.validation.validate_definition", lambda *_: None)
         assert run("experiment", "apply", "-", stdin=text).exit_code == 0
     again = run("experiment", "apply", "-", stdin=text + b"\nnew: {enabled: true}")
     assert (again.exit_code, "it is stored already" in again.stderr) == (0, True)

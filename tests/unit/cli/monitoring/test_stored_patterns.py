@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.cli.monitoring import stored_patterns
 from kvstore.client import Client
-from kvstore.diagnosis.checks import OK, WARNING
 from kvstore.gateway.tokens import PREFIX
+from kvstore.service.diagnosis.checks import OK, WARNING
 from tests.support.live_cluster import problem
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from kvstore.cli.monitoring import top
-from kvstore.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 

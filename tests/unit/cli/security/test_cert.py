@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.tls.certificates import Certificate, PemFiles
+from kvstore.base.tls.certificates import Certificate, PemFiles
 from tests.support.kvctl import run_kvctl
 
 

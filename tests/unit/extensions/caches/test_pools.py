@@ -10,19 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.errors import NotFound, OutcomeUnknown
-from kvstore.extensions.caches import EXTENSION
-from kvstore.extensions.caches import pools as caches_module
-from kvstore.extensions.caches.pools import Pools, weight_of
-from kvstore.node.features import SUPPORTED
-from kvstore.node.watch import Watches
-from kvstore.runtime.promises import spawn
-from kvstore.service.document_copy import DocumentCopy
-from kvstore.store import commands
-from kvstore.store.results import OK, SESSION_UNKNOWN
-from kvstore.types import NodeId
-from kvstore.wire import peer
-from kvstore.wire.cache_messages import (
+from kvstore.base.runtime.promises import spawn
+from kvstore.core.wire import peer
+from kvstore.core.wire.cache_messages import (
     CacheCounts,
     CachedDelete,
     CachedGet,
@@ -31,6 +21,16 @@ from kvstore.wire.cache_messages import (
     CacheOp,
     CacheRequest,
 )
+from kvstore.errors import NotFound, OutcomeUnknown
+from kvstore.extensions.caches import EXTENSION
+from kvstore.extensions.caches import pools as caches_module
+from kvstore.extensions.caches.pools import Pools, weight_of
+from kvstore.node.features import SUPPORTED
+from kvstore.node.watch import Watches
+from kvstore.service.document_copy import DocumentCopy
+from kvstore.store import commands
+from kvstore.store.results import OK, SESSION_UNKNOWN
+from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome
 from tests.support.shares import few
 

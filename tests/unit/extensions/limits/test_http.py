@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.store import commands
 from tests.support.api_node import ApiNode, Reply

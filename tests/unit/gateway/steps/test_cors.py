@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.config import ConfigError
+from kvstore.base.config import ConfigError
 from kvstore.gateway.origins import origin_pattern
 from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import origin_of

@@ -15,7 +15,7 @@ from kvstore.gateway.problems import Loop, NoRoute
 from kvstore.gateway.steps.paths import normalize_path
 from kvstore.gateway.steps.routes import Routes
 from kvstore.gateway.steps.trace import next_traceparent
-from kvstore.patterns import Pattern
+from kvstore.rules.patterns import Pattern
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NoLeader, Unavailable
 from kvstore.node.backup.cut import AGAIN_S, CutPoint, cut
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.runtime.promises import Promise, spawn
 from kvstore.store.results import OK
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import PAUSE

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.config import Config, agreed_facts, as_text, config_hash, parse_config
+from kvstore.base.config import Config, agreed_facts, as_text, config_hash, parse_config
+from kvstore.core.wire.boot_messages import EMPTY, MEMBER, Ballot, Directory, Proposal, ShardPlan
+from kvstore.core.wire.peer import NodeAddress
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity, DirectoryRefused
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
-from kvstore.wire.boot_messages import EMPTY, MEMBER, Ballot, Directory, Proposal, ShardPlan
-from kvstore.wire.peer import NodeAddress
 
 TEXT = """
 cluster: demo

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.runtime.promises import spawn
 from kvstore.node.leases.keepalive import Leases
-from kvstore.runtime.promises import spawn
 from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
 from tests.support.host_group import N1, N2, HostedNode, HostGroup

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.base.runtime.promises import spawn
 from kvstore.errors import Compacted
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, encode, placement_key
 from kvstore.node.meta.follower import FILE
-from kvstore.runtime.promises import spawn
 from kvstore.store.kv import queries
 from kvstore.types import META_SHARD, NodeId, ShardId
-from tests.sim.script import N1, Script
+from tests.sim.stages.script import N1, Script
 
 SHARD = ShardId(0)
 

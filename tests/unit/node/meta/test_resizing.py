@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
+from kvstore.core.placement.splits import Splits
 from kvstore.errors import InvalidArgument, KvError, NodeRefused, Unsupported
-from kvstore.placement.splits import Splits
 from kvstore.types import META_SHARD
-from tests.sim.script import N1, N2, N3, Script
-from tests.sim.test_split_balancer import begin, progress, result_of
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stories.splits.test_balancer import begin, progress, result_of
 
 
 def change(script: Script, **numbers: Any) -> None:

@@ -10,15 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.access.directory import EMPTY, ON, encode
-from kvstore.access.tokens import hash_of
+from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
 from kvstore.node.features import ACCESS_KEY, SUPPORTED
 from kvstore.node.node import Node
+from kvstore.rules.access.directory import EMPTY, ON, encode
+from kvstore.rules.access.tokens import hash_of
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId
-from kvstore.wire import peer
-from tests.sim.script import N1, N2, N3, Script
+from tests.sim.stages.script import N1, N2, N3, Script
 
 
 def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:

@@ -10,11 +10,11 @@ from random import Random
 import aiohttp
 import pytest
 
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import PATH, STRANGERS_MAX, LinkSettings, PeerLinks
-from kvstore.runtime.protocols import Lane
 from kvstore.types import NodeId
-from kvstore.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from tests.support.http_socket import until
 from tests.support.steady_clock import ignore_stalls
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.runtime.protocols import Lane
+from kvstore.base.tls.certificates import Certificate, PemFiles
 from kvstore.node.peers.links import LinkTls
-from kvstore.runtime.protocols import Lane
-from kvstore.tls.certificates import Certificate, PemFiles
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
 from tests.unit.node.peers.test_links import N1, N2, Node, running, until

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.core.placement import ShardMap
+from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.writing import TabletWriter
-from kvstore.placement import ShardMap
-from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import RocksEngines, commands
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.core.wire import peer
 from kvstore.errors import NotReady, Overloaded, ReadTimeout, Unavailable
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.read_waiters import ReadWaiters
@@ -19,7 +20,6 @@ from kvstore.store.locks.ops import Enter
 from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
-from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
 
 N4 = NodeId("n4")

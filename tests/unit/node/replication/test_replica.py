@@ -9,6 +9,8 @@ import msgpack
 import msgspec
 import pytest
 
+from kvstore.core.raft import Core, ProposalDropped
+from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.errors import (
     Conflict,
     Corrupt,
@@ -23,8 +25,6 @@ from kvstore.errors import (
 )
 from kvstore.node.replication.calls import Call, Stage
 from kvstore.node.replication.replica import Replica, ReplicaLimits
-from kvstore.raft import Core, ProposalDropped
-from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.machine import Machine

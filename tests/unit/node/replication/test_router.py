@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore.core.raft import Core
+from kvstore.core.wire import peer
 from kvstore.errors import (
     DiskFull,
     InvalidArgument,
@@ -18,18 +20,16 @@ from kvstore.errors import (
     WrongRoute,
 )
 from kvstore.extensions.limits.run import REFUSE
-from kvstore.limiter.limit import Algorithm, Limit
 from kvstore.node.replication import forwarding
 from kvstore.node.replication.calls import Answer, Call, Stage
 from kvstore.node.replication.read_indexes import RETRY_S
 from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.node.replication.router import Router
-from kvstore.raft import Core
+from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.counters import ops as counter_commands
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
-from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, result_of, value_of
 
 INCR = commands.incr(b"n")

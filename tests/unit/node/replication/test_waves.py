@@ -2,9 +2,9 @@
 
 import pytest
 
+from kvstore.core.wire import peer
 from kvstore.node.replication.waves import WRITES_MIN
 from kvstore.store import commands
-from kvstore.wire import peer
 from tests.support.host_group import N1, N2, HostGroup, result_of
 
 

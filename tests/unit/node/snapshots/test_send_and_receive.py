@@ -9,15 +9,10 @@ from random import Random
 import msgspec
 import pytest
 
-from kvstore.files import OsFiles
-from kvstore.node.snapshots.receiver import SnapshotReceiver
-from kvstore.node.snapshots.sender import SnapshotSender
-from kvstore.node.snapshots.transfer import SnapshotSettings, Yielding
-from kvstore.raft.messages import Configuration, SnapshotMeta
-from kvstore.runtime.protocols import Lane
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
-from kvstore.wire.peer import PeerMessage, decode, encode
-from kvstore.wire.snapshot_messages import (
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.raft.messages import Configuration, SnapshotMeta
+from kvstore.core.wire.peer import PeerMessage, decode, encode
+from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
     SnapshotFile,
@@ -25,6 +20,11 @@ from kvstore.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
+from kvstore.files import OsFiles
+from kvstore.node.snapshots.receiver import SnapshotReceiver
+from kvstore.node.snapshots.sender import SnapshotSender
+from kvstore.node.snapshots.transfer import SnapshotSettings, Yielding
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.support.fake_runtime import FakeRuntime
 
 LEADER, OTHER, FOLLOWER = NodeId("n1"), NodeId("n2"), NodeId("n3")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import (
     KvError,
     NoLeader,
@@ -22,7 +23,6 @@ from kvstore.node.txn.coordinator import (
     Transactions,
 )
 from kvstore.node.txn.plan import TxnPlan
-from kvstore.runtime.promises import Promise, spawn
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.results import NOT_A_NUMBER, OK, REFUSED

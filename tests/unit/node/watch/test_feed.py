@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore.core.wire import peer
 from kvstore.node.watch import Interest, Watches
 from kvstore.node.watch.positions import behind, unseal
 from kvstore.node.watch.watcher import Watcher
@@ -15,7 +16,6 @@ from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import changes
 from kvstore.types import NodeId
-from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
 
 N4 = NodeId("n4")

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.base.encoding import api
+from kvstore.core.placement import ShardMap
 from kvstore.errors import Compacted, InvalidArgument
 from kvstore.node.watch.positions import before, behind, locate, revision_of, seal_all, seal_some, unseal
-from kvstore.placement import ShardMap
 from kvstore.types import ShardId
-from kvstore.wire import api
 
 MAP = ShardMap(4)
 SHARDS = [ShardId(number) for number in range(4)]

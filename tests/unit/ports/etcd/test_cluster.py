@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.config.settings import Tls
+from kvstore.base.config.settings import Tls
 from kvstore.node.health import Check
 from kvstore.node.meta.cluster_map import DEAD, MEMBER, REMOVED, NodeRecord
 from kvstore.ports.etcd.messages import AlarmAction, AlarmType

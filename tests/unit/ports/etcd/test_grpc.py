@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.ports.etcd import dispatch, frame_meter, grpc, http2, large_requests
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.held_bytes import HeldBytes

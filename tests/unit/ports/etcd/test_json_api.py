@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from kvstore import errors
-from kvstore.config.settings import EtcdSettings
+from kvstore.base.config.settings import EtcdSettings
 from kvstore.node.health import Check
 from kvstore.ports.etcd import dispatch, json_api
 from kvstore.ports.etcd.held_bytes import HeldBytes

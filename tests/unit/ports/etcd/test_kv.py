@@ -8,11 +8,11 @@ from functools import partial
 
 import pytest
 
-from kvstore.config.settings import EtcdSettings, Limits, Sessions
+from kvstore.base.config.settings import EtcdSettings, Limits, Sessions
 from kvstore.errors import NoLeader
 from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.service import ranges, reading
 from kvstore.ports.etcd.status import Status
-from kvstore.service.etcd import ranges, reading
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import pages, tree
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
@@ -180,7 +180,7 @@ def test_an_answer_above_the_limit_is_refused_by_name_and_frees_its_memory(small
 
 def test_an_answer_of_very_many_tiny_keys_is_refused_by_name(small_pages, monkeypatch):
     node = filled(100, b"", etcd=EtcdSettings(answer_bytes_max=2_000))
-    monkeypatch.setattr("kvstore.service.etcd.ranges.KEYS_MAX", 50)
+    monkeypatch.setattr("kvstore.ports.etcd.service.ranges.KEYS_MAX", 50)
     assert "more than 50 keys" in refusal(node, "Range", **ALL, keys_only=True)[1]
     assert len(node.call("Range", **ALL, limit=20).kvs) == 20
 

@@ -3,10 +3,10 @@ filters, ids and start revisions with a real etcd."""
 
 import pytest
 
-from kvstore.config import Limits
-from kvstore.config.settings import EtcdSettings
+from kvstore.base.config import Limits
+from kvstore.base.config.settings import EtcdSettings
 from kvstore.errors import NoLeader, Overloaded
-from kvstore.service.etcd.watches import _common_prefix
+from kvstore.ports.etcd.service.watches import _common_prefix
 from kvstore.store import StoreLimits
 from kvstore.store.etcd.space import PREFIX
 from tests.support.etcd_calls import EtcdNode, secured_etcd

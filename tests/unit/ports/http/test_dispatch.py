@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.http.messages import Request
+from kvstore.base.http.messages import Request
+from kvstore.core.placement import token_of
 from kvstore.node.health import Check
-from kvstore.placement import token_of
 from tests.support.api_node import ApiNode
 from tests.support.http_socket import Wire, get, put, status_of
 
@@ -365,7 +365,7 @@ def test_handlers_run_without_a_server_or_a_loop(node: ApiNode) -> None:
         def answer(self, request: Request, response: object) -> None:
             answered.append(request)
 
-    from kvstore.http.messages import NO_HEADERS
+    from kvstore.base.http.messages import NO_HEADERS
 
     node.api.handle(Request("PUT", "/v1/kv/a", NO_HEADERS, b"1", "", Sink()))  # type: ignore[arg-type]
     assert len(answered) == 1

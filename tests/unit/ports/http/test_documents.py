@@ -8,7 +8,7 @@ from functools import partial
 import msgpack
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.store import commands
 from kvstore.store.kv import queries

@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from tests.support.etcd_calls import EtcdNode
 from tests.support.users import add_user, as_user, set_mode
 from tests.unit.ports.http.test_restore import REVISION, done, step

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.base.encoding import api
+from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
-from kvstore.placement import ShardMap
-from kvstore.wire import api
 from tests.support.api_node import ApiNode, Reply
 from tests.unit.ports.http.test_leases import grant, keep
 

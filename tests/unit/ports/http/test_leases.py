@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.runtime.promises import spawn
 from kvstore.errors import NoLeader, OutcomeUnknown
 from kvstore.node.leases.keepalive import HORIZON_MS
-from kvstore.runtime.promises import spawn
 from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.http.messages import Request
 from kvstore.errors import OutcomeUnknown, Unavailable
-from kvstore.http.messages import Request
 from kvstore.store import commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.types import ShardId

@@ -8,7 +8,7 @@ import jsonschema
 import msgspec
 import pytest
 
-from kvstore.wire import bodies, txn_bodies
+from kvstore.base.encoding import bodies, txn_bodies
 from tests.support.api_node import ApiNode
 
 ASKED: list[tuple[str, str, str, Any]] = [

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
+from kvstore.base.encoding import api
 from kvstore.errors import NoLeader, OutcomeUnknown
 from kvstore.reserved import prefix_end
 from kvstore.service import ranges, scans
 from kvstore.service.scans import Cursor, KeyRange
-from kvstore.wire import api
 from tests.support.api_node import ApiNode
 
 

@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from kvstore.redis import layout
+from kvstore.ports.redis.engine import layout
 from tests.support.api_node import ApiNode
 from tests.unit.ports.http.test_restore import REVISION, done, step
 

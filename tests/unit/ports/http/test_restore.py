@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.access import directory
-from kvstore.access.directory import ON, Directory, User
 from kvstore.errors import NoLeader
 from kvstore.node.watch.positions import behind, seal_some
+from kvstore.rules.access import directory
+from kvstore.rules.access.directory import ON, Directory, User
 from tests.support.api_node import ApiNode, Reply
 
 REVISION = 1 << 50

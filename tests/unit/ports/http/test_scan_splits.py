@@ -6,10 +6,10 @@ from itertools import count
 
 import pytest
 
-from kvstore.placement import ShardMap
+from kvstore.base.encoding import api
+from kvstore.core.placement import ShardMap
 from kvstore.service import ranges, scans
 from kvstore.store import commands
-from kvstore.wire import api
 from tests.support.api_node import ApiNode
 from tests.unit.ports.http.test_ranges import keys_of
 from tests.unit.ports.http.test_watch import events_of, watch

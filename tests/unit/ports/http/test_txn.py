@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import NoLeader, OutcomeUnknown, Overloaded
 from kvstore.store import commands
 from kvstore.store.txn import ops as txn_commands

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode
 from tests.unit.ports.http.test_txn import get, incr, is_clean, put, txn

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.access import directory as directories
-from kvstore.access.directory import EMPTY, Directory
-from kvstore.access.grants import RESERVED_PREFIXES
-from kvstore.access.tokens import hash_of, id_of
 from kvstore.errors import NoLeader
 from kvstore.node.features import ACCESS_KEY
+from kvstore.rules.access import directory as directories
+from kvstore.rules.access.directory import EMPTY, Directory
+from kvstore.rules.access.grants import RESERVED_PREFIXES
+from kvstore.rules.access.tokens import hash_of, id_of
 from kvstore.store import commands
 from kvstore.types import META_SHARD
 from tests.support.api_node import ApiNode, Reply

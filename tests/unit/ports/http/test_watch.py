@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.config import Limits
+from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.node.watch import positions
 from kvstore.store import StoreLimits, commands

@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
+from kvstore.base.encoding import api
+from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
 from kvstore.node.watch import hub, positions
 from kvstore.node.watch.hub import PROGRESS_S
 from kvstore.node.watch.source import FRESH_S
-from kvstore.placement import ShardMap
 from kvstore.store import StoreLimits
-from kvstore.wire import api
 from tests.support.api_node import ApiNode
 from tests.unit.ports.http.test_watch import by_key, events_of, last_position, pass_time, watch
 

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.limiter import algorithms
-from kvstore.limiter.limit import Algorithm, Limit
+from kvstore.rules.limits import algorithms
+from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.counters import apply as counters

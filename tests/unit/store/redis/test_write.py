@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.redis import layout
+from kvstore.ports.redis.engine import layout
 from kvstore.store import commands
 from kvstore.store.redis import space
 from kvstore.store.redis.ops import WRITE, Write, WriteResult, WriteShrink

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.errors import InvalidArgument, ShardSealed
-from kvstore.limiter.limit import Algorithm, Limit
+from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import Machine, StoreLimits, commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.counters.ops import Charge

@@ -7,9 +7,9 @@ from unittest.mock import patch
 import google_crc32c
 import pytest
 
+from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import DiskFailed, DiskFull
-from kvstore.limiter.counters import reserved_bytes
-from kvstore.raft.messages import SnapshotMeta
+from kvstore.rules.limits.counters import reserved_bytes
 from kvstore.store import MemoryEngines, commands, deadlines
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -109,7 +109,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     load.tablet.machine.on_write = written.update
     load.run(300)
     rare = {keys.CONFIGURATION, keys.ETCD, keys.LIMITS, keys.RESTORE, keys.SEAL}
-    # tests/sim/test_change_stream.py and test_standby.py split shards that have these.
+    # tests/sim/stories/backup/test_change_stream.py and test_standby.py split shards that have these.
     rare |= {keys.FOLLOWER_PINS, keys.LEDGER, keys.STAGED, keys.STANDBY}
     assert set(map(keys.kind_of, written)) == {*RULES, keys.DEADLINE} - rare
     assert {deadlines.parts(key)[1] for key in written if key[:1] == keys.DEADLINE} == DEADLINE_RULES.keys()

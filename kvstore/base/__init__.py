@@ -1,0 +1,1 @@
+"""Tools that know nothing of shards or keys: settings, the runtime, the HTTP server and TLS."""

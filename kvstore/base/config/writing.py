@@ -1,0 +1,28 @@
+"""Writes a configuration as the text of a cluster.yaml."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import yaml
+
+from kvstore.base.config.settings import SECTIONS, Config, Tls
+
+
+def as_tree(config: Config) -> dict[str, Any]:
+    """The top-level values, and every other setting that differs from its default. `nodes` is left out."""
+    tree = config.single_values()
+    for name, struct in SECTIONS.items():
+        values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()
+        if changed := {key: value for key, value in values.items() if value != getattr(defaults, key)}:
+            tree[name] = changed
+    if config.browser_hosts:
+        tree["browser_hosts"] = list(config.browser_hosts)
+    if config.tls != Tls():
+        tree["tls"] = {key: value for key, value in msgspec.to_builtins(config.tls).items() if value}
+    return tree
+
+
+def as_yaml(tree: dict[str, Any], comment: str) -> str:
+    return f"# {comment}\n{yaml.safe_dump(tree, sort_keys=False, default_flow_style=None, width=1000)}"

@@ -1,0 +1,137 @@
+"""A response body that is sent in pieces, after the earlier responses of its connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
+from kvstore.base.http.messages import RelayedResponse, Response
+
+
+class StreamedExchange(Protocol):
+    method: str
+    takes_chunks: bool
+    is_last: bool
+    closing: bytes
+
+
+class StreamedConnection(Protocol):
+    """The part of a connection that a stream uses. `transport` is None once the peer has disconnected."""
+
+    transport: asyncio.Transport | None
+    is_paused: bool
+
+    def status_line(self, status: int) -> bytes: ...
+
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+
+    def finish(self, exchange: StreamedExchange) -> None: ...
+
+
+class Stream:
+    """A response body that is sent in pieces, normally with chunked encoding.
+
+    The pieces are sent as they are in two cases: if a relayed response has a Content-Length, or if the peer
+    speaks HTTP/1.0. Without a length, closing the connection then ends the body."""
+
+    __slots__ = (
+        "_callback",
+        "_connection",
+        "_exchange",
+        "_head",
+        "_is_chunked",
+        "_is_ended",
+        "_is_framed",
+        "_waiting",
+    )
+
+    def __init__(
+        self, connection: StreamedConnection, exchange: StreamedExchange, response: Response
+    ) -> None:
+        self._connection = connection
+        self._exchange = exchange
+        is_sized = isinstance(response, RelayedResponse) and response.is_sized
+        self._is_chunked = exchange.takes_chunks and not is_sized
+        self._is_framed = exchange.takes_chunks or is_sized
+        if not self._is_framed:
+            exchange.is_last, exchange.closing = True, b"Connection: close\r\n"
+        first = b"" if response.is_relayed else connection.status_line(response.status)
+        coding = b"Transfer-Encoding: chunked\r\n" if self._is_chunked else b""
+        self._head = b"".join((first, response.head, coding, exchange.closing, b"\r\n"))
+        self._waiting: list[bytes] | None = [response.body] if response.body else []
+        """Pieces that wait for earlier responses; None once this stream is first in line."""
+        self._is_ended = False
+        self._callback: Callable[[], None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection.transport is not None
+
+    def write(self, piece: bytes) -> bool:
+        assert not self._is_ended, "write after end"
+        if self._connection.transport is None:
+            return False
+        if self._waiting is not None:
+            self._waiting.append(piece)
+            return False
+        self._send(piece)
+        return not self._connection.is_paused
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        if not self.is_open or (self._waiting is None and not self._connection.is_paused):
+            self._connection.call_soon(callback)
+        else:
+            self._callback = callback
+
+    def end(self) -> None:
+        if self._is_ended:
+            return
+        self._is_ended = True
+        if self._waiting is None:
+            self._close()
+
+    def cut(self) -> None:
+        self._is_ended = True
+        transport = self._connection.transport
+        if transport is None:
+            return
+        if self._is_framed and self._waiting is None:
+            transport.close()  # flushes what was written; the framing shows the peer that it is incomplete
+        else:
+            transport.abort()
+
+    def come_first(self) -> None:
+        """Start sending, now that all earlier responses are written."""
+        transport, waiting = self._connection.transport, self._waiting
+        if transport is None or waiting is None:
+            return
+        self._waiting = None
+        transport.write(b"".join((self._head, *map(self._framed, waiting))))
+        if self._is_ended:
+            self._close()
+        elif not self._connection.is_paused:
+            self.wake()
+
+    def wake(self) -> None:
+        callback, self._callback = self._callback, None
+        if callback is not None:
+            callback()
+
+    def _send(self, piece: bytes) -> None:
+        transport = self._connection.transport
+        if transport is not None and (framed := self._framed(piece)):
+            transport.write(framed)
+
+    def _framed(self, piece: bytes) -> bytes:
+        if not piece or self._exchange.method == "HEAD":
+            return b""
+        return b"%x\r\n%b\r\n" % (len(piece), piece) if self._is_chunked else piece
+
+    def _close(self) -> None:
+        connection = self._connection
+        if connection.transport is None:
+            return
+        if self._is_chunked and self._exchange.method != "HEAD":
+            connection.transport.write(b"0\r\n\r\n")
+        connection.finish(self._exchange)

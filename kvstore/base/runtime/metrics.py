@@ -1,0 +1,129 @@
+"""Metrics for the node and the gateway, exported in the Prometheus text format.
+
+A "cell" holds the value of one metric for one combination of labels. Cells are plain Python objects, used
+instead of the counters of prometheus_client because those take a lock for each increment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, Generic, TypeVar
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.samples import Sample
+
+from kvstore.base.runtime.measures import Histogram
+
+CONTENT_TYPE = b"Content-Type: text/plain; version=0.0.4; charset=utf-8\r\n"
+
+
+class Number:
+    """One labelled counter or gauge: read and write `value`."""
+
+    __slots__ = ("value",)
+
+    def __init__(self) -> None:
+        self.value: float = 0
+
+
+Cell = TypeVar("Cell", bound=Number | Histogram)
+
+
+class Family(Generic[Cell]):
+    """A metric, with one cell per combination of labels. Hot paths look their cell up once and keep it."""
+
+    def __init__(
+        self, name: str, help_text: str, labels: Sequence[str], make: Callable[[], Cell], kind: str
+    ) -> None:
+        self.name = name
+        self.help = help_text
+        self.label_names = tuple(labels)
+        self.kind = kind
+        self.cells: dict[tuple[str, ...], Cell] = {}
+        self._make = make
+
+    def of(self, *labels: str) -> Cell:
+        """The cell for these label values. It is created on first use."""
+        assert len(labels) == len(self.label_names), f"{self.name} has labels {self.label_names}"
+        cell = self.cells.get(labels)
+        if cell is None:
+            cell = self.cells[labels] = self._make()
+        return cell
+
+    def show(self, cell: Cell, *labels: str) -> None:
+        """Export a cell that another component owns and updates."""
+        self.cells[labels] = cell
+
+    def export(self) -> Metric:
+        if self.kind == "histogram":
+            return self._export_histogram()
+        kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
+        metric = kind(self.name, self.help, labels=self.label_names)
+        for labels, cell in self.cells.items():
+            assert isinstance(cell, Number)
+            metric.add_metric(labels, cell.value)
+        return metric
+
+    def _export_histogram(self) -> Metric:
+        metric = HistogramMetricFamily(self.name, self.help, labels=self.label_names)
+        for labels, cell in self.cells.items():
+            assert isinstance(cell, Histogram)
+            buckets: list[tuple[str, float]] = []
+            running = 0
+            for bound, count in zip((*map(str, map(float, cell.bounds)), "+Inf"), cell.counts, strict=True):
+                running += count
+                buckets.append((bound, running))
+            metric.add_metric(labels, buckets, cell.total)
+        return metric
+
+
+class Metrics:
+    """All metrics of a process. `counter`, `gauge` and `histogram` each add a family."""
+
+    def __init__(self) -> None:
+        self.families: list[Family[Any]] = []
+        self._fillers: list[Callable[[], None]] = []
+
+    def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Family[Number]:
+        return self._add(Family(name, help_text, labels, Number, "counter"))
+
+    def gauge(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Family[Number]:
+        return self._add(Family(name, help_text, labels, Number, "gauge"))
+
+    def histogram(
+        self, name: str, help_text: str, bounds: Sequence[float], labels: Sequence[str] = ()
+    ) -> Family[Histogram]:
+        return self._add(Family(name, help_text, labels, lambda: Histogram(bounds), "histogram"))
+
+    def _add(self, family: Family[Cell]) -> Family[Cell]:
+        self.families.append(family)
+        if not family.label_names:
+            family.of()
+        return family
+
+    def on_scrape(self, fill: Callable[[], None]) -> None:
+        """Call `fill` before each export, to set gauges and to copy counters that are kept elsewhere."""
+        self._fillers.append(fill)
+
+    def collect(self) -> Iterable[Metric]:
+        """Implements the Collector protocol of prometheus_client."""
+        for fill in self._fillers:
+            fill()
+        return [family.export() for family in self.families]
+
+    def select(self, names: Collection[str]) -> list[Sample]:
+        """The series of the named families, which may be standard process metrics too."""
+        for fill in self._fillers:
+            fill()
+        own = [family.export() for family in self.families if family.name in names]
+        process = (each for metric in ProcessCollector(registry=None).collect() for each in metric.samples)
+        return [each for metric in own for each in metric.samples] + [s for s in process if s.name in names]
+
+    def exposition(self) -> bytes:
+        """All families and the standard process metrics, in the Prometheus text format."""
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        return generate_latest(registry)

@@ -1,0 +1,86 @@
+"""Keeps long work from blocking the event loop: it runs in slices, or in a thread if it cannot be divided."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.errors import ReadTimeout
+
+SLICE_S: Final = 0.005
+
+T = TypeVar("T")
+
+
+class Turns:
+    """Resumes one waiting coroutine per turn of the event loop, so that many long requests together delay a
+    heartbeat no more than a single one does."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime = runtime
+        self._waiting: deque[Promise[None]] = deque()
+
+    def next(self) -> Promise[None]:
+        turn: Promise[None] = Promise()
+        self._waiting.append(turn)
+        if len(self._waiting) == 1:
+            self.runtime.call_soon(self._give)
+        return turn
+
+    def _give(self) -> None:
+        turn = self._waiting.popleft()
+        if self._waiting:
+            self.runtime.call_soon(self._give)
+        turn.resolve(None)
+
+
+class Slices:
+    """Time-slices one long request, which must await `pause` between short steps."""
+
+    def __init__(self, turns: Turns, deadline: float = math.inf) -> None:
+        self._turns = turns
+        self._now = turns.runtime.now
+        self._deadline = deadline
+        self._until = self._now() + SLICE_S
+
+    async def pause(self) -> None:
+        """Yield to other work if the time slice is used up. Raises `ReadTimeout` after the deadline."""
+        if self._now() >= self._until:
+            await self._turns.next()
+            self._begin()
+
+    async def in_thread(self, work: Callable[[], T], lane: str) -> T:
+        """Run a step that cannot be divided in the thread named `lane`. `work` must not touch state that the
+        event loop changes. Raises `ReadTimeout` after the deadline."""
+        outcome: Promise[T] = Promise()
+
+        def in_time() -> T:
+            self._check_deadline()
+            return work()
+
+        self._turns.runtime.in_thread(in_time, outcome.settle, lane=lane)
+        result = await outcome
+        self._begin()
+        return result
+
+    def _begin(self) -> None:
+        self._check_deadline()
+        self._until = self._now() + SLICE_S
+
+    def _check_deadline(self) -> None:
+        if self._now() >= self._deadline:
+            raise ReadTimeout("the request needs more work than fits into its deadline; nothing was changed")
+
+
+def detach(work: Coroutine[Any, Any, None]) -> None:
+    """Start a coroutine that no caller awaits. Its error is raised when it ends, instead of being lost."""
+
+    def ended(outcome: Promise[None]) -> None:
+        if outcome.error is not None:
+            raise outcome.error
+
+    spawn(work).on_done(ended)

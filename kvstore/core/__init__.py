@@ -1,0 +1,1 @@
+"""The algorithms and formats of replication: Raft, its log, placement, frames between nodes and backups."""

@@ -1,0 +1,122 @@
+"""The items of the change stream: all changes of a cluster, from the cut of a full backup on.
+
+The stream repeats `Leases`* `Records`? `Keys`* `Cut`. Apply the items in order to the full backup: at each
+`Cut` the result is a consistent copy of the cluster, and between two cuts it is not. A consumer that resumes
+from a cut's position must drop what it got after that cut, or apply the new items over it.
+
+`docs/internals/change_stream.md` explains the mechanism.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.manifest import Manifest
+from kvstore.core.placement.hashing import SHARDS_MAX, ShardMap
+from kvstore.errors import Compacted
+
+
+class StreamLost(Compacted):
+    """The stream cannot go on from this position. The consumer must begin again with a full copy."""
+
+
+class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
+    shard: int
+    revision: int
+    """The cut has all of the shard's changes up to this revision."""
+    clock_ms: int
+    """The shard's clock at the cut. A key's time to live is its due clock minus this."""
+    ahead: tuple[int, ...] = ()
+    """Later revisions that the cut also has, ascending: the rest of transactions that it has elsewhere."""
+    lease_mark: int | None = None
+    """How far the shard's leases are known. None if they must be listed."""
+
+    @property
+    def revision_max(self) -> int:
+        return self.ahead[-1] if self.ahead else self.revision
+
+
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """Where a reader resumes. It stays valid when shards split. Store it with `msgspec`."""
+
+    cluster_id: str
+    shards: tuple[ShardPosition, ...]
+    records_digest: bytes = b""
+
+    @classmethod
+    def of_backup(cls, manifest: Manifest) -> Position:
+        """The position at a backup's cut. The manifest may be unfinished; the backup must not be partial."""
+        assert not manifest.missing, "a partial backup cannot be followed"
+        shards = (ShardPosition(part.shard, part.revision, part.clock_ms) for part in manifest.shards)
+        return cls(manifest.cluster_id, tuple(shards))
+
+    def clocks(self) -> Callable[[bytes], int]:
+        """Returns a function from a key to the clock of its shard. Clocks continue across splits."""
+        return clocks_by_key((each.shard, each.clock_ms) for each in self.shards)
+
+
+def clocks_by_key(clocks: Iterable[tuple[int, int]]) -> Callable[[bytes], int]:
+    """`clocks` pairs each of a cluster's shards with its clock."""
+    by_shard = dict(clocks)
+    sealed = min(by_shard)
+    shard_of = ShardMap(len(by_shard) - sealed, sealed).shard_of
+    return lambda key: by_shard[shard_of(key)]
+
+
+def are_all_shards(clocks: Iterable[tuple[int, int]]) -> bool:
+    """Whether `clocks_by_key` accepts them."""
+    shards = sorted(shard for shard, _ in clocks)
+    if not shards or shards[0] < 0 or len(shards) > SHARDS_MAX:
+        return False
+    founding = len(shards) - shards[0]
+    return (
+        founding > 0 and founding.bit_count() == 1 and shards == [*range(shards[0], shards[0] + len(shards))]
+    )
+
+
+class Keys(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Changed keys of one shard, about a megabyte at most, plus one value.
+
+    A row is that of a backup in format 2, or `[key, None]` if the key was deleted or has expired, which may
+    also name a key that the copy lacks. No key occurs twice in one item. A row's lease may have ended; such a
+    key counts as absent, as it does in a backup, and its deletion follows."""
+
+    shard: int
+    clock_ms: int
+    """The shard's clock at the next cut."""
+    rows: list[Row]
+
+
+class Leases(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Leases that were granted or got an owner, as a backup's rows, and the ids of those that have ended.
+    Either may repeat what is known. Renewals are left out, since a restored lease gets its whole TTL."""
+
+    rows: list[Row]
+    ended: list[bytes] = []
+    is_reset: bool = False
+    """First forget all leases of the cluster: those that exist follow, in this item and the next ones. It
+    happens before the first cut, and after a split or a long absence."""
+
+
+class Records(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """All meta records that a backup holds, such as the users. They replace the earlier ones."""
+
+    rows: list[Row]
+
+
+class Cut(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The items so far are a state of the cluster that splits no transaction.
+
+    It has every write that was acknowledged before `begun_ms`, and none that began after `time_ms`. Both are
+    Unix times by the reader's clock. So the last cut with `time_ms` at or before some moment has no mistake
+    that was made after that moment."""
+
+    begun_ms: int
+    time_ms: int
+    position: Position
+
+
+Item = Keys | Leases | Records | Cut

@@ -1,0 +1,90 @@
+"""Turns a full copy, or the items of the change stream, into the steps that feed a standby cluster.
+
+Send each step to `POST /v1/mirror`, and the next one only after its answer. The standby has the only record
+of the progress: after any failure, claim a new epoch and begin with a new `Feeder` at the claim's position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
+
+BATCH_ROWS: Final = 1000
+BATCH_BYTES: Final = 1 << 20
+"""A larger row travels alone."""
+_KEY: Final = 0
+_LEASE: Final = 1
+"""The tags of the rows in `store/standby/ops.py`."""
+_REVISION_AT: Final = 5
+
+Step = dict[str, Any]
+
+
+def position_of(packed: bytes) -> Position:
+    return msgspec.msgpack.decode(packed, type=Position)
+
+
+class Feeder:
+    """Holds one batch at most. With `is_full`, the items up to the first cut replace all that the standby
+    has; until then it keeps its previous cut."""
+
+    def __init__(self, standby_id: bytes, epoch: int, *, is_full: bool) -> None:
+        self._head = {"step": "feed", "id": standby_id, "epoch": epoch}
+        self._is_full = is_full
+        self._batch = 1
+        self._rows: list[Row] = []
+        self._byte_count = 0
+        self._leases_from = 0
+        self._records: dict[bytes, bytes] | None = None
+
+    def steps(self, item: Item) -> Iterator[Step]:
+        match item:
+            case Keys():
+                # The standby gives new revisions, in the order of the rows.
+                for row in sorted(item.rows, key=lambda row: row[_REVISION_AT : _REVISION_AT + 1]):
+                    yield from self._add(_key_row(row, item.clock_ms), len(row[0]) + len(row[1] or b""))
+            case Leases():
+                if item.is_reset:
+                    if self._rows:
+                        yield self._step()
+                    self._leases_from = self._batch
+                for row in (*([lease_id] for lease_id in item.ended), *item.rows):
+                    yield from self._add([_LEASE, *row], len(row[0]))
+            case Records():
+                self._records = {key: value for key, value, *_ in item.rows}
+            case Cut():
+                yield from self._cut(item)
+
+    def _add(self, row: Row, byte_count: int) -> Iterator[Step]:
+        if self._rows and (len(self._rows) >= BATCH_ROWS or self._byte_count + byte_count > BATCH_BYTES):
+            yield self._step()
+        self._rows.append(row)
+        self._byte_count += byte_count
+
+    def _cut(self, cut: Cut) -> Iterator[Step]:
+        if self._byte_count > BATCH_BYTES:
+            yield self._step()
+        shards = cut.position.shards
+        revision, clock_ms = max(each.revision_max for each in shards), max(each.clock_ms for each in shards)
+        facts = [cut.begun_ms, revision, clock_ms, self._is_full, self._leases_from, cut.time_ms]
+        step = self._step(cut=facts, position=msgspec.msgpack.encode(cut.position), records=self._records)
+        self._is_full, self._leases_from, self._records = False, 0, None
+        yield step
+
+    def _step(self, **fields: Any) -> Step:
+        step = {**self._head, "batch": self._batch, "rows": self._rows, **fields}
+        self._batch, self._rows, self._byte_count = self._batch + 1, [], 0
+        return step
+
+
+def _key_row(row: Row, clock_ms: int) -> Row:
+    if row[1] is None:
+        return [_KEY, row[0]]
+    key, value, content_type, lease, due_ms, *numbers = row
+    ttl_ms = None if due_ms is None else min(max(1, due_ms - clock_ms), 1 << 62)
+    return [_KEY, key, value, content_type, lease, ttl_ms, numbers or None]

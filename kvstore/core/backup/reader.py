@@ -1,0 +1,285 @@
+"""Decides how the change stream is read: which requests to send, when to take a cut, and what to pin.
+
+`Reader.steps` and `Reader.report` are generators. Their driver sends each list of requests at once, and
+answers with the bodies of the responses or the errors. It sleeps for each `Wait`, and passes each `Item` to
+the consumer. The reader holds a few pages at a time, and a few numbers for each shard.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Generator
+from typing import Final, NamedTuple, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.core.backup.blocks import Row
+from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition, StreamLost
+from kvstore.core.backup.messages import (
+    CutAnswer,
+    CutRequest,
+    KeysPage,
+    KeysRequest,
+    LeasesPage,
+    LeasesRequest,
+    Report,
+    ShardCut,
+)
+from kvstore.core.placement.hashing import ShardMap
+from kvstore.errors import (
+    Compacted,
+    KvError,
+    OutcomeUnknown,
+    Overloaded,
+    ReadTimeout,
+    RevisionInFuture,
+    Unavailable,
+)
+from kvstore.types import ShardId
+
+CUT_S: Final = 1.0
+RETRY_S: Final = 0.5
+RENEW_S: Final = 60.0
+"""A pin lasts five times as long."""
+RENEW_REVISIONS: Final = 10_000
+"""A pin that is this far behind is moved at once, so that a busy shard keeps no more history than usual."""
+COPY_S_MAX: Final = 86_400.0
+"""For how long the history is pinned before the first cut is taken, while the full backup is copied."""
+PAGES_AT_ONCE: Final = 8
+"""Shards are read side by side, so that the lag is not a round trip for each of them."""
+_PASSING: Final = (Unavailable, ReadTimeout, OutcomeUnknown, Overloaded)
+
+_Answer = TypeVar("_Answer")
+_Body = TypeVar("_Body", bound=CutRequest)
+_Unread = tuple[ShardCut, int, _Body]
+"""A shard of the cut, the shard to ask, which differs after a split, and the request for its next page."""
+
+
+class Request(NamedTuple):
+    """The body is JSON. The answer must be asked for in MessagePack."""
+
+    method: str
+    target: str
+    body: bytes = b""
+
+
+class Wait(NamedTuple):
+    seconds: float
+    error: KvError | None = None
+    """Why a request will be sent again, if one will."""
+
+
+Outcomes = list[bytes | KvError]
+Steps = Generator[list[Request] | Wait | Item, Outcomes | None, _Answer]
+
+
+class _RecordsPage(msgspec.Struct):
+    items: list[Row]
+    next: bytes | None
+
+
+class _Pin(NamedTuple):
+    revision: int
+    at_s: float
+    page_count: int
+
+
+class Reader:
+    """`now_s` returns the Unix time. `steps` and `report` may run in different threads."""
+
+    def __init__(self, name: str, position: Position, now_s: Callable[[], float]) -> None:
+        self._name = name
+        self._now_s = now_s
+        self._opened_s = now_s()
+        self._position = position
+        """That of the latest cut that was yielded."""
+        self._stored = position
+        self._stored_ms: int | None = None
+        self._newest: dict[int, int] | None = None
+        """The revisions of the latest cut that was taken."""
+        self._page_count = 0
+        self._pins: dict[int, _Pin] = {}
+        self._meta_revision: int | None = None
+
+    def steps(self) -> Steps[None]:
+        """Never ends. Raises: StreamLost, and any error that a retry cannot mend."""
+        time_ms = 0
+        while True:
+            begun_s = self._now_s()
+            request = CutRequest(self._position.cluster_id)
+            [cut] = yield from _ask([_request("POST", "/v1/changes", request)], CutAnswer)
+            self._newest = {each.id: each.revision for each in cut.shards}
+            starts = _starts(self._position, cut)
+            marks = yield from self._leases(starts, cut)
+            if marks is None:
+                unlisted = tuple(replace(each, lease_mark=None) for each in self._position.shards)
+                self._position = replace(self._position, shards=unlisted)
+                continue
+            digest = yield from self._records(cut.meta_revision)
+            # Leases and records are read as they are now, so the cut's time comes after them.
+            time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
+            yield from self._keys(starts, cut)
+            shards = (
+                ShardPosition(each.id, each.revision, each.clock_ms, tuple(each.ahead), marks[each.id])
+                for each in cut.shards
+            )
+            self._position = Position(request.cluster_id, tuple(shards), digest)
+            yield Cut(int(begun_s * 1000), time_ms, self._position)
+            yield Wait(min(CUT_S, max(0.0, begun_s + CUT_S - self._now_s())))
+
+    def _leases(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[dict[int, int] | None]:
+        """Returns the new marks, or None if all leases must be listed."""
+        is_listing = any(each.lease_mark is None for each in starts)
+        if is_listing:
+            yield Leases([], is_reset=True)
+        marks = {each.id: each.lease_mark for each in cut.shards}
+        unread = [
+            (end, end.id, LeasesRequest(self._position.cluster_id, None if is_listing else start.lease_mark))
+            for start, end in zip(starts, cut.shards, strict=True)
+            if is_listing or (start.lease_mark or 0) < end.leases_changed_at
+        ]
+        while unread:
+            for (end, shard, request), page in (yield from self._pages(unread, "leases", LeasesPage)):
+                if page.items is None:
+                    return None
+                if not request.after:
+                    marks[shard] = page.mark
+                if page.next is not None:
+                    unread.append((end, shard, replace(request, after=page.next)))
+                if page.items or page.ended:
+                    yield Leases(page.items, page.ended)
+        return marks
+
+    def _records(self, meta_revision: int) -> Steps[bytes]:
+        """Returns the digest of the records."""
+        if meta_revision == self._meta_revision:
+            return self._position.records_digest
+        rows: list[Row] = []
+        after: bytes | None = b""
+        while after is not None:
+            [page] = yield from _ask([Request("GET", f"/v1/backup/meta?after={quote(after)}")], _RecordsPage)
+            rows, after = rows + page.items, page.next
+        self._meta_revision = meta_revision
+        digest = hashlib.sha256(msgspec.msgpack.encode(rows)).digest()[:16]
+        if digest != self._position.records_digest:
+            yield Records(rows)
+        return digest
+
+    def _keys(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[None]:
+        own = self._position.cluster_id
+        unread = [
+            (
+                end,
+                end.id,
+                KeysRequest(own, at.revision + 1, end.revision, 0, list(at.ahead), end.ahead),
+            )
+            for at, end in zip(starts, cut.shards, strict=True)
+            if end.revision > at.revision or end.ahead
+        ]
+        while unread:
+            for (end, shard, request), page in (yield from self._pages(unread, "keys", KeysPage)):
+                unread += [(end, child, request) for child in page.children]
+                if page.next is not None:
+                    unread.append((end, shard, replace(request, revision=page.next[0], ordinal=page.next[1])))
+                if page.items:
+                    yield Keys(shard, end.clock_ms, page.items)
+
+    def _pages(
+        self, unread: list[_Unread[_Body]], route: str, kind: type[_Answer]
+    ) -> Steps[list[tuple[_Unread[_Body], _Answer]]]:
+        """Takes a few of `unread`, and returns them with their pages."""
+        some = unread[-PAGES_AT_ONCE:]
+        del unread[-PAGES_AT_ONCE:]
+        requests = [_request("POST", f"/v1/changes/{shard}/{route}", body) for _, shard, body in some]
+        pages = yield from _ask(requests, kind)
+        self._page_count += len(pages)
+        return list(zip(some, pages, strict=True))
+
+    # ---- pins and lag ----------------------------------------------------------------------------
+
+    def confirm(self, cut: Cut) -> None:
+        """The consumer has stored everything up to this cut, and will not resume from an earlier one."""
+        self._stored, self._stored_ms = cut.position, cut.begun_ms
+
+    def report(self) -> Steps[None]:
+        """Tells the cluster the lag, and renews the pins that are due. Run it to its end before the pins of
+        the full backup are released, then after each `confirm`, and every few seconds. Raises: as `steps`."""
+        now_s, stored, stored_ms, page_count = self._now_s(), self._stored, self._stored_ms, self._page_count
+        due = [each for each in stored.shards if self._is_due(each, now_s)]
+        lag_ms = None if stored_ms is None else max(0, int(now_s * 1000) - stored_ms)
+        report = Report(stored.cluster_id, lag_ms, [(each.shard, each.revision) for each in due])
+        request = _request("PUT", f"/v1/followers/{quote(self._name, '')}", report)
+        try:
+            yield from _ask([request], object, once=True)
+        except _PASSING as error:
+            # The next attempt needs a new lag.
+            yield Wait(RETRY_S, error)
+            return
+        self._pins.update({each.shard: _Pin(each.revision, now_s, page_count) for each in due})
+
+    @property
+    def has_pinned(self) -> bool:
+        """Whether a report has succeeded."""
+        return bool(self._pins)
+
+    def _is_due(self, stored: ShardPosition, now_s: float) -> bool:
+        pin = self._pins.get(stored.shard)
+        if pin is None or stored.revision - pin.revision >= RENEW_REVISIONS:
+            return True
+        if abs(now_s - pin.at_s) < RENEW_S:
+            return False
+        if self._newest is None:
+            return now_s - self._opened_s < COPY_S_MAX
+        # The pins of an idle shard expire, which spares it the writes, and so do those of a stuck consumer.
+        return self._newest.get(stored.shard) != pin.revision and self._page_count != pin.page_count
+
+
+def _starts(position: Position, cut: CutAnswer) -> list[ShardPosition]:
+    """Where each of the cut's shards is read from. A child continues the history of its parent."""
+    known = {each.shard: each for each in position.shards}
+    sealed = cut.shards[0].id
+    shard_map = ShardMap(len(cut.shards) - sealed, sealed)
+    starts = []
+    for end in cut.shards:
+        shard: ShardId | None = ShardId(end.id)
+        while shard is not None and shard not in known:
+            shard = shard_map.parent_of(shard)
+        if shard is None or known[shard].revision_max > end.revision:
+            raise StreamLost(f"shard {end.id} has lost changes: the cluster was restored or recovered")
+        starts.append(known[shard] if shard == end.id else replace(known[shard], lease_mark=None))
+    return starts
+
+
+def _request(method: str, target: str, body: CutRequest) -> Request:
+    return Request(method, target, msgspec.json.encode(body))
+
+
+def _ask(requests: list[Request], kind: type[_Answer], *, once: bool = False) -> Steps[list[_Answer]]:
+    answers: dict[Request, _Answer] = {}
+    while unanswered := [each for each in requests if each not in answers]:
+        outcomes, error = (yield unanswered), None
+        assert outcomes is not None, "a request gets a body or an error"
+        for request, outcome in zip(unanswered, outcomes, strict=True):
+            if isinstance(outcome, bytes):
+                answers[request] = msgspec.msgpack.decode(outcome, type=kind)
+            elif isinstance(outcome, Compacted | RevisionInFuture):
+                raise StreamLost(_why_lost(outcome)) from outcome
+            elif once or not isinstance(outcome, _PASSING):
+                raise outcome
+            else:
+                error = outcome
+        if error is not None:
+            yield Wait(RETRY_S, error)
+    return [answers[each] for each in requests]
+
+
+def _why_lost(error: KvError) -> str:
+    if "compacted" not in error.fields and "revision" not in error.fields:
+        return error.detail
+    return (
+        "the cluster no longer has the next changes: this follower was away too long, or the cluster was "
+        f"reclaimed, restored or recovered ({error.detail})"
+    )

@@ -1,0 +1,248 @@
+"""Derives the next replica moves and leadership transfers from the plan (`planner.plan_placement`).
+
+A step replaces, adds or drops one of a shard's desired nodes. The shard's leader carries the step out, and
+the shard gets no further step until its members match the desired nodes. These are pure functions of one
+observation, so any node can continue where another has stopped.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
+from fractions import Fraction
+
+import msgspec
+
+from kvstore.core.placement.planner import Placement
+from kvstore.core.placement.ring import Member
+from kvstore.types import META_SHARD, NodeId, ShardId
+
+LEADERS_FACTOR_MAX = Fraction(6, 5)
+"""A node gives up leaderships when it leads more than this multiple of its share of the shards."""
+
+
+class ObservedShard(msgspec.Struct, frozen=True):
+    """The observed members of a shard that has a leader."""
+
+    leader: NodeId
+    voters: tuple[NodeId, ...]
+    """The nodes with a voter. During a membership change these are both the old and the new voters."""
+    learners: tuple[NodeId, ...]
+    live: frozenset[NodeId]
+    """The voters whose node answers and whose replica is neither missing nor quarantined."""
+    ready: frozenset[NodeId] = frozenset()
+    """The live voters that have copied their replica for a split."""
+    byte_count: int = 0
+    """The size of the leader's tablet."""
+
+    @property
+    def lost(self) -> list[NodeId]:
+        """The voters that are not live, sorted."""
+        return sorted({*self.voters} - self.live)
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """The state of the cluster as observed at one moment."""
+
+    members: tuple[Member, ...]
+    silent: frozenset[NodeId]
+    """Nodes that do not answer. No replica or leadership is moved to them."""
+    desired: Mapping[ShardId, tuple[NodeId, ...]]
+    """The desired nodes of each shard, including the meta shard."""
+    groups: Mapping[ShardId, ObservedShard]
+    full: frozenset[NodeId] = frozenset()
+    """Nodes whose disk is nearly full. They get no leaderships, and replicas only for repairs."""
+
+
+class BalancerSteps(msgspec.Struct, frozen=True):
+    desired: dict[ShardId, tuple[NodeId, ...]]
+    """The new desired nodes of the shards that take a step now."""
+    under_way: int
+    to_come: int
+    """Moves that the plan still requires, not counting those under way."""
+    waiting: tuple[str, ...]
+    """Messages for operators that explain why moves are blocked."""
+
+
+def starting_map(observed: Observation) -> Placement:
+    """Return the placement to plan from: normally each shard's desired nodes.
+
+    If a shard's step cannot finish, use its current voters instead. That cancels the step."""
+    staying_nodes = _staying(observed)
+    start = {}
+    for shard, desired in sorted(observed.desired.items()):
+        group = observed.groups.get(shard)
+        start[shard] = desired
+        if group is not None and _is_stuck(desired, group, staying_nodes):
+            staying = (node for node in desired if node in group.voters)
+            start[shard] = *staying, *(voter for voter in group.voters if voter not in desired)
+    return start
+
+
+def _is_stuck(desired: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]) -> bool:
+    """Whether the shard is moving to a node that is itself leaving or removed, or is dropping a voter that
+    has become necessary for a live majority."""
+    if {*desired} < {*group.voters}:
+        return 2 * len(group.live.intersection(desired)) <= len(desired)
+    return not staying >= {*desired} - {*group.voters}
+
+
+def next_steps(
+    observed: Observation,
+    plan: Placement,
+    *,
+    replication: int,
+    moves_max: int,
+    held: Container[ShardId] = (),
+) -> BalancerSteps:
+    """Choose the replicas to move, add or drop now. Repairs go first, and among them the shards with the
+    fewest live voters. A *repair* takes a replica off a leaving node or changes the number of replicas; any
+    other move only improves the balance. The shards in `held` get only repairs."""
+    start, staying = starting_map(observed), _staying(observed)
+    hosts = {each.node: each.host for each in observed.members}
+    under_way = to_come = 0
+    waiting = [
+        *_without_successor(observed.members, plan, replication),
+        *_too_few(observed.members, plan, replication),
+    ]
+    ready: list[tuple[bool, int, ShardId, tuple[NodeId, ...]]] = []
+    for shard, desired in start.items():
+        group, name, planned = observed.groups.get(shard), shard_name(shard), plan[shard]
+        is_repair = len(desired) != len(planned) or not staying.union(planned).issuperset(desired)
+        coming = [node for node in planned if node not in desired and (is_repair or shard not in held)]
+        surplus = max(0, len(desired) - len(planned))
+        to_come += len(coming) + surplus
+        changed = None
+        if group is None:
+            if coming or surplus:
+                waiting.append(f"{name} has no leader")
+            continue
+        if desired == observed.desired[shard] and _is_moving(desired, group):
+            absent = sorted(observed.silent.intersection(desired).difference(group.voters))
+            if absent and surplus:
+                changed = tuple(node for node in desired if node != absent[0])
+            elif absent:
+                waiting.append(f"{name} cannot move to {', '.join(absent)}, which does not answer")
+            else:
+                under_way += 1
+        elif surplus:
+            changed = _without_one(desired, planned, group, staying)
+        elif coming:
+            able = [node for node in coming if node not in observed.silent]
+            leaving = [node for node in desired if node not in planned]
+            sources = [node for node in leaving if node in group.lost]
+            is_short = len(desired) < len(planned)
+            if group.lost and not sources and not is_short:
+                waiting.append(f"{name} lacks its replica on {', '.join(group.lost)}")
+            elif not able:
+                waiting.append(f"{name} cannot move to {', '.join(coming)}, which does not answer")
+            elif not is_repair and observed.full.issuperset(able):
+                waiting.append(f"{name} cannot move to {', '.join(able)}, whose disk is nearly full")
+            else:
+                able = [node for node in able if node not in observed.full] or able
+                if not sources and not is_short:
+                    sources = [node for node in leaving if node not in staying] or leaving
+                changed = _exchange(desired, sources, able, hosts)
+        if changed is not None:
+            ready.append((not is_repair, len(group.live), shard, _led_by(planned[0], changed)))
+        elif desired != observed.desired[shard]:
+            ready.append((False, len(group.live), shard, desired))
+    chosen = sorted(ready)[: max(0, moves_max - under_way)]
+    return BalancerSteps(
+        {shard: desired for *_, shard, desired in chosen}, under_way, to_come, tuple(waiting)
+    )
+
+
+def next_transfer(
+    observed: Observation, plan: Placement, pinned: Collection[ShardId]
+) -> tuple[ShardId, NodeId] | None:
+    """Return a shard whose leader leads too many shards, with the preferred leader to transfer it to. Each
+    transfer gives one more shard its preferred leader, so leadership never moves in circles. `pinned` shards
+    are skipped."""
+    if len(plan.keys() - {META_SHARD}) == 1:
+        # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
+        return None
+    led = Counter(group.leader for group in observed.groups.values())
+    share = Counter(nodes[0] for nodes in plan.values())
+    if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observed.groups.items()):
+        # Do not transfer the meta shard either. The balancer runs on its leader, and a new leader would not
+        # know which shards are pinned and would transfer them.
+        pinned = {*pinned, META_SHARD}
+    for shard, group in sorted(observed.groups.items()):
+        preferred = plan[shard][0]
+        if (
+            led[group.leader] > share[group.leader] * LEADERS_FACTOR_MAX
+            and preferred != group.leader
+            and preferred in group.live
+            and preferred not in observed.silent | observed.full
+            and shard not in pinned
+            and not is_moving(shard, observed)
+        ):
+            return shard, preferred
+    return None
+
+
+def is_moving(shard: ShardId, observed: Observation) -> bool:
+    """Whether the shard's members differ from its desired nodes. The shard must have a leader."""
+    return _is_moving(observed.desired[shard], observed.groups[shard])
+
+
+def _is_moving(desired: Sequence[NodeId], group: ObservedShard) -> bool:
+    return bool(group.learners) or {*group.voters} != {*desired}
+
+
+def _exchange(
+    desired: tuple[NodeId, ...],
+    sources: Sequence[NodeId],
+    targets: Sequence[NodeId],
+    hosts: Mapping[NodeId, str],
+) -> tuple[NodeId, ...]:
+    """Replace one of `sources` by one of `targets`, choosing the pair that spreads the shard over the most
+    machines. If `sources` is empty, add a target."""
+    options = [
+        tuple(target if node == source else node for node in desired)
+        for source in sources
+        for target in targets
+    ]
+    options = options or [(*desired, target) for target in targets]
+    return max(options, key=lambda each: len({hosts.get(node, node) for node in each}))
+
+
+def _without_one(
+    desired: tuple[NodeId, ...], planned: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]
+) -> tuple[NodeId, ...]:
+    """Drop one node. A voter that is not live goes first, even if the plan keeps it: otherwise the remaining
+    voters could lack a live majority."""
+    dropped = min(
+        desired, key=lambda node: (node in group.live, node in planned, node in staying, node == group.leader)
+    )
+    return tuple(node for node in desired if node != dropped)
+
+
+def _staying(observed: Observation) -> frozenset[NodeId]:
+    return frozenset(member.node for member in observed.members if not member.is_leaving)
+
+
+def _led_by(leader: NodeId, desired: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    return tuple(sorted(desired, key=lambda node: node != leader))
+
+
+def _without_successor(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:
+    staying = sorted(member.node for member in members if not member.is_leaving)
+    for member in members:
+        kept = sum(member.node in nodes for nodes in plan.values()) if member.is_leaving else 0
+        if kept:
+            yield (
+                f"{member.node} keeps {kept} replicas: {replication} of each shard need {replication} other "
+                f"nodes, and there are {len(staying)} ({', '.join(staying)}): add a node"
+            )
+
+
+def _too_few(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:
+    """Report shards with fewer replicas than `replication`, as happens after `kvctl cluster recover`."""
+    short = sum(len(nodes) < replication for nodes in plan.values())
+    if short:
+        nodes = ", ".join(sorted(member.node for member in members))
+        yield f"{short} shards have fewer than {replication} replicas, with only {nodes} left: add a node"
+
+
+def shard_name(shard: ShardId) -> str:
+    return "the meta shard" if shard == META_SHARD else f"shard {shard}"

@@ -1,0 +1,117 @@
+"""The leader's view of one member's log, and the flow control for that member.
+
+    PROBE      the point where the logs diverge is unknown: send one AppendRequest at a time
+    REPLICATE  the logs match up to `match`: pipeline, within a window of messages and bytes
+    SNAPSHOT   the member needs compacted entries: wait until it has installed a snapshot
+
+A leader starts every member in PROBE. An accepted append leads to REPLICATE, a rejected one back to PROBE.
+In the leader's own progress, `match` is its synced index: its unsynced entries never count.
+"""
+
+from collections import deque
+from enum import Enum
+
+from kvstore.core.raft.messages import SnapshotMeta
+from kvstore.types import LogIndex, ReplicaId
+
+
+class ProgressState(Enum):
+    PROBE = "probe"
+    REPLICATE = "replicate"
+    SNAPSHOT = "snapshot"
+
+
+class Progress:
+    __slots__ = (
+        "commit_sent",
+        "inflight",
+        "inflight_bytes",
+        "is_active",
+        "is_poked",
+        "is_probe_sent",
+        "match",
+        "next",
+        "offer_ticks",
+        "replica",
+        "round",
+        "round_floor",
+        "silent_ticks",
+        "snapshot",
+        "state",
+    )
+
+    def __init__(self, replica: ReplicaId, next_index: int) -> None:
+        self.replica = replica
+        self.state = ProgressState.PROBE
+        self.match = LogIndex(0)
+        """The highest index that is known to match the leader's log and to be on the member's disk."""
+        self.next = next_index
+        """The first index of the next append."""
+        self.is_probe_sent = False
+        self.is_poked = False
+        """Whether to send an append even if it has no entries. The reply shows whether an earlier append was
+        lost."""
+        self.is_active = True
+        """The member replied since the last quorum check. A new member gets one period of grace."""
+        self.round = 0
+        """The highest confirmation round (see `rounds.py`) that the member has echoed in a reply in this
+        term."""
+        self.round_floor = 0
+        """The lowest round whose replies count. Replies to earlier rounds were sent before the member's disk
+        was found damaged, so what they acknowledge may be lost."""
+        self.commit_sent = 0
+        """The commit index that the member will know if no message is lost."""
+        self.inflight: deque[tuple[int, int]] = deque()
+        """(last index, bytes) of each unanswered AppendRequest with entries."""
+        self.inflight_bytes = 0
+        self.snapshot: SnapshotMeta | None = None
+        """The snapshot offered to the member. In the SNAPSHOT state it is None until the node has made
+        one."""
+        self.offer_ticks = 0
+        """Ticks since this node was last asked to make the snapshot, or since it was last offered."""
+        self.silent_ticks = 0
+
+    def _leave_state(self) -> None:
+        self.is_probe_sent = self.is_poked = False
+        self.inflight.clear()
+        self.inflight_bytes = 0
+        self.snapshot = None
+        self.offer_ticks = 0
+
+    def become_probe(self, next_index: int) -> None:
+        self._leave_state()
+        self.state = ProgressState.PROBE
+        self.next = max(next_index, self.match + 1)
+        self.commit_sent = min(self.commit_sent, self.match)
+
+    def become_replicate(self) -> None:
+        self._leave_state()
+        self.state = ProgressState.REPLICATE
+        self.next = self.match + 1
+
+    def become_snapshot(self) -> None:
+        self._leave_state()
+        self.state = ProgressState.SNAPSHOT
+
+    def sent(self, last_index: int, bytes_count: int) -> None:
+        """Record an append and advance `next` optimistically. Only for the REPLICATE state."""
+        self.next = last_index + 1
+        self.inflight.append((last_index, bytes_count))
+        self.inflight_bytes += bytes_count
+
+    def acknowledged(self, index: LogIndex) -> None:
+        """Advance `match` and free the window up to `index`."""
+        self.match = index
+        if self.next <= index:
+            self.next = index + 1
+        inflight = self.inflight
+        while inflight and inflight[0][0] <= index:
+            self.inflight_bytes -= inflight.popleft()[1]
+
+    def forget(self, last_index: int, round_floor: int) -> None:
+        """Discard all acknowledgements of a member whose disk is damaged."""
+        self.match = LogIndex(0)
+        self.become_probe(last_index + 1)
+        self.round = 0
+        self.round_floor = round_floor
+        self.is_active = False

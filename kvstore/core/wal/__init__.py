@@ -1,0 +1,56 @@
+"""The write-ahead log, shared by all replicas of a node.
+
+A record is *live* while a replica still needs it. *Relocation* copies live records to the end of the log, so
+that an old segment can be dropped.
+
+    wal.py            the log: open, append, reclaim
+    record.py         the record types and their encoding
+    batch.py          the unit of atomicity: one write, one sync
+    segment.py        one file: header, then batches
+    segment_files.py  creating, retiring and reserving segment files
+    index.py          which records are live, and where they are
+    reclaim.py        which segments can be dropped, and what is copied first
+    recovery.py       reading the log at start: torn writes, damage
+    replay.py         rebuilding the replicas from the records, and finding the damaged ones
+    dump.py           an offline, readable listing of the log
+
+The replica host writes the records of one pass of its loop as one batch. An acknowledged batch survives any
+crash, and damage on the disk is reported, never skipped silently. The format is in
+`docs/internals/data_on_disk.md`.
+
+Not covered: scrubbing of old segments (bit rot is found at the next start or relocation), and a disk that
+acknowledges a sync and then drops the data.
+"""
+
+from kvstore.core.wal.record import (
+    ClockRecord,
+    Entries,
+    HardStateRecord,
+    Key,
+    Quarantined,
+    Record,
+    ShardCreated,
+    ShardDestroyed,
+    SnapshotInstalled,
+    Truncate,
+)
+from kvstore.core.wal.replay import Recovered, RecoveredReplica
+from kvstore.core.wal.segment_files import WalSettings
+from kvstore.core.wal.wal import Wal
+
+__all__ = [
+    "ClockRecord",
+    "Entries",
+    "HardStateRecord",
+    "Key",
+    "Quarantined",
+    "Record",
+    "Recovered",
+    "RecoveredReplica",
+    "ShardCreated",
+    "ShardDestroyed",
+    "SnapshotInstalled",
+    "Truncate",
+    "Wal",
+    "WalSettings",
+]

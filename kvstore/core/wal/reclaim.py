@@ -1,0 +1,127 @@
+"""Decides which segments can be dropped, and which records must be copied first.
+
+A record is *live* while a replica still needs it. An *inventory* is a record that lists what the log must
+contain. A tablet is the database of one replica.
+
+The oldest segment is dropped when little in it is live. The live records (a straggler's last entries, the
+newest hard state of a quiet replica) are first copied to the end of the log and synced. The inventory in the
+same batch declares which segments are garbage (pitfall 14 in docs/pitfalls.md). A segment with much live data
+stays, and `Wal.holders` lists the replicas that should flush their tablets.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+import msgspec
+
+from kvstore.core.raft.messages import Entry
+from kvstore.core.wal.batch import find, nonce_of, payloads, record_of
+from kvstore.core.wal.index import Index, Newest, Piece
+from kvstore.core.wal.record import (
+    ClockRecord,
+    Entries,
+    Key,
+    Quarantined,
+    Record,
+    Relocated,
+    SnapshotInstalled,
+)
+from kvstore.errors import Corrupt
+from kvstore.files import Files
+
+LIVE_SHARE: Final = 16
+"""A segment is relocated only if at most 1/LIVE_SHARE of it is live. Copying more would be wasted I/O."""
+
+READ_BYTES_MAX: Final = 4 << 20
+"""The bytes after which one `Wal.reclaim` call stops reading. An append that is queued behind the call then
+waits about 20 ms."""
+
+
+def holders(index: Index, segment: int) -> tuple[Key, ...]:
+    """Replicas that still need entries of the segment."""
+    return tuple(key for key, replica in index.replicas.items() if replica.live_pieces(segment))
+
+
+def stuck(index: Index, idle: Collection[Key]) -> set[Key]:
+    """The quarantined and `idle` replicas. They never flush, and must not block the reclaiming of the log."""
+    return {*idle, *(key for key, replica in index.replicas.items() if Quarantined in replica.newest)}
+
+
+def is_worth_copying(index: Index, segment: int, capacity: int, uncounted: Collection[Key]) -> bool:
+    """Whether little enough of the segment is live, apart from the entries of the `uncounted` replicas."""
+    live_bytes = 0
+    for key, replica in index.replicas.items():
+        if key not in uncounted:
+            live_bytes += sum([piece.entry_bytes for piece in replica.live_pieces(segment)])
+    return live_bytes <= capacity // LIVE_SHARE
+
+
+def lasting_records(index: Index, segment: int) -> list[Record]:
+    """Return the records other than entries that must outlive this segment: all shard clocks, and each
+    replica's newest `Lasting` records (such as its hard state) that are in the segment. Also drops a
+    destroyed replica from the index if a newer replica of its shard already proves the destruction."""
+    records: list[Record] = []
+    if index.clocks:
+        records.append(ClockRecord(tuple(sorted(index.clocks.items()))))
+    for key, replica in list(index.replicas.items()):
+        mine = [newest for newest in replica.newest.values() if newest.segment == segment]
+        if mine and replica.is_destroyed and index.is_superseded(key):
+            del index.replicas[key]
+            continue
+        records.extend(map(_copy, mine))
+    return records
+
+
+def _copy(newest: Newest) -> Record:
+    if isinstance(newest.record, SnapshotInstalled):
+        return msgspec.structs.replace(newest.record, origin=newest.sequence)
+    return newest.record
+
+
+def live_entries(
+    files: Files, path: str, index: Index, segment: int, budget_bytes: int
+) -> tuple[list[Record], int, bool]:
+    """Return copies of the segment's live entries, the rest of `budget_bytes`, and whether all were copied.
+
+    Raises: Corrupt, if synced entries have become unreadable."""
+    copies: list[Record] = []
+    for key, replica in sorted(index.replicas.items()):
+        for piece in replica.live_pieces(segment):
+            if budget_bytes <= 0:
+                return copies, budget_bytes, False
+            budget_bytes -= piece.end - piece.offset
+            entries = read_piece(files, path, piece, key, max(piece.first, replica.first))
+            copies.append(Relocated(*key, piece.sequence, tuple(entries)))
+    return copies, budget_bytes, True
+
+
+def read_piece(files: Files, path: str, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
+    """Read the replica's entries first..piece.last from the segment at `path`.
+
+    Raises: Corrupt, if the entries have become unreadable."""
+    file = files.open(path)
+    try:
+        content = file.read_at(piece.offset, piece.end - piece.offset)
+    finally:
+        file.close()
+    return _entries_of(content, piece, key, first)
+
+
+def _entries_of(content: bytes, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
+    """Extract the replica's entries; if an index occurs more than once, its last occurrence counts. Damaged
+    records of other replicas are skipped, because recovery has dealt with them."""
+    found: dict[int, Entry] = {}
+    nonce = nonce_of(content, 0)
+    batch = find(content, 0, nonce)
+    while batch is not None:
+        for row, payload in zip(batch.rows, payloads(content, batch), strict=True):
+            if row[1:3] == key and payload is not None:
+                record = record_of(row, payload)
+                if isinstance(record, (Entries, Relocated)):
+                    found.update((entry.index, entry) for entry in record.entries)
+        batch = find(content, batch.end, nonce)
+    wanted = range(first, piece.last + 1)
+    if any(index not in found for index in wanted):
+        where = f"segment {piece.segment} at {piece.offset}"
+        raise Corrupt(f"{where}: entries {first} to {piece.last} of shard {key[0]} can't be read any more")
+    return [found[index] for index in wanted]

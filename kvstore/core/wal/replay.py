@@ -1,0 +1,358 @@
+"""Rebuilds each replica's state from the log's records, in the order they were written.
+
+An *inventory* is a record that lists every replica with the number of its last record. A batch's *sequence*
+is its serial number.
+
+Also determines which replicas lost records to damage. A replica is cleared if its record numbers have no gap
+across the damage, or if a later inventory agrees with them. The others are quarantined (see `recovery.py`).
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kvstore.core.raft.messages import Entry, HardState
+from kvstore.core.wal.batch import Batch, Row, record_of
+from kvstore.core.wal.index import BatchLocation, Index, ReplicaIndex
+from kvstore.core.wal.record import (
+    CLOCK,
+    ENTRIES,
+    INVENTORY,
+    KIND_NAMES,
+    ClockRecord,
+    Entries,
+    HardStateRecord,
+    Inventory,
+    InventoryLine,
+    Key,
+    Quarantined,
+    Relocated,
+    ReplicaRecord,
+    ShardCreated,
+    SnapshotInstalled,
+    Truncate,
+    decode_entries,
+    entry_count,
+)
+from kvstore.types import Incarnation, LogIndex, ShardId
+
+
+@dataclass(slots=True)
+class RecoveredReplica:
+    hard_state: HardState = field(default_factory=HardState)
+    entries: list[Entry] = field(default_factory=list)
+    """Contiguous entries from the first one still needed. In a damaged replica they end before the damage."""
+    installed: SnapshotInstalled | None = None
+    created: ShardCreated | None = None
+    quarantined: str | None = None
+    """Why the replica must neither vote nor acknowledge. The marker is on disk when `Wal.open` returns."""
+    destroyed: bool = False
+    first: LogIndex = LogIndex(1)
+    """The log has no entries below this index; the replica's database must have applied them."""
+    damage: str | None = None
+    """Describes the damage to this replica that the log still shows, if any. `quarantined` may give another
+    reason, recorded at an earlier start."""
+
+
+@dataclass(slots=True)
+class Recovered:
+    replicas: dict[Key, RecoveredReplica] = field(default_factory=dict)
+    clocks: dict[ShardId, int] = field(default_factory=dict)
+    torn_bytes: int = 0
+    """The length of the discarded torn batch, as far as it can be determined."""
+    damage: list[str] = field(default_factory=list)
+    """A description of each damaged place, for the operator. The affected replicas are quarantined."""
+    has_lost_track: bool = False
+    """Damage, now or earlier, may have erased all records of a replica. So a replica that is missing from
+    this log may still have existed on this node."""
+    is_new: bool = False
+    """No log was found. This is an error on a node that was a member before."""
+    oldest_segment: int = 0
+    """Segments with lower numbers are garbage left by a crash."""
+    has_just_lost_track: bool = False
+    """That damage is new: the log has not been opened for writing since."""
+
+
+@dataclass(slots=True)
+class ReplayedReplica:
+    """The entries and the health of one replica during the replay."""
+
+    index: ReplicaIndex
+    floor: int = 0
+    """Entries below this index are checked but not kept."""
+    entries: list[Entry] = field(default_factory=list)
+    """A contiguous run that ends at the replica's last index; may be empty."""
+    filled: dict[int, Entry] = field(default_factory=dict)
+    """Relocated entries that precede `entries`."""
+    truncations: list[tuple[int, int]] = field(default_factory=list)
+    """(sequence, index) of each truncation: it discards the entries above index from earlier batches."""
+    damage: str | None = None
+    suspicion: str | None = None
+    """Describes damage that may have hit this replica, until a later record or inventory clears it."""
+
+    def extend(self, row: Row, payload: bytes, place: BatchLocation) -> bool:
+        """Fast path for nearly all records: entries that continue the log of an undamaged replica. Return
+        False if the record needs the general path."""
+        _, _, _, payload_bytes, number, _, first, _ = row
+        index = self.index
+        if (
+            number != index.number + 1
+            or first != index.last + 1
+            or self.damage is not None
+            or self.suspicion is not None
+            or index.is_destroyed
+        ):
+            return False
+        index.number = number
+        if first < self.floor and (last := first + entry_count(payload) - 1) < self.floor:
+            index.last = last
+            return True
+        entries = decode_entries(payload)
+        self.entries.extend(entries)
+        index.add(first, first + len(entries) - 1, payload_bytes, place)
+        return True
+
+    def take(self, record: ReplicaRecord, last: int, place: BatchLocation) -> str | None:
+        """Apply one record to the entries, whose last index is `last`. Return a description of the problem if
+        the record contradicts them, else None."""
+        match record:
+            case Entries(_, _, entries):
+                if entries[0].index != last + 1:
+                    return f"entries from {entries[0].index} on follow index {last}"
+                self.entries.extend(entries)
+            case Truncate(_, _, index):
+                self.truncations.append((place.sequence, index))
+                self.keep_up_to(index)
+            case SnapshotInstalled(_, _, _, _, origin):
+                if not origin:
+                    self.truncations.append((place.sequence, 0))
+                    self.keep_up_to(0)
+            case Relocated(_, _, _, entries):
+                return self._fill(entries)
+        return None
+
+    def _fill(self, entries: Sequence[Entry]) -> str | None:
+        base = self.entries[0].index if self.entries else None
+        for entry in entries:
+            here = self.filled.get(entry.index)
+            if base is not None and base <= entry.index <= self.entries[-1].index:
+                here = self.entries[entry.index - base]
+            if here is None:
+                self.filled[entry.index] = entry
+            elif here.term != entry.term:
+                return f"entry {entry.index} of term {here.term} has a copy of term {entry.term}"
+        return None
+
+    def alive(self, record: Relocated) -> Relocated | None:
+        """Return the record without the entries that were truncated after its source batch was written."""
+        limit = min((index for sequence, index in self.truncations if sequence > record.origin), default=None)
+        if limit is None or limit >= record.entries[-1].index:
+            return record
+        entries = tuple(entry for entry in record.entries if entry.index <= limit)
+        return Relocated(record.shard, record.incarnation, record.origin, entries) if entries else None
+
+    def keep_up_to(self, index: int) -> None:
+        if self.entries:
+            del self.entries[max(0, index + 1 - self.entries[0].index) :]
+        for each in [each for each in self.filled if each > index]:
+            del self.filled[each]
+
+    def keep_from(self, index: int) -> None:
+        if self.entries and self.entries[0].index < index:
+            del self.entries[: index - self.entries[0].index]
+        for each in [each for each in self.filled if each < index]:
+            del self.filled[each]
+
+    def from_first(self, first: int) -> list[Entry]:
+        """Return the contiguous entries from `first` on."""
+        run: list[Entry] = []
+        base = self.entries[0].index if self.entries else None
+        while (base is None or first < base) and first in self.filled:
+            run.append(self.filled[LogIndex(first)])
+            first += 1
+        if base is not None and base <= first:
+            run.extend(self.entries[first - base :])
+        return run
+
+
+class Replay:
+    """Rebuilds all replicas from the batches that `recovery.py` reads, and tracks which are damaged.
+
+    `floors` has the first index that each replica needs, read ahead from a later inventory. Entries below
+    that index are checked but not kept, which saves most of the time and memory for a long log."""
+
+    def __init__(self, floors: Mapping[Key, LogIndex] | None = None) -> None:
+        self.index = Index()
+        self._floors = floors or {}
+        self.damage: list[str] = []
+        self.torn_bytes = 0
+        self._replayed: dict[Key, ReplayedReplica] = {}
+        self._is_first_batch = True
+        self._may_miss_replicas = False
+        """True if no inventory has been read since the last damage, which may have erased entire replicas."""
+        self._oldest_segment = 0
+
+    def damaged(self, what: str) -> None:
+        """Record that the log has lost records here, and that any replica may be affected."""
+        self.damage.append(what)
+        self._is_first_batch = False
+        self._may_miss_replicas = True
+        for key, replica in self.index.replicas.items():
+            if not replica.is_destroyed:
+                self._replayed[key].suspicion = what
+
+    def replay(
+        self, batch: Batch, payloads: list[bytes | None], place: BatchLocation, *, is_intact: bool = False
+    ) -> None:
+        """Replay one batch. An unreadable payload is None. `is_intact` says that all payloads are
+        readable."""
+        if not is_intact and None in payloads:
+            self._mark_damaged_by_rows(batch, payloads, place)
+        replayed_of: Callable[[tuple[int, int]], ReplayedReplica | None] = self._replayed.get  # type: ignore[assignment]
+        for row, payload in zip(batch.rows, payloads, strict=True):
+            if payload is None:
+                continue
+            if row[0] == ENTRIES:
+                replayed = replayed_of(row[1:3])
+                if replayed is not None and replayed.extend(row, payload, place):
+                    continue
+            record = record_of(row, payload)
+            if isinstance(record, Inventory):
+                self._compare(record)
+            elif isinstance(record, ClockRecord):
+                self.index.note(record, 0, 0, place)
+            else:
+                self._apply(record, row, place)
+        self._is_first_batch = False
+
+    def _mark_damaged_by_rows(self, batch: Batch, payloads: list[bytes | None], place: BatchLocation) -> None:
+        for (kind, shard, incarnation, _, number, _, _, _), payload in zip(batch.rows, payloads, strict=True):
+            if payload is not None:
+                continue
+            where = f"segment {place.segment} at {place.offset}"
+            if kind == INVENTORY and self._is_first_batch:
+                self.damaged(f"{where}: the first inventory is damaged")
+            elif kind in (INVENTORY, CLOCK):
+                self.damage.append(f"{where}: {KIND_NAMES[kind]} record is damaged, no replica is")
+            else:
+                what = f"{where}: {KIND_NAMES.get(kind, kind)} record of shard {shard} is damaged"
+                self.damage.append(what)
+                key = (ShardId(shard), Incarnation(incarnation))
+                self._mark_damaged(key, what)
+                self.index.replica(key).number = number
+
+    def _mark_damaged(self, key: Key, why: str) -> None:
+        replayed = self._replica_of(key)
+        if replayed.damage is None:
+            replayed.damage = why
+
+    def _replica_of(self, key: Key) -> ReplayedReplica:
+        replayed = self._replayed.get(key)
+        if replayed is None:
+            replayed = self._replayed[key] = ReplayedReplica(
+                self.index.replica(key), self._floors.get(key, 0)
+            )
+        return replayed
+
+    def _apply(self, record: ReplicaRecord, row: Row, place: BatchLocation) -> None:
+        key, number = (record.shard, record.incarnation), row[4]
+        replayed = self._replica_of(key)
+        replica = replayed.index
+        if number == replica.number + 1:
+            replayed.suspicion = None
+        elif replayed.damage is None:
+            replayed.damage = (
+                replayed.suspicion or f"records {replica.number + 1} to {number - 1} are missing"
+            )
+        if isinstance(record, Relocated):
+            alive = replayed.alive(record)
+            if alive is None:
+                replica.number = number
+                return
+            record = alive
+        if replayed.damage is None:
+            replayed.damage = replayed.take(record, replica.last, place)
+        if replayed.damage is None or not isinstance(record, (Entries, Truncate, Relocated)):
+            self.index.note(record, number, row[3], place)
+        else:
+            replica.number = number
+        if replica.is_destroyed:
+            self._replayed[key] = ReplayedReplica(replica)
+
+    def _compare(self, inventory: Inventory) -> None:
+        """Check the replayed state against an inventory."""
+        listed: set[Key] = set()
+        for line in inventory.replicas:
+            key = (line.shard, line.incarnation)
+            listed.add(key)
+            if key in self.index.replicas:
+                self._compare_line(key, line)
+            else:
+                replica = self.index.replicas[key] = ReplicaIndex(line.number, line.first, line.last)
+                replica.is_destroyed = line.is_destroyed
+                self._replica_of(key)
+                if not self._is_first_batch and not line.is_destroyed:
+                    self._mark_damaged(key, "every record of it is lost")
+        for key, replica in self.index.replicas.items():
+            if key not in listed and not replica.is_destroyed:
+                self._mark_damaged(key, "its destruction, or what followed it, is lost")
+        self._may_miss_replicas = False
+        self._oldest_segment = inventory.oldest_segment
+        self.index.has_lost_track |= inventory.has_lost_track
+
+    def _compare_line(self, key: Key, line: InventoryLine) -> None:
+        replica, replayed = self.index.replicas[key], self._replayed[key]
+        if replica.is_destroyed:
+            return
+        if replica.number != line.number:
+            self._mark_damaged(
+                key, replayed.suspicion or f"records {replica.number + 1} to {line.number} are missing"
+            )
+            replica.number = line.number
+        replayed.suspicion = None
+        if replayed.damage is None:
+            replica.drop_below(line.first)
+            replayed.keep_from(replica.first)
+
+    def check_oldest(self, segments: Sequence[int]) -> None:
+        if segments and segments[0] > self._oldest_segment > 0:
+            self.damaged(f"segments {self._oldest_segment} to {segments[0] - 1} are missing")
+
+    def finish(self) -> Recovered:
+        self.index.has_lost_track |= self._may_miss_replicas
+        replicas = {key: self._finish(key, replica) for key, replica in self.index.replicas.items()}
+        return Recovered(
+            replicas,
+            dict(self.index.clocks),
+            self.torn_bytes,
+            self.damage,
+            self.index.has_lost_track,
+            is_new=False,
+            oldest_segment=self._oldest_segment,
+            has_just_lost_track=self._may_miss_replicas,
+        )
+
+    def _finish(self, key: Key, replica: ReplicaIndex) -> RecoveredReplica:
+        if replica.is_destroyed:
+            return RecoveredReplica(destroyed=True)
+        replayed, newest = self._replayed[key], {kind: each.record for kind, each in replica.newest.items()}
+        entries = replayed.from_first(replica.first)
+        hard, created = newest.get(HardStateRecord), newest.get(ShardCreated)
+        installed, quarantined = newest.get(SnapshotInstalled), newest.get(Quarantined)
+        assert hard is None or isinstance(hard, HardStateRecord)
+        assert created is None or isinstance(created, ShardCreated)
+        assert installed is None or isinstance(installed, SnapshotInstalled)
+        if replayed.damage is None:
+            replayed.damage = replayed.suspicion
+        if replayed.damage is None and replica.first + len(entries) != replica.last + 1:
+            replayed.damage = f"entries from {replica.first + len(entries)} on are missing"
+        if replayed.damage is None and created is None:
+            replayed.damage = "its creation is missing"
+        return RecoveredReplica(
+            HardState() if hard is None else HardState(hard.term, hard.vote, hard.commit),
+            entries,
+            installed,
+            created,
+            quarantined.reason if isinstance(quarantined, Quarantined) else replayed.damage,
+            first=LogIndex(replica.first),
+            damage=replayed.damage,
+        )

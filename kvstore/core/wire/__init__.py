@@ -1,0 +1,1 @@
+"""The frames and messages between nodes. This package does no I/O."""

@@ -1,0 +1,618 @@
+"""Frames between nodes: CRC32C (4 bytes, big endian), then a MessagePack array of peer messages.
+
+Every message is a tagged array `[tag, field, ...]`. Tags and the order of fields are the wire format
+(`docs/internals/wire.md`): new fields go at the end with a default, and tags are never reused. A damaged or
+malformed frame is rejected entirely with `PeerProtocolError`, so every decoded value has its declared type
+and bounds. Unknown messages from a later release are skipped.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Annotated, Any, Final, get_args
+
+import google_crc32c
+import msgspec
+from msgspec import Meta
+
+from kvstore.core.raft.messages import Message
+from kvstore.core.wire.boot_messages import BootState, Id16
+from kvstore.core.wire.cache_messages import CacheRequest
+from kvstore.core.wire.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotChunkRequest,
+    SnapshotGone,
+    SnapshotManifest,
+    SnapshotManifestRequest,
+)
+from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+
+PROTOCOL: Final = 1
+"""Incremented when frames change in a way that older nodes cannot read."""
+
+FRAME_BYTES_MAX: Final = 16 << 20
+
+Text = Annotated[str, Meta(max_length=1024)]
+Name = Annotated[NodeId, Meta(min_length=1, max_length=128)]
+Code = Annotated[str, Meta(max_length=64)]
+RequestId = Annotated[int, Meta(ge=0)]
+FeatureLevel = Annotated[int, Meta(ge=0)]
+SealedCount = Annotated[int, Meta(ge=0, lt=4096)]
+
+
+class PeerProtocolError(Exception):
+    """A peer sent an invalid frame. The link to that peer must be closed."""
+
+
+class NodeAddress(msgspec.Struct, frozen=True, array_like=True):
+    """A node's advertised addresses. The highest `version` wins; only the node itself increments it."""
+
+    node: Name
+    version: Annotated[int, Meta(ge=0)]
+    peer: Text
+    client: Text
+
+
+class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """First message in both directions of a link."""
+
+    protocol: int
+    cluster: Text
+    cluster_id: Id16 | None
+    """None while the sender is not a member."""
+    node: Name
+    epoch: int
+    """A random number per process, by which peers notice a restart."""
+    lane: int
+    config_hash: bytes
+    address: NodeAddress
+    level: FeatureLevel = 0
+    """The cluster's feature level, as far as the sender knows."""
+    supported: FeatureLevel = 0
+    """The highest feature level that the sender's release supports."""
+    release: Text = ""
+    speaks_tls: bool = False
+    """The sender's client address uses TLS."""
+    member_at: int = 0
+    """The revision of the meta shard at which the sender knows that it is not removed."""
+
+
+class ReplicaHashes(msgspec.Struct, frozen=True, array_like=True):
+    """Recent state hashes of one replica, each with the log index at which it was computed."""
+
+    shard: ShardId
+    replica: ReplicaId
+    hashes: tuple[tuple[LogIndex, int], ...]
+
+
+class NodeHeartbeat(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """One heartbeat for all quiet shards that the sender leads. A quiet shard is idle, and sends no Raft
+    heartbeats of its own."""
+
+    version: int
+    """The version of the set of (shard, term) that the sender leads. Starts at 1 in each process."""
+    seq: int
+    led: tuple[tuple[ShardId, ReplicaId, Term], ...] | None
+    """The complete set at `version`, or None if the receiver has already acknowledged that version."""
+    clocks: tuple[tuple[ShardId, int], ...]
+    """The replicated clock (ms) of each shard that the sender leads, including quiet shards."""
+    terms: tuple[Term, ...] = ()
+    """The sender's term in each shard of `clocks`."""
+    level: FeatureLevel = 0
+    """The cluster's feature level, as far as the sender knows. Heartbeats spread it to every node."""
+    hashes: tuple[ReplicaHashes, ...] = ()
+    """State hashes for the shards that both nodes host. Only some heartbeats carry them."""
+
+
+class NodeHeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    version: int
+    seq: int
+    disagree: tuple[ShardId, ...]
+    """Shards in the heartbeat's set whose replica on the replying node disagrees or lags. The leader must
+    resume normal Raft traffic for them."""
+    needs_set: bool
+    held_us: int | None = None
+    """Microseconds between the heartbeat's arrival and this reply; None if the sender does not report it."""
+
+
+class RaftMessages(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    shard: ShardId
+    messages: tuple[Message, ...]
+    defers_apply: bool = False
+    """Sent with an AppendReply: no reads are waiting at the sender's replica, so the leader may delay telling
+    it about a new commit index."""
+
+
+class ForwardWrite(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """A command for the leader of `shard`; never forwarded again (hop limit 1)."""
+
+    id: RequestId
+    shard: ShardId
+    command: bytes
+    identified: bool
+    timeout_ms: Annotated[int, Meta(ge=0)]
+
+
+class ForwardRead(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    id: RequestId
+    shard: ShardId
+    query: bytes
+    consistency: Annotated[str, Meta(max_length=32)]
+    timeout_ms: Annotated[int, Meta(ge=0)]
+
+
+class ForwardReply(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    id: RequestId
+    error: Code | None
+    """A code of `errors.BY_CODE` if the request failed; `payload` is then empty."""
+    fields: dict[str, Any]
+    """The error's fields, including its `detail`."""
+    payload: bytes
+
+
+class IndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """Asks the leader for a read index for linearizable reads. A leader also sends it to its followers, whose
+    error replies carry their terms and so confirm its leadership."""
+
+    id: RequestId
+    shard: ShardId
+    replica: ReplicaId | None = None
+    term: Term = Term(0)
+    """The sender's replica and its term. The term was read after the client reads had arrived."""
+
+
+class IndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    id: RequestId
+    index: LogIndex
+    error: Code | None
+    replica: ReplicaId | None = None
+    term: Term = Term(0)
+    """Only with an error: the sender's replica, which is not the leader, and its term."""
+
+
+class AddressBook(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    addresses: tuple[NodeAddress, ...]
+
+
+class QuarantineNotice(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """The sender's replica is damaged, so the leader must discard all its acknowledgements."""
+
+    shard: ShardId
+    replica: ReplicaId
+
+
+class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag=19):
+    """Asks a node for its status, including the shards that it leads and the state of their replicas."""
+
+    id: RequestId
+    min_level: FeatureLevel = 0
+    """Before replying, the receiver raises the minimum feature level of its data directory to this level,
+    durably. Releases below that level can then no longer run on the directory."""
+    wants_measures: bool = False
+
+
+class LedShard(msgspec.Struct, frozen=True, array_like=True):
+    """The state of one shard, as reported by its leader."""
+
+    shard: ShardId
+    term: Term
+    leader: ReplicaId
+    voters: tuple[ReplicaId, ...]
+    learners: tuple[ReplicaId, ...]
+    matches: tuple[tuple[ReplicaId, LogIndex], ...]
+    applied: LogIndex
+    keys: int
+
+
+class SnapshotFetch(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of a snapshot that a node is fetching."""
+
+    shard: ShardId
+    copied_bytes: int
+    total_bytes: int
+    """0 until the size is known."""
+    left_ms: int | None = None
+
+
+class Measures(msgspec.Struct, frozen=True, array_like=True):
+    """A node's wall clock, and the metrics from which the cluster's load and health are derived."""
+
+    wall_s: float
+    series: tuple[tuple[Text, dict[Text, Text], float], ...]
+    """The name, the labels and the value of each series."""
+
+
+class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    id: RequestId
+    led: tuple[LedShard, ...]
+    damaged: tuple[tuple[ShardId, ReplicaId], ...]
+    """The sender's quarantined replicas."""
+    hosted: tuple[tuple[ShardId, ReplicaId], ...] | None = None
+    """The sender's running replicas; None while it does not host any yet."""
+    level: FeatureLevel = 0
+    supported: FeatureLevel = 0
+    min_level: FeatureLevel = 0
+    release: Text = ""
+    """The sender's release. `level` and `supported` are as in `Hello`. `min_level` is the minimum feature
+    level of the sender's data directory."""
+    troubles: tuple[tuple[str, str], ...] = ()
+    """Name and detail of each of the sender's health checks that fails or warns."""
+    fetches: tuple[SnapshotFetch, ...] = ()
+    reached: tuple[Name, ...] = ()
+    """Nodes that have recently answered the sender's heartbeats."""
+    sealed: SealedCount = 0
+    """The number of sealed shards, as far as the sender knows."""
+    ready_to_seal: tuple[ShardId, ...] = ()
+    """The shards whose replica on the sender is copied into two halves, which are complete and flushed."""
+    sizes: tuple[tuple[ShardId, int], ...] = ()
+    """The bytes of each tablet whose shard the sender leads. Empty below feature level 2."""
+    seal_refusal: tuple[ShardId, Text] | None = None
+    """From the balancer: the shard that has refused its latest seal, and what that seal waits for."""
+    measures: Measures | None = None
+    """Only in the reply to a request that wants them."""
+    standby: tuple[Text, int] | None = None
+    """If the sender leads shards of a standby: the name of its source, and the Unix time of its last cut."""
+
+
+class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
+    """Asks to transfer the leadership of `shard` to node `to`. Answered with a ForwardReply."""
+
+    id: RequestId
+    shard: ShardId
+    to: Name
+
+
+class RebuildRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
+    """Asks a shard's leader to replace a lost or damaged replica with a new, empty one on the same node.
+    Idempotent. Answered with a RebuildReply."""
+
+    id: RequestId
+    shard: ShardId
+    lost: ReplicaId
+
+
+class RebuildReply(msgspec.Struct, frozen=True, array_like=True, tag=23):
+    id: RequestId
+    replica: ReplicaId | None
+    """The replacement replica, or None if the request was refused."""
+    error: Code | None
+    """A code of `errors.BY_CODE`."""
+    detail: Text
+
+
+class CreateReplica(msgspec.Struct, frozen=True, array_like=True, tag=24):
+    """The shard's leader has added `replica` as a learner; the receiver is to create it, empty."""
+
+    shard: ShardId
+    replica: ReplicaId
+
+
+class CreateRefused(msgspec.Struct, frozen=True, array_like=True, tag=25):
+    """The sender did not create `replica`, because it already hosts a healthy replica of the shard."""
+
+    shard: ShardId
+    replica: ReplicaId
+
+
+class DestroyReplica(msgspec.Struct, frozen=True, array_like=True, tag=26):
+    """A configuration without `replica` is committed, so the receiver is to destroy that replica."""
+
+    shard: ShardId
+    replica: ReplicaId
+    is_superseded: bool = False
+    """The shard was recovered without the replica, which must be put aside first."""
+
+
+class MembershipQuestion(msgspec.Struct, frozen=True, array_like=True, tag=31):
+    """The sender's `replica` hears no leader, and asks whether it is still a member of its shard. If it is
+    not, the leader answers with DestroyReplica. Otherwise there is no answer."""
+
+    shard: ShardId
+    replica: ReplicaId
+
+
+class NodeRemoved(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    """The receiver has been removed from the cluster permanently."""
+
+    node: Name
+    revision: int | None = None
+    """The revision of the meta shard that the sender knows. Releases before 0.4 do not send it."""
+
+
+class ForwardWait(msgspec.Struct, frozen=True, array_like=True, tag=30):
+    """A forwarded read that may wait for a change (a long poll). Answered with a ForwardReply."""
+
+    id: RequestId
+    shard: ShardId
+    query: bytes
+    wait_ms: Annotated[int, Meta(ge=0)]
+    """How long to wait for a change before answering with the current state."""
+    timeout_ms: Annotated[int, Meta(ge=0)]
+
+
+class CopiesRequest(msgspec.Struct, frozen=True, array_like=True, tag=40):
+    """Asks a node to describe its replicas, for the recovery from a lost majority."""
+
+    id: RequestId
+
+
+class ReplicaCopy(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Describes the data that one replica has of a shard. Available even while the shard has no leader."""
+
+    shard: ShardId
+    replica: ReplicaId
+    voters: tuple[ReplicaId, ...]
+    outgoing: tuple[ReplicaId, ...]
+    newest: Incarnation
+    """The highest incarnation (the serial number of a shard's replicas) that this replica knows of."""
+    last_term: Term
+    last_index: LogIndex
+    """The term and index of the replica's last log entry."""
+    keys: int
+    hears_leader: bool
+    silent_ms: int | None
+    """The time for which the replica may have missed commits. None: the whole time since its node started."""
+    is_settling: bool
+    is_sealed: bool = False
+    """The replica has applied the seal of a split."""
+    has_had_children: bool = False
+    """Its node has or once had replicas of both children, and will never make them again."""
+    stored_bytes: int = 0
+    unflushed_bytes: int = 0
+    """The size of its tablet's files, and of the log entries that these lack."""
+
+
+class CopiesReply(msgspec.Struct, frozen=True, array_like=True, tag=41):
+    """Releases before 0.4 send only the copies."""
+
+    id: RequestId
+    copies: tuple[ReplicaCopy, ...]
+    known: tuple[Name, ...] = ()
+    """The nodes that the sender knows of, or has a link to."""
+    removed: tuple[Name, ...] = ()
+    sealed: SealedCount = 0
+    retired_below: SealedCount = 0
+    damaged: tuple[tuple[ShardId, ReplicaId], ...] = ()
+    """The sender's quarantined replicas."""
+    free_bytes: int | None = None
+
+
+class TakeCopy(msgspec.Struct, frozen=True, array_like=True, tag=42):
+    """Recovers a shard that has lost its majority. The node named in `successor` creates that new replica
+    from its surviving data; every other node sets its data for the shard aside. Idempotent. Answered with a
+    CopyTaken.
+    """
+
+    id: RequestId
+    shard: ShardId
+    successor: ReplicaId
+    revision: int
+    """The revision above which the shard reopens at once. 0 keeps the shard closed until its open
+    transactions are decided."""
+    ancestor: ShardId | None = None
+    """If no copy of the shard is left: the shard whose copy on the receiver has its keys."""
+
+
+class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=43):
+    id: RequestId
+    error: Text
+    """Empty on success."""
+
+
+class ForwardCached(msgspec.Struct, frozen=True, array_like=True, tag=33):
+    """A request to the in-memory cache of the leader of `shard`. Answered with a ForwardReply."""
+
+    id: RequestId
+    shard: ShardId
+    request: CacheRequest
+    timeout_ms: Annotated[int, Meta(ge=0)]
+
+
+class ShardsSealed(msgspec.Struct, frozen=True, array_like=True, tag=34):
+    """The seals of the first `count` shards are committed, so their children have taken over their keys."""
+
+    count: SealedCount
+
+
+class ForwardRedis(msgspec.Struct, frozen=True, array_like=True, tag=35):
+    """Redis commands for the leader of `shard`, or the end of their wait. Answered with a ForwardReply."""
+
+    id: RequestId
+    shard: ShardId
+    parcel: bytes
+    """See `ports/redis/service/parcel.py`."""
+    timeout_ms: Annotated[int, Meta(ge=0)]
+
+
+class DiskNearlyFull(msgspec.Struct, frozen=True, array_like=True, tag=60):
+    """Sent every second while the sender's disk has less than `storage.free_bytes_min` free."""
+
+    is_over: bool = False
+    """Sent once when the disk has room again."""
+
+
+class ReclaimRequest(msgspec.Struct, frozen=True, array_like=True, tag=61):
+    """Asks how much disk space the receiver uses. Repeated until the ReclaimReply arrives."""
+
+    id: RequestId
+    compacted: tuple[tuple[ShardId, int], ...] | None
+    """If not None, the receiver rewrites its files, once for each `id`. It first waits a moment for its
+    replicas of these shards to delete their history below these revisions."""
+
+
+class ReclaimReply(msgspec.Struct, frozen=True, array_like=True, tag=62):
+    """Sent once the work is done."""
+
+    id: RequestId
+    used_bytes: int
+    """The size of the sender's tablets and log."""
+    free_bytes: int
+    is_full: bool
+    error: Text
+    """Empty on success."""
+
+
+class ActivityRequest(msgspec.Struct, frozen=True, array_like=True, tag=70):
+    """Asks for the hot keys and slow requests of the receiver's clients."""
+
+    id: RequestId
+
+
+class HotKey(msgspec.Struct, frozen=True, array_like=True):
+    key: bytes
+    reads_per_s: float
+    writes_per_s: float
+
+
+class SlowRequest(msgspec.Struct, frozen=True, array_like=True):
+    port: Code
+    operation: Code
+    status: Code
+    duration_ms: int
+    user: Text
+    key: bytes | None
+
+
+class ActivityReply(msgspec.Struct, frozen=True, array_like=True, tag=71):
+    id: RequestId
+    hot_keys: tuple[HotKey, ...]
+    slow_requests: tuple[tuple[float, SlowRequest], ...]
+    """Each with the seconds since its end."""
+
+
+class FollowerSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
+    """A follower of the change stream has told the sender how old its newest stored cut is."""
+
+    name: Text
+    lag_ms: Annotated[int, Meta(ge=0)]
+
+
+class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):
+    """Rejects a Hello and gives the reason. The sender then closes the link."""
+
+    reason: Text
+
+
+PeerMessage = (
+    Hello
+    | NodeHeartbeat
+    | NodeHeartbeatReply
+    | RaftMessages
+    | ForwardWrite
+    | ForwardRead
+    | ForwardReply
+    | IndexRequest
+    | IndexReply
+    | AddressBook
+    | QuarantineNotice
+    | BootState
+    | SnapshotManifestRequest
+    | SnapshotManifest
+    | SnapshotChunkRequest
+    | SnapshotChunk
+    | SnapshotGone
+    | Refusal
+    | StatusRequest
+    | StatusReply
+    | TransferRequest
+    | RebuildRequest
+    | RebuildReply
+    | CreateReplica
+    | CreateRefused
+    | DestroyReplica
+    | MembershipQuestion
+    | ForwardWait
+    | NodeRemoved
+    | CopiesRequest
+    | CopiesReply
+    | TakeCopy
+    | CopyTaken
+    | ForwardCached
+    | ShardsSealed
+    | ForwardRedis
+    | DiskNearlyFull
+    | ReclaimRequest
+    | ReclaimReply
+    | ActivityRequest
+    | ActivityReply
+    | FollowerSeen
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[PeerMessage]).decode
+_crc: Callable[[bytes], int] = google_crc32c.value
+
+
+class _Envelope(msgspec.Struct, frozen=True, array_like=True, tag=RaftMessages.__struct_config__.tag):
+    """`RaftMessages` with its messages left undecoded."""
+
+    shard: ShardId
+    messages: list[msgspec.Raw]
+
+
+_decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_message = msgspec.msgpack.Decoder(PeerMessage).decode
+_decode_envelope = msgspec.msgpack.Decoder(_Envelope).decode
+_decode_raft = msgspec.msgpack.Decoder(Message).decode
+_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(PeerMessage))
+_RAFT_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Message))
+
+
+def encode(messages: Sequence[PeerMessage]) -> bytes:
+    """Build one frame.
+
+    Raises:
+        PeerProtocolError: the frame would be larger than FRAME_BYTES_MAX; nothing was sent.
+    """
+    body = _encode(messages)
+    if len(body) > FRAME_BYTES_MAX - 4:
+        raise PeerProtocolError(f"frame of {len(body) + 4} bytes exceeds {FRAME_BYTES_MAX}")
+    return _crc(body).to_bytes(4, "big") + body
+
+
+def decode(frame: bytes, on_unknown: Callable[[str], None] = lambda kind: None) -> list[PeerMessage]:
+    """Verify and decode one frame. Messages with unknown tags are skipped, and reported to `on_unknown`.
+
+    Raises:
+        PeerProtocolError: the frame is too short, too long, damaged, or not an array of messages."""
+    if not 5 <= len(frame) <= FRAME_BYTES_MAX:
+        raise PeerProtocolError(f"frame of {len(frame)} bytes, expected 5 to {FRAME_BYTES_MAX}")
+    body = frame[4:]
+    if _crc(body) != int.from_bytes(frame[:4], "big"):
+        raise PeerProtocolError("checksum of the frame does not match")
+    try:
+        return _decode(body)
+    except msgspec.ValidationError:
+        pass
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise PeerProtocolError(f"malformed frame: {error}") from error
+    try:
+        return list(_known_messages(_decode_parts(body), on_unknown))
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise PeerProtocolError(f"malformed frame: {error}") from error
+
+
+def _known_messages(parts: Iterable[msgspec.Raw], on_unknown: Callable[[str], None]) -> Iterator[PeerMessage]:
+    for part in parts:
+        tag = _tag_of(part)
+        if tag not in _TAGS:
+            on_unknown(f"peer message {tag}")
+        elif tag == RaftMessages.__struct_config__.tag:
+            envelope = _decode_envelope(part)
+            yield RaftMessages(envelope.shard, tuple(_known_raft(envelope.messages, on_unknown)))
+        else:
+            yield _decode_message(part)
+
+
+def _known_raft(parts: Iterable[msgspec.Raw], on_unknown: Callable[[str], None]) -> Iterator[Message]:
+    for part in parts:
+        tag = _tag_of(part)
+        if tag in _RAFT_TAGS:
+            yield _decode_raft(part)
+        else:
+            on_unknown(f"Raft message {tag}")
+
+
+def _tag_of(message: msgspec.Raw) -> int:
+    fields = _decode_parts(message)
+    if not fields:
+        raise msgspec.ValidationError("a message is an array that begins with its tag")
+    return msgspec.msgpack.decode(fields[0], type=int)

@@ -1,0 +1,127 @@
+"""The socket of the etcd port. A connection that begins with HTTP/2's preface is gRPC, any other HTTP/1.1.
+
+Importing this module needs the extra `etcd`.
+"""
+
+from __future__ import annotations
+
+import math
+
+from msgspec.structs import replace
+
+from kvstore.base.http.connection import Connection
+from kvstore.base.http.server import HttpServer
+from kvstore.ports.etcd import http2
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.frame_meter import PREFACE
+from kvstore.ports.etcd.grpc import GrpcConnection
+from kvstore.ports.etcd.json_api import JsonApi
+from kvstore.ports.side_port import SideConnection, export_connections
+from kvstore.service.service import Service
+
+
+class EtcdListener(HttpServer):
+    """Has the limits of the client port `beside`, and shares its caps on connections."""
+
+    def __init__(self, service: Service, beside: HttpServer) -> None:
+        self.port = EtcdPort(service)
+        api = JsonApi(self.port)
+        super().__init__(api.handle, replace(beside.limits, idle_s=math.inf), api.body_limit, api.refusal)
+        self.share_caps_with(beside)
+        self.grpc_connections: dict[http2.Http2, None] = {}
+        export_connections(self, service.backend.metrics, "etcd")
+
+    def _new_connection(self) -> Connection:
+        return _EtcdConnection(self)
+
+    def _sweep(self) -> None:
+        super()._sweep()
+        for connection in tuple(self.grpc_connections):
+            connection.sweep()
+        self.port.sweep()
+
+
+class _EtcdConnection(SideConnection):
+    """Passes the events of its transport to HTTP/2 between the preface and `hang_up`, and is an ordinary
+    HTTP/1.1 connection otherwise. Implements `http2.Socket`."""
+
+    def __init__(self, listener: EtcdListener) -> None:
+        super().__init__(listener)
+        self._listener = listener
+        self._opening: bytes | None = b""
+        """The input so far, while it may still become the preface."""
+        self._http2: http2.Http2 | None = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._opening is not None:
+            data, self._opening = self._opening + data, None
+            if len(data) < len(PREFACE) and PREFACE.startswith(data):
+                self._opening = data
+                return
+            if data.startswith(PREFACE) and self.plain_paths is None and not self.is_lingering:
+                self._become_grpc()
+        if self._http2 is None:
+            super().data_received(data)
+        else:
+            self._http2.receive(data)
+
+    def _become_grpc(self) -> None:
+        listener, own = self._listener, self._limits
+        self.is_in_head = False
+        self._stop_waiting_for_peer()
+        limits = http2.Limits(
+            own.header_bytes_max, own.header_s, own.body_s, own.write_s, own.write_bytes_min
+        )
+        grpc = GrpcConnection(listener.port, self, limits, self.address, self.client_name)
+        self._http2 = grpc.http2
+        listener.grpc_connections[grpc.http2] = None
+        if self._is_stopping:
+            grpc.http2.announce_end()
+
+    def _leave_grpc(self) -> None:
+        connection, self._http2 = self._http2, None
+        if connection is not None:
+            del self._listener.grpc_connections[connection]
+            connection.on_lost()
+
+    def connection_lost(self, error: BaseException | None) -> None:
+        super().connection_lost(error)
+        self._leave_grpc()
+
+    def pause_writing(self) -> None:
+        if self._http2 is None:
+            super().pause_writing()
+        else:
+            self._http2.set_paused(True)
+
+    def resume_writing(self) -> None:
+        if self._http2 is None:
+            super().resume_writing()
+        else:
+            self._http2.set_paused(False)
+
+    def stop(self) -> None:
+        super().stop()
+        if self._http2 is not None:
+            self._http2.announce_end()
+
+    def end_idle(self) -> None:
+        if self._http2 is None:
+            super().end_idle()
+        else:
+            self._http2.end_when_idle()
+
+    @property
+    def is_idle(self) -> bool:
+        return super().is_idle if self._http2 is None else not self._http2.streams
+
+    # ---- for HTTP/2 ------------------------------------------------------------------------------
+
+    def write(self, content: bytes) -> None:
+        if content and (transport := self._open_transport()):
+            self.since_s = self._listener.now_s
+            transport.write(content)
+
+    def hang_up(self, *, is_dropped: bool) -> None:
+        self._leave_grpc()
+        super().hang_up(is_dropped=is_dropped)

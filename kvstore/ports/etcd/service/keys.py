@@ -1,0 +1,177 @@
+"""Range, Put, DeleteRange, Txn and Compact."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
+from kvstore.ports.etcd.service import checks
+from kvstore.ports.etcd.service.ranges import Found, Ranges
+from kvstore.ports.etcd.service.reading import Line, MustWait, Reading
+from kvstore.ports.etcd.service.space import Space
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
+from kvstore.store.etcd.space import PREFIX, TO_THE_END, lease_id
+from kvstore.store.etcd.tree import (
+    Delete,
+    DeleteResponse,
+    Put,
+    PutResponse,
+    Range,
+    RangeResponse,
+    Tree,
+    Txn,
+    TxnResponse,
+)
+from kvstore.store.ops import Packed
+from kvstore.store.results import RevisionResult, require_ok
+
+SMALL_VALUE_BYTES: Final = 4096
+STEP_OPS: Final = 16
+"""Work on a Txn may pause after so many operations. Smaller ones never wait for a turn of the loop."""
+
+Response = Found | PutResponse | DeleteResponse | TxnResponse
+
+
+class Ran(NamedTuple):
+    revision: int
+    """The revision of the key space after the request."""
+    response: Any
+    """A `Response`, by the kind of the request. The responses in that of a Txn are such too."""
+
+
+class Keys:
+    def __init__(self, backend: Backend, space: Space) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._space = space
+        self._ranges = Ranges(backend, space)
+        self.line = Line(backend)
+        self._txn_ops_max = backend.config.etcd.txn_ops_max
+
+    async def run(
+        self, context: Context, root: Tree, *, is_serializable: bool = False, reading: Reading | None = None
+    ) -> Ran:
+        """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads. A
+        caller that goes on to build a large answer passes its own `reading`."""
+        if reading is None and not _is_small_put(root):
+            with Reading(self.line, context) as own:
+                return await self.run(context, root, is_serializable=is_serializable, reading=own)
+        checks.check(root, self._txn_ops_max)
+        kinds = await self._check_requests(context, root, reading)
+        space, deadline = self._space, context.deadline
+        if not space.is_open:
+            await space.open(deadline)
+        if context.caller is not UNRESTRICTED and Put in kinds:
+            await self._authorize_attachments(context, root)
+        if reading is None:
+            result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
+            return Ran(result.revision, PutResponse(result.revision, None))
+        if Put in kinds or Delete in kinds:
+            reading.may_wait = False
+            result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
+            return await self._answer(root, result, reading)
+        query = ("etcd", tree.packed(root))
+        with suppress(MustWait):
+            return await self._answer(root, await self._read(query, deadline, is_serializable), reading)
+        await reading.wait()
+        self._guard.authenticate_again(context)
+        await self._check_requests(context, root, reading)
+        return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
+
+    async def compact(self, context: Context, revision: int) -> int:
+        """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
+        self._guard.write_etcd(context.caller, b"\x00", TO_THE_END)
+        await self._space.open(context.deadline)
+        result = await self._space.write(EtcdCompact(revision), context.deadline)
+        return RevisionResult(*require_ok(result)).revision
+
+    async def _check_requests(self, context: Context, root: Tree, reading: Reading | None) -> set[type]:
+        """Checks keys and grants, and returns the kinds of the tree's requests."""
+        kinds: set[type] = set()
+        for count, request in enumerate(tree.walk(root) if isinstance(root, Txn) else (root,), 1):
+            if reading is not None and count % STEP_OPS == 0:
+                await reading.pause()
+            kinds.add(type(request))
+            if isinstance(request, Put):
+                self._guard.check_key(request.key)
+            if context.caller is not UNRESTRICTED:
+                self._authorize(context.caller, request)
+            if not isinstance(request, Txn):
+                self._backend.activity.note(PREFIX + request.key, not isinstance(request, Range))
+        return kinds
+
+    def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
+        if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:
+            return EtcdLargeTxn(root) if has_put else EtcdLargeShrink(root)
+        return EtcdTxn(root) if has_put else EtcdShrink(root)
+
+    def _authorize(self, caller: Caller, request: Tree) -> None:
+        if isinstance(request, Txn):
+            for compare in request.compares:
+                self._guard.read_etcd(caller, compare.key, compare.range_end)
+            return
+        range_end = b"" if isinstance(request, Put) else request.range_end
+        if not isinstance(request, Range):
+            self._guard.write_etcd(caller, request.key, range_end)
+        if isinstance(request, Range) or request.prev_kv:
+            self._guard.read_etcd(caller, request.key, range_end)
+
+    async def _authorize_attachments(self, context: Context, root: Tree) -> None:
+        puts = (each for each in tree.walk(root) if isinstance(each, Put) and each.lease)
+        if attachments := [(PREFIX + put.key, lease_id(put.lease)) for put in puts]:
+            await self._backend.lease_grants.authorize_attachments(context, attachments)
+
+    async def _read(self, query: tuple[str, Packed], deadline: float, is_serializable: bool) -> TreeResult:
+        """Go's STM learns a revision at one node and reads it at another, whose replica may be behind. It
+        fails if that is called a future revision."""
+        if is_serializable:
+            with suppress(RevisionInFuture):
+                return TreeResult(*require_ok(await self._space.read(query, deadline, "stale")))
+        return TreeResult(*require_ok(await self._space.read(query, deadline)))
+
+    async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
+        """An op that is sent again gets its first result, of which the shard may have kept only a part. If
+        it has written nothing, it can run anew."""
+        while True:
+            result = TreeResult(*require_ok(await self._space.write(op, deadline)))
+            if result.boxed[0] is not None:
+                return result
+            if result.has_written:
+                raise OutcomeUnknown("the request was applied, but its answer was lost with a leader")
+
+    async def _answer(self, root: Tree, result: TreeResult, reading: Reading) -> Ran:
+        [response] = result.boxed
+        assert response is not None, "only a replayed result lacks its response"
+        try:
+            return Ran(result.revision, await self._complete(root, response, reading))
+        except KvError as error:
+            if result.has_written:
+                raise OutcomeUnknown(f"the txn was applied, but its ranges were not read: {error}") from error
+            raise
+
+    async def _complete(self, request: Tree, response: Packed, reading: Reading) -> Response:
+        if isinstance(request, Put):
+            return PutResponse(*response)
+        if isinstance(request, Range):
+            return await self._ranges.complete(request, RangeResponse(*response), reading)
+        if isinstance(request, Delete):
+            return DeleteResponse(*response)
+        ran = TxnResponse(*response)
+        pairs = zip(request.success if ran.succeeded else request.failure, ran.responses, strict=True)
+        if len(ran.responses) >= STEP_OPS:
+            await reading.pause()
+        return TxnResponse(ran.succeeded, [await self._complete(*pair, reading) for pair in pairs])
+
+
+def _is_small_put(root: Tree) -> bool:
+    """Whether it is a put that neither brings a large value nor copies a stored one."""
+    return (
+        isinstance(root, Put)
+        and not (root.prev_kv or root.ignore_value)
+        and len(root.value) <= SMALL_VALUE_BYTES
+    )

@@ -1,0 +1,59 @@
+"""Tells streams that the shard of etcd's key space has no leader, so that their clients try another node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import detach
+from kvstore.errors import KvError, Overloaded, Unavailable
+from kvstore.ports.etcd.service.space import Space
+
+LEADERLESS_S: Final = 3.0
+PROBE_S: Final = 0.5
+
+
+class LeaderProbe:
+    """Makes linearizable reads while any stream listens. Unlike the state of a replica, a read also serves a
+    node that has no replica, or one that follows a leader without a majority."""
+
+    def __init__(self, runtime: Runtime, space: Space) -> None:
+        self._runtime = runtime
+        self._space = space
+        self._listeners: dict[Promise[None], Callable[[KvError], None]] = {}
+        self._is_probing = False
+
+    def listen(self, on_lost: Callable[[KvError], None], until: Promise[None]) -> None:
+        """Calls back once if no leader answers for `LEADERLESS_S`, unless `until` is done before."""
+        self._listeners[until] = on_lost
+        until.on_done(self._forget)
+        if not self._is_probing:
+            detach(self._probe())
+
+    def _forget(self, until: Promise[None]) -> None:
+        self._listeners.pop(until, None)
+
+    async def _probe(self) -> None:
+        self._is_probing = True
+        while self._listeners:
+            if not await self._finds_leader(self._runtime.now() + LEADERLESS_S):
+                listeners, self._listeners = self._listeners, {}
+                for on_lost in listeners.values():
+                    on_lost(Unavailable(f"no leader has answered for {LEADERLESS_S:g} s", retry_after=1))
+            await sleep(self._runtime, PROBE_S)
+        self._is_probing = False
+
+    async def _finds_leader(self, deadline: float) -> bool:
+        while True:
+            try:
+                await self._space.read(("clock",), deadline)
+            except Overloaded:
+                return True
+            except KvError:
+                if self._runtime.now() >= deadline:
+                    return False
+                await sleep(self._runtime, min(PROBE_S, deadline - self._runtime.now()))
+            else:
+                return True

@@ -1,0 +1,60 @@
+"""Reads the queue of a lock or an election for its waiters.
+
+A queue is in the order of create revisions, and its keys are stored by name. So a waiter finds the one before
+it only by reading them all. A node reads each queue once at a time, and all who ask meanwhile share the next
+read. Otherwise a crowd that comes or leaves at once would cost the square of its size.
+"""
+
+from __future__ import annotations
+
+from kvstore.base.runtime.promises import Promise, then
+from kvstore.ports.etcd.service.ranges import Found, Ranges
+from kvstore.ports.etcd.service.reading import Line, Reading
+from kvstore.ports.etcd.service.space import Space
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import TreeResult
+from kvstore.store.etcd.tree import Range, RangeResponse
+from kvstore.store.results import require_ok
+
+
+class QueueReads:
+    """Checks no grants."""
+
+    def __init__(self, backend: Backend, space: Space, line: Line) -> None:
+        self._turns = backend.turns
+        self._space = space
+        self._line = line
+        self._ranges = Ranges(backend, space)
+        self._next: dict[Range, Promise[Found] | None] = {}
+        """For each queue that is being read, the following read if somebody waits for one."""
+
+    def read(self, context: Context, key: bytes, range_end: bytes) -> Promise[Found]:
+        """Returns the keys without values, oldest first, from a read that begins after this call. `context`
+        must have no timeout of its own."""
+        request = Range(key, range_end, sort_order=tree.ASCENDING, sort_target=tree.BY_CREATE, keys_only=True)
+        is_idle = request not in self._next
+        found = self._next[request] = self._next.get(request) or Promise()
+        if is_idle:
+            self._begin_soon(context, request)
+        return found
+
+    def _begin_soon(self, context: Context, request: Range) -> None:
+        def begin(_: object) -> None:
+            found, self._next[request] = self._next[request], None
+            if found is None:
+                del self._next[request]
+            else:
+                found.on_done(lambda _: self._begin_soon(context, request))
+                then(self._read(context, request), found.settle)
+
+        self._turns.next().on_done(begin)
+
+    async def _read(self, context: Context, request: Range) -> Found:
+        with Reading(self._line, context) as reading:
+            reading.may_wait = False  # A lock must change hands also while large reads stand in line.
+            result = await self._space.read(("etcd", tree.packed(request)), reading.deadline)
+            [first] = TreeResult(*require_ok(result)).boxed
+            assert first is not None, "only a replayed write lacks its response"
+            return await self._ranges.complete(request, RangeResponse(*first), reading)

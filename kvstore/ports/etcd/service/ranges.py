@@ -1,0 +1,127 @@
+"""Reads the rest of a range whose first page has come from the store, at the same revision."""
+
+from __future__ import annotations
+
+import heapq
+from itertools import islice
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvstore.errors import Overloaded, RevisionInFuture, TooLarge
+from kvstore.ports.etcd.service.reading import Reading
+from kvstore.ports.etcd.service.space import Space
+from kvstore.service.answer_budget import SMALL_BYTES
+from kvstore.service.backend import Backend
+from kvstore.store.etcd import selection
+from kvstore.store.etcd.tree import Range, RangeResponse, packed
+from kvstore.store.ops import Packed
+
+COUNTS_MAX: Final = 256
+ROW_BYTES: Final = 200
+"""About the memory of a row beside its key and value."""
+KEYS_MAX: Final = 1 << 20
+"""Of an answer, since tiny keys take far more memory than their bytes. A raised `etcd.answer_bytes_max`
+allows one for each 128 bytes."""
+SORTED_AT_ONCE: Final = 10_000
+
+
+class Found(Struct, frozen=True):
+    """The answer to a Range."""
+
+    revision: int
+    """The newest revision, also if an earlier one was read."""
+    rows: list[Packed]
+    """Each is a `KeyValue`."""
+    count: int
+    has_more: bool
+
+
+class Ranges:
+    def __init__(self, backend: Backend, space: Space) -> None:
+        self._backend = backend
+        self._space = space
+        self._counts: dict[tuple[int, bytes, bytes], int] = {}
+        """The number of keys in recent long ranges, and in what follows the last row of their answers, by
+        revision, key and range end. Every answer has the count of its whole range. Without these, a range
+        would be counted for each client that asks at the same time, and for each page of each."""
+        self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
+
+    async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
+        """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
+        read."""
+        revision = request.revision if request.revision > 0 else first.revision
+        known = self._counts.get((revision, request.key, request.range_end))
+        rows, count, rest = list(first.rows), first.count, first.rest
+        self._hold(reading, _bytes_of(rows), len(rows))
+        while rest is not None:
+            is_complete = selection.is_complete(request, rows)
+            if is_complete and known is not None:
+                count = known
+                break
+            await reading.before_page()
+            wanted = replace(request, key=rest, count_only=is_complete)
+            page = await self._page(wanted, revision, reading.deadline)
+            count, rest = count + page.count, page.rest
+            rows += page.rows
+            left_out = selection.trim(request, rows)
+            self._hold(reading, _bytes_of(page.rows) - _bytes_of(left_out), len(page.rows) - len(left_out))
+        if len(rows) > SORTED_AT_ONCE and not selection.is_in_key_order(request):
+            rows = await _sorted_in_steps(request, rows, reading)
+        rows, has_more = selection.finish(request, rows)
+        if first.rest is not None and len(request.key + request.range_end) <= self._bounds_bytes_max:
+            self._note_count((revision, request.key, request.range_end), count)
+            if has_more and selection.is_in_key_order(request) and not selection.has_filters(request):
+                self._note_count((revision, rows[-1][0] + b"\x00", request.range_end), count - len(rows))
+        return Found(first.revision, rows, count, has_more)
+
+    def _note_count(self, counted: tuple[int, bytes, bytes], count: int) -> None:
+        self._counts[counted] = count
+        if len(self._counts) > COUNTS_MAX:
+            del self._counts[next(iter(self._counts))]
+
+    async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
+        query = ("etcd_page", packed(request), revision)
+        try:
+            # Any replica that has the revision gives the same page.
+            return RangeResponse(*await self._space.read(query, deadline, "stale"))
+        except RevisionInFuture:
+            return RangeResponse(*await self._space.read(query, deadline))
+
+    def _hold(self, reading: Reading, added_bytes: int, added_count: int) -> None:
+        backend, held = self._backend, reading.held
+        byte_count = reading.byte_count = reading.byte_count + added_bytes
+        held.add(added_bytes + added_count * ROW_BYTES)
+        if byte_count > (allowed := backend.config.etcd.answer_bytes_max):
+            detail = (
+                f"the answer is larger than etcd.answer_bytes_max, {allowed}: read the range with a limit"
+            )
+            raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
+        if held.count - byte_count > ROW_BYTES * (keys_max := max(KEYS_MAX, allowed // 128)):
+            detail = (
+                f"the answer has more than {keys_max} keys, which is the most for etcd.answer_bytes_max: "
+                "read the range with a limit"
+            )
+            raise TooLarge(detail, limit="etcd.answer_bytes_max", max=allowed)
+        reading.after_page()
+        if byte_count > SMALL_BYTES and reading.foreign_bytes >= backend.limits.answers_bytes_max:
+            raise Overloaded("this node holds too many bytes of answers", limit="answers_bytes_max")
+
+
+async def _sorted_in_steps(request: Range, rows: list[Packed], reading: Reading) -> list[Packed]:
+    """Sorting the result again takes little time."""
+    key, is_reversed = selection.order_of(request)
+    runs = []
+    for start in range(0, len(rows), SORTED_AT_ONCE):
+        runs.append(sorted(rows[start : start + SORTED_AT_ONCE], key=key, reverse=is_reversed))
+        await reading.pause()
+    merged, rows = heapq.merge(*runs, key=key, reverse=is_reversed), []
+    while step := list(islice(merged, SORTED_AT_ONCE)):
+        rows += step
+        await reading.pause()
+    return rows
+
+
+def _bytes_of(rows: list[Packed]) -> int:
+    return sum(len(row[0]) + len(row[1]) for row in rows)

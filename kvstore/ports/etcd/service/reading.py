@@ -1,0 +1,188 @@
+"""The time and the memory that the answer to one request may take.
+
+A few large reads run at once, and the others wait in line. So the first finish early and free their memory,
+where sharing the processor would make all of them late. A read learns that it is large only from its first
+page. If it then has to wait, it drops that page and later begins again, so that a waiting read holds nothing.
+While memory is short, only the oldest of the running reads goes on. It waits for none of the others.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.turns import Slices
+from kvstore.errors import ReadTimeout
+from kvstore.service.answer_budget import AnswerBytes
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+
+READ_S_MAX: Final = 300.0
+"""For a whole read, with its time in line. Each wait for the shard has only `timeouts.request_s`."""
+RUNNING_MAX: Final = 4
+SMALL_BYTES: Final = 1 << 16
+"""An answer up to this size never waits for its client."""
+POLL_S: Final = 0.02
+"""How often a short line is checked for clients that have made room, or have left."""
+
+
+class Client(Protocol):
+    """The receiver of an answer."""
+
+    is_open: bool
+
+    @property
+    def has_room(self) -> bool:
+        """Whether so little waits to be sent that a large answer may be added."""
+
+
+class MustWait(Exception):
+    """The read is large. It must drop what it has, and await `Reading.wait` before it begins again."""
+
+
+class Line:
+    """The large reads of a node. One whose client has no room keeps its place, and lets others pass."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.backend = backend
+        self.running: dict[Reading, None] = {}
+        """The oldest is first."""
+        self._waiting: dict[Reading, Promise[None]] = {}
+        self._is_polling = False
+
+    def try_enter(self, reading: Reading) -> bool:
+        if len(self.running) < RUNNING_MAX and reading.has_room:
+            self.running[reading] = None
+        return reading in self.running
+
+    def wait(self, reading: Reading) -> Promise[None]:
+        """Ends when the read has entered, or is over."""
+        turn = self._waiting[reading] = Promise[None]()
+        self._poll_later()
+        return turn
+
+    def leave(self, reading: Reading) -> None:
+        if reading in self.running:
+            del self.running[reading]
+            self._advance()
+
+    def _advance(self) -> None:
+        entered = []
+        for reading in self._waiting:
+            if len(self.running) == RUNNING_MAX:
+                break
+            if self.try_enter(reading):
+                entered.append(reading)
+        self._wake(entered)
+
+    def _wake(self, readings: list[Reading]) -> None:
+        for reading in readings:
+            self.backend.runtime.call_soon(self._waiting.pop(reading).resolve, None)
+
+    def _poll_later(self) -> None:
+        if self._waiting and not self._is_polling:
+            self._is_polling = True
+            self.backend.runtime.call_later(POLL_S * (1 + len(self._waiting) / 1000), self._poll)
+
+    def _poll(self) -> None:
+        self._is_polling = False
+        now_s = self.backend.runtime.now()
+        self._wake([each for each in self._waiting if each.is_over(now_s)])
+        self._advance()
+        self._poll_later()
+
+
+class Reading:
+    """One request, until its answer is built. Use it in a `with` statement."""
+
+    def __init__(self, line: Line, context: Context, client: Client | None = None) -> None:
+        self._line = line
+        self._backend = backend = line.backend
+        self._context = context
+        self._client = client
+        self._slices = Slices(backend.turns)
+        self._request_s = backend.config.timeouts.request_s
+        self._ends_s = backend.runtime.now() + max(READ_S_MAX, self._request_s)
+        self._page_count = 0
+        self.may_wait = True
+        """False for a request that cannot begin again, because it writes."""
+        self.byte_count = 0
+        """Of the keys and values that have been read."""
+        self.held = AnswerBytes(backend.answers)
+
+    def __enter__(self) -> Reading:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.held.hold(0)
+        self._line.leave(self)
+
+    @property
+    def has_room(self) -> bool:
+        return self._client is None or self._client.has_room
+
+    @property
+    def deadline(self) -> float:
+        """For the next wait for the shard."""
+        return min(self._backend.runtime.now() + self._request_s, self._last_s())
+
+    @property
+    def foreign_bytes(self) -> int:
+        """Of the node's answers, without this one and those with which it takes turns."""
+        readings = {self, *self._line.running} if self.may_wait else {self}
+        return self._backend.answers.held_bytes - sum(each.held.count for each in readings)
+
+    def is_over(self, now_s: float) -> bool:
+        return now_s >= self._last_s() or not (self._client is None or self._client.is_open)
+
+    async def pause(self) -> None:
+        """Call this between short steps. Raises: ReadTimeout."""
+        await self._slices.pause()
+        self._check()
+
+    async def sleep(self) -> None:
+        """Waits a moment for memory. Raises: ReadTimeout."""
+        await sleep(self._backend.runtime, POLL_S)
+        self._check()
+
+    async def before_page(self) -> None:
+        """Call this before each page but the first. Raises: MustWait, ReadTimeout."""
+        self._page_count += 1
+        self._claim(is_long=self._page_count > 1)
+        # A local replica answers at once, which would never let the loop go on.
+        await self._backend.turns.next()
+        self._check()
+        while self._gives_way():
+            await self.sleep()
+
+    def after_page(self) -> None:
+        """Call this once the page is counted. Raises: MustWait."""
+        if self.byte_count > SMALL_BYTES:
+            self._claim(is_long=False)
+
+    async def wait(self) -> None:
+        """Raises: ReadTimeout."""
+        self.byte_count = 0
+        self.held.hold(0)
+        await self._line.wait(self)
+        self._check()
+
+    def _claim(self, *, is_long: bool) -> None:
+        """A short read needs no place in the line while memory is plentiful."""
+        backend = self._backend
+        is_plentiful = self.has_room and backend.answers.held_bytes < backend.limits.answers_bytes_max // 4
+        if self.may_wait and (is_long or not is_plentiful) and not self._line.try_enter(self):
+            raise MustWait
+
+    def _gives_way(self) -> bool:
+        backend, running = self._backend, self._line.running
+        is_short = backend.answers.held_bytes >= backend.limits.answers_bytes_max // 2
+        return is_short and self in running and self is not next(iter(running))
+
+    def _last_s(self) -> float:
+        timeout_s = self._context.timeout_s
+        return self._ends_s if timeout_s is None else min(self._ends_s, self._context.started_s + timeout_s)
+
+    def _check(self) -> None:
+        if self.is_over(self._backend.runtime.now()):
+            raise ReadTimeout("the client has left, or the request needs more time than it may take")

@@ -1,0 +1,110 @@
+"""The way to the shard that has etcd's key space. Calls follow the key space when that shard splits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.reserved import ETCD
+from kvstore.service.backend import Backend
+from kvstore.service.identities import Identities
+from kvstore.store import commands
+from kvstore.store.etcd.ops import EtcdOpen
+from kvstore.store.etcd.queries import State
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.results import Result, require_ok
+from kvstore.types import ShardId
+
+GATHERED_OPS_MAX: Final = 64
+
+_Write = tuple[commands.Op, Promise[Result]]
+
+
+class Space:
+    """Checks no grants. An operation must await `open` before its first call, unless `is_open`."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._router = backend.router
+        principal = f"etcd port of {backend.view.me}".encode()
+        self._identities = Identities(backend, principal, backend.config.sessions.window)
+        self._resend_s_max = backend.config.sessions.lifetime_s / 2
+        self._gathered: list[_Write] = []
+        self._gathered_deadline = 0.0
+        self.is_open = False
+
+    @property
+    def shard(self) -> ShardId:
+        return self._router.shard_of(PREFIX)
+
+    async def open(self, deadline: float) -> None:
+        """Makes sure that the key space exists, and keeps as much history as this node's settings say.
+
+        Raises: Unsupported below feature level 2, or the error of a call."""
+        if self.is_open:
+            return
+        self._backend.guard.check_reserved(ETCD, "etcd's calls")
+        settings = self._backend.config.etcd
+        limits = [settings.history_revisions, round(settings.history_minutes * 60_000)]
+        # A stale read, so that a node without a quorum can still serve serializable ranges.
+        if State(*await self.read(("etcd_state",), deadline, "stale")).history_limits != limits:
+            require_ok(await self.write(EtcdOpen(*limits), deadline))
+        self.is_open = True
+
+    async def state(self, deadline: float, consistency: str = "linearizable") -> State:
+        """Opens the key space, and reads its revision and the floor of its history."""
+        await self.open(deadline)
+        return State(*await self.read(("etcd_state",), deadline, consistency))
+
+    def read(
+        self, query: Sequence[object], deadline: float, consistency: str = "linearizable"
+    ) -> Promise[Any]:
+        """Returns the answer to a query."""
+        promise: Promise[Any] = Promise()
+        done = partial(_on_read, promise)
+        self._router.read_then(self.shard, query, consistency, deadline, done, None, PREFIX)
+        return promise
+
+    def write(self, op: commands.Op, deadline: float) -> Promise[Result]:
+        """Returns the op's result, which may be a failed one. The op is sent again if the shard's leader
+        changes, and is applied at most once."""
+        promise: Promise[Result] = Promise()
+        self._send([(op, promise)], deadline)
+        return promise
+
+    def write_with_others(self, op: commands.Op, deadline: float) -> Promise[Result]:
+        """Like `write`, for a small op with a small result. Those of one turn of the event loop share a
+        command, because an identity costs each replica more than a put does. They also share the latest of
+        their deadlines, and wait together if a transaction has locked a key of one of them."""
+        promise: Promise[Result] = Promise()
+        if not self._gathered:
+            self._backend.runtime.call_soon(self._send_gathered)
+        self._gathered.append((op, promise))
+        self._gathered_deadline = max(self._gathered_deadline, deadline)
+        return promise
+
+    def _send_gathered(self) -> None:
+        gathered, deadline = self._gathered, self._gathered_deadline
+        self._gathered, self._gathered_deadline = [], 0.0
+        for start in range(0, len(gathered), GATHERED_OPS_MAX):
+            self._send(gathered[start : start + GATHERED_OPS_MAX], deadline)
+
+    def _send(self, writes: list[_Write], deadline: float) -> None:
+        identity = self._identities.take()
+        command = commands.encode(identity, [op for op, _ in writes])
+        # No copy may be sent once the shard could have forgotten the result of an earlier one.
+        deadline = min(deadline, self._backend.runtime.now() + self._resend_s_max)
+
+        def on_answer(answer: Answer | None, error: BaseException | None) -> None:
+            self._identities.release(identity)
+            for position, (_, promise) in enumerate(writes):
+                promise.settle(None if answer is None else answer.result.results[position], error)
+
+        self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)
+
+
+def _on_read(promise: Promise[Any], answer: ReadAnswer | None, error: BaseException | None) -> None:
+    promise.settle(None if answer is None else answer.value, error)

@@ -1,0 +1,71 @@
+"""Commands that need no key. Those without a handler are answered by the connection."""
+
+from typing import Final
+
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.replies import Reply, Status, TooLarge
+from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, declare, wrong_arity
+
+
+@command("ping", -1, "", NO_KEYS)
+def ping(database: Database, arguments: Arguments) -> Reply:
+    if len(arguments) > 1:
+        raise wrong_arity("ping")
+    return arguments[0] if arguments else Status(b"PONG")
+
+
+@command("echo", 2, "", NO_KEYS)
+def echo(database: Database, arguments: Arguments) -> Reply:
+    return arguments[0]
+
+
+@command("time", 1, "readonly", NO_KEYS)
+def time(database: Database, arguments: Arguments) -> Reply:
+    seconds, milliseconds = divmod(database.records.wall_ms, 1000)
+    return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
+
+
+@command("publish", 3, "write pubsub", NO_KEYS)
+def publish(database: Database, arguments: Arguments) -> Reply:
+    channel, message = arguments
+    if len(channel) > (limit := database.limits.key_bytes_max):
+        raise TooLarge(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
+    database.count_write(len(channel) + len(message))
+    return database.records.publish(channel, message)
+
+
+declare("hello", -1, "noscript no_auth no_multi")
+declare("auth", -2, "noscript no_auth no_multi")
+declare("quit", -1, "noscript no_auth")
+declare("reset", 1, "noscript no_auth")
+declare("select", 2, "noscript")
+declare("info", -1, "noscript")
+declare("role", 1, "noscript")
+declare("client|id", 2, "noscript")
+declare("client|setname", 3, "noscript no_multi")
+declare("client|getname", 2, "noscript")
+declare("client|setinfo", 4, "noscript no_multi")
+declare("client|info", 2, "noscript")
+declare("client|list", -2, "noscript")
+declare("command", -1, "noscript")
+declare("command|info", -2, "noscript")
+declare("command|count", 2, "noscript")
+declare("command|docs", -2, "noscript")
+declare("config|get", -3, "noscript")
+declare("multi", 1, "noscript")
+declare("exec", 1, "noscript")
+declare("discard", 1, "noscript")
+declare("watch", -2, "noscript", (1, -1, 1))
+declare("unwatch", 1, "noscript")
+declare("subscribe", -2, "noscript pubsub no_multi")
+declare("psubscribe", -2, "noscript pubsub no_multi")
+declare("unsubscribe", -1, "noscript pubsub no_multi")
+declare("punsubscribe", -1, "noscript pubsub no_multi")
+declare("pubsub|channels", -2, "noscript pubsub")
+declare("pubsub|numsub", -2, "noscript pubsub")
+declare("pubsub|numpat", 2, "noscript pubsub")
+
+WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script")
+"""The commands with subcommands. The error for an unknown one points to HELP."""
+for _name in WITH_HELP:
+    declare(f"{_name}|help", 2, "noscript")

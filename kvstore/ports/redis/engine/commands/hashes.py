@@ -1,0 +1,227 @@
+"""Commands on hashes.
+
+A field's record lies at its hashed name, and holds a running number before the value, so that a small hash is
+read in the order of insertion. The header's `last` is the last such number.
+"""
+
+from typing import Final
+
+from kvstore.ports.redis.engine import layout, long_doubles, picks
+from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, integer, sum_of
+from kvstore.ports.redis.engine.cursors import Render, Walk, scan_members
+from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, Collection, Database
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Pairs, Reply
+from kvstore.ports.redis.engine.table import Arguments, command, wrong_arity
+
+_NUMBER_BYTES: Final = 6
+_ORDERED_SIZE_MAX: Final = 1024
+"""Redis keeps the order up to 512 fields at most."""
+_RANDOM_CANDIDATES: Final = 100
+
+
+@command("hset", -4, "write")
+def hset(database: Database, arguments: Arguments, name: str = "hset") -> Work[Reply]:
+    if len(arguments) % 2 == 0:
+        raise wrong_arity(name)
+    header = database.open(arguments[0], Kind.HASH)
+    size = header.size
+    for at in range(1, len(arguments), 2):
+        _write(database, header, arguments[at], arguments[at + 1])
+        yield from database.pace()
+    database.save(header)
+    return header.size - size
+
+
+@command("hmset", -4, "write")
+def hmset(database: Database, arguments: Arguments) -> Work[Reply]:
+    yield from hset(database, arguments, "hmset")
+    return OK
+
+
+@command("hsetnx", 4, "write")
+def hsetnx(database: Database, arguments: Arguments) -> Work[Reply]:
+    return 0 if hget(database, arguments) is not None else (yield from hset(database, arguments))
+
+
+@command("hget", 3, "readonly")
+def hget(database: Database, arguments: Arguments) -> bytes | None:
+    return _read(database, database.collection(arguments[0], Kind.HASH), arguments[1])
+
+
+@command("hmget", -3, "readonly")
+def hmget(database: Database, arguments: Arguments) -> Work[Reply]:
+    header = database.collection(arguments[0], Kind.HASH)
+    values = []
+    for field in arguments[1:]:
+        value = _read(database, header, field)
+        if value is not None:
+            database.count_reply(len(value))
+        values.append(value)
+        yield from database.pace(1)
+    return values
+
+
+@command("hexists", 3, "readonly")
+def hexists(database: Database, arguments: Arguments) -> Reply:
+    return int(hget(database, arguments) is not None)
+
+
+@command("hstrlen", 3, "readonly")
+def hstrlen(database: Database, arguments: Arguments) -> Reply:
+    return len(hget(database, arguments) or b"")
+
+
+@command("hlen", 2, "readonly")
+def hlen(database: Database, arguments: Arguments) -> Reply:
+    header = database.collection(arguments[0], Kind.HASH)
+    return 0 if header is None else header.size
+
+
+@command("hdel", -3, "write")
+def hdel(database: Database, arguments: Arguments) -> Work[Reply]:
+    header = database.collection(arguments[0], Kind.HASH)
+    if header is None:
+        return 0
+    count = 0
+    for field in arguments[1:]:
+        key = header.members + layout.hashed(field)
+        if database.get(key) is not None:
+            database.delete(key)
+            count += 1
+        yield from database.pace()
+    if count:
+        header.size -= count
+        header.removed += count
+        database.save(header)
+    return count
+
+
+@command("hincrby", 4, "write")
+def hincrby(database: Database, arguments: Arguments) -> Work[Reply]:
+    increment = integer(arguments[2])
+    value = hget(database, arguments)
+    total = sum_of(0 if value is None else integer(value, "ERR hash value is not an integer"), increment)
+    yield from hset(database, (*arguments[:2], b"%d" % total))
+    return total
+
+
+@command("hincrbyfloat", 4, "write")
+def hincrbyfloat(database: Database, arguments: Arguments) -> Work[Reply]:
+    database.work += long_doubles.WORK
+    increment = long_doubles.parse(arguments[2])
+    if increment is None:
+        raise CommandError("ERR value is NaN or Infinity")
+    value = hget(database, arguments)
+    number = long_doubles.parse(b"0" if value is None else value, "ERR hash value is not a float")
+    total = long_doubles.add(number, increment)
+    yield from hset(database, (*arguments[:2], total))
+    return total
+
+
+@command("hgetall", 2, "readonly")
+def hgetall(database: Database, arguments: Arguments) -> Work[Reply]:
+    return Map((yield from _read_all(database, arguments[0], _field_and_value)))
+
+
+@command("hkeys", 2, "readonly")
+def hkeys(database: Database, arguments: Arguments) -> Work[Reply]:
+    return (yield from _read_all(database, arguments[0], lambda field, _: (field,)))
+
+
+@command("hvals", 2, "readonly")
+def hvals(database: Database, arguments: Arguments) -> Work[Reply]:
+    return (yield from _read_all(database, arguments[0], lambda _, stored: (stored[_NUMBER_BYTES:],)))
+
+
+@command("hscan", -3, "readonly")
+def hscan(database: Database, arguments: Arguments) -> Work[Reply]:
+    return scan_members(database, arguments, Kind.HASH, _field_and_value)
+
+
+@command("hrandfield", -2, "readonly")
+def hrandfield(database: Database, arguments: Arguments) -> Work[Reply]:
+    count = picks.parse_count(arguments[1]) if len(arguments) > 1 else 1
+    has_values = len(arguments) > 2
+    if has_values and (len(arguments) > 3 or arguments[2].lower() != b"withvalues"):
+        raise CommandError(SYNTAX_ERROR)
+    if has_values and abs(count) > INTEGER_MAX // 2:
+        raise CommandError("ERR value is out of range")
+    header = database.collection(arguments[0], Kind.HASH)
+    if header is None:
+        return [] if len(arguments) > 1 else None
+    database.check_reply(-count)
+    fields = yield from _some_fields(database, header, abs(count))
+    picked: list[bytes] = []
+    for position in picks.positions(database, len(fields), count):
+        field = fields[position]
+        for part in (field, _read(database, header, field) or b"") if has_values else (field,):
+            database.count_reply(len(part))
+            picked.append(part)
+        yield from database.pace(1)
+    if len(arguments) == 1:
+        return picked[0]
+    return Pairs(picked) if has_values else picked
+
+
+def _read(database: Database, header: Collection | None, field: bytes) -> bytes | None:
+    stored = None if header is None else database.get(header.members + layout.hashed(field))
+    return None if stored is None else stored[_NUMBER_BYTES:]
+
+
+def _write(database: Database, header: Collection, field: bytes, value: bytes) -> None:
+    database.check_member(field)
+    key = header.members + layout.hashed(field)
+    stored = database.get(key) if header.size else None
+    if stored is None:
+        header.size += 1
+        header.last += 1
+        stored = header.last.to_bytes(_NUMBER_BYTES)
+    database.put(key, stored[:_NUMBER_BYTES] + value)
+
+
+def _field_and_value(field: bytes, stored: bytes) -> tuple[bytes, bytes]:
+    return field, stored[_NUMBER_BYTES:]
+
+
+def _read_all(database: Database, name: bytes, render: Render) -> Work[list[bytes]]:
+    header = database.collection(name, Kind.HASH)
+    if header is None:
+        return []
+    database.count_reply(0, header.size)
+    walk = Walk.of_members(database, header)
+    is_ordered = header.size <= _ORDERED_SIZE_MAX
+    numbered: list[tuple[bytes, Arguments]] = []
+    found: list[bytes] = []
+    left = header.size
+    for rows in walk.pages(rows_max=min(left, PAGE_ROWS_MAX)):
+        for key, stored, _ in rows:
+            parts = render(walk.name_of(key), stored)
+            database.count_reply(sum(map(len, parts)), len(parts) - 1)
+            if is_ordered:
+                numbered.append((stored[:_NUMBER_BYTES], parts))
+            else:
+                found += parts
+        left -= len(rows)
+        if not left:
+            break
+        yield from database.pace()
+    return [part for _, parts in sorted(numbered) for part in parts] if is_ordered else found
+
+
+def _some_fields(database: Database, header: Collection, count: int) -> Work[list[bytes]]:
+    """`count` fields or more, if there are that many: neighbours by their hashes, from a random place."""
+    count = min(max(count, _RANDOM_CANDIDATES), header.size)
+    walk = Walk.of_members(database, header)
+    fields: list[bytes] = []
+    size_bytes = 0
+    for rows in walk.pages_from_anywhere(_RANDOM_CANDIDATES):
+        page = [walk.name_of(key) for key, _, _ in rows]
+        fields += page
+        if len(fields) >= count:
+            break
+        size_bytes += sum(map(len, page))
+        database.check_reply(size_bytes)
+        yield from database.pace()
+    return fields

@@ -1,0 +1,239 @@
+"""Commands on keys of any kind, on their deadlines, and on the whole database."""
+
+from typing import Final
+
+from kvstore.ports.redis.engine import cursors, deadlines, layout
+from kvstore.ports.redis.engine.arguments import INTEGER_MIN, SYNTAX_ERROR, check_option_count
+from kvstore.ports.redis.engine.cursors import Walk
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.deadlines import TimeForm
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Outcome, Unfinished, Work
+from kvstore.ports.redis.engine.records import Record, Row
+from kvstore.ports.redis.engine.replies import OK, CommandError, Reply, Status
+from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Arguments, command, quoted
+
+_KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
+_DROPPED_KEYS_MAX: Final = 1000
+"""How many keys a walk over the database deletes by itself."""
+_RANDOM_CANDIDATES: Final = 16
+"""The first key after a random hash alone would favour keys behind wide gaps."""
+
+
+@command("del", -2, "write", ALL_KEYS)
+@command("unlink", -2, "write", ALL_KEYS)
+def delete(database: Database, arguments: Arguments) -> Work[Reply]:
+    count = 0
+    for name in arguments:
+        count += database.remove(name)
+        yield from database.pace()
+    return count
+
+
+@command("exists", -2, "readonly", ALL_KEYS)
+@command("touch", -2, "readonly", ALL_KEYS)
+def exists(database: Database, arguments: Arguments) -> Work[Reply]:
+    count = 0
+    for name in arguments:
+        count += database.find(name) is not None
+        yield from database.pace()
+    return count
+
+
+@command("type", 2, "readonly")
+def type_(database: Database, arguments: Arguments) -> Reply:
+    record = database.find(arguments[0])
+    return Status(b"none" if record is None else _KIND_NAMES[record[0][0]])
+
+
+@command("rename", 3, "write", TWO_KEYS)
+def rename(database: Database, arguments: Arguments) -> Reply:
+    _rename(database, arguments[0], arguments[1], may_replace=True)
+    return OK
+
+
+@command("renamenx", 3, "write", TWO_KEYS)
+def renamenx(database: Database, arguments: Arguments) -> Reply:
+    return int(_rename(database, arguments[0], arguments[1], may_replace=False))
+
+
+def _rename(database: Database, source: bytes, target: bytes, *, may_replace: bool) -> bool:
+    record = database.find(source)
+    if record is None:
+        raise CommandError("ERR no such key")
+    if source == target or not _overwrite(database, target, record, may_replace=may_replace):
+        return False
+    # Members lie under the id, so they stay where they are.
+    database.delete(layout.key_of(source))
+    return True
+
+
+@command("copy", -3, "write", TWO_KEYS)
+def copy(database: Database, arguments: Arguments) -> Reply:
+    source, target, *options = arguments
+    check_option_count(options)
+    for option in map(bytes.lower, options):
+        if option != b"replace":
+            raise CommandError("ERR COPY's option DB is not supported" if option == b"db" else SYNTAX_ERROR)
+    if source == target:
+        raise CommandError("ERR source and destination objects are the same")
+    record = database.find(source)
+    if record is not None and record[0][0] != Kind.STRING:
+        raise CommandError(
+            b"ERR COPY supports only strings, and the source is a " + _KIND_NAMES[record[0][0]]
+        )
+    return int(record is not None and _overwrite(database, target, record, may_replace=bool(options)))
+
+
+def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: bool) -> bool:
+    if old := database.find(name):
+        if not may_replace:
+            return False
+        database.replace(name, old[0])
+    database.store(name, *record)
+    return True
+
+
+# Deadlines
+
+
+def _enter_deadline_commands(setter: str, getter: str, form: TimeForm) -> None:
+    @command(setter, -3, "write")
+    def expire(database: Database, arguments: Arguments) -> Reply:
+        conditions = _parse_conditions(arguments[2:])
+        deadline_ms = form.deadline_ms(database.records, arguments[1], setter, INTEGER_MIN)
+        record = database.find(arguments[0])
+        if record is None or not conditions <= _conditions_met(record[1], deadline_ms):
+            return 0
+        if deadline_ms <= database.records.now_ms:
+            database.remove(arguments[0])
+        else:
+            database.store(arguments[0], record[0], deadline_ms)
+        return 1
+
+    @command(getter, 2, "readonly")
+    def time_to_live(database: Database, arguments: Arguments) -> Reply:
+        record = database.find(arguments[0])
+        if record is None:
+            return -2
+        return -1 if record[1] is None else form.number(database.records, record[1])
+
+
+_enter_deadline_commands("expire", "ttl", deadlines.SECONDS)
+_enter_deadline_commands("pexpire", "pttl", deadlines.MILLISECONDS)
+_enter_deadline_commands("expireat", "expiretime", deadlines.UNIX_SECONDS)
+_enter_deadline_commands("pexpireat", "pexpiretime", deadlines.UNIX_MILLISECONDS)
+
+
+@command("persist", 2, "write")
+def persist(database: Database, arguments: Arguments) -> Reply:
+    record = database.find(arguments[0])
+    if record is None or record[1] is None:
+        return 0
+    database.store(arguments[0], record[0], None)
+    return 1
+
+
+def _parse_conditions(words: Arguments) -> set[bytes]:
+    check_option_count(words)
+    for word in words:
+        if word.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            raise CommandError(b"ERR Unsupported option " + quoted(word).rstrip(b"\r\n"))
+    conditions = {word.lower() for word in words}
+    if b"nx" in conditions and len(conditions) > 1:
+        raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
+    if {b"gt", b"lt"} <= conditions:
+        raise CommandError("ERR GT and LT options at the same time are not compatible")
+    return conditions
+
+
+def _conditions_met(old_ms: int | None, new_ms: int) -> set[bytes]:
+    if old_ms is None:
+        return {b"nx", b"lt"}
+    return {b"xx"} if new_ms == old_ms else {b"xx", b"gt" if new_ms > old_ms else b"lt"}
+
+
+# The whole database
+
+
+@command("keys", 2, "readonly", NO_KEYS)
+def keys(database: Database, arguments: Arguments) -> Work[Reply]:
+    names: list[bytes] = []
+    for rows in Walk.of_keys(database).pages():
+        for row in rows:
+            _collect(database, row, arguments[0], names)
+            yield from database.pace()
+        yield from database.pace()
+    return names
+
+
+@command("scan", -2, "readonly", NO_KEYS)
+def scan(database: Database, arguments: Arguments) -> Work[Reply]:
+    cursor = cursors.parse_cursor(arguments[0])
+    options = cursors.parse_options(arguments[1:], has_type=True)
+    names: list[bytes] = []
+
+    def take(row: Row) -> None:
+        if options.kind in (None, _KIND_NAMES[row[1][0]]):
+            _collect(database, row, options.pattern, names)
+
+    cursor = yield from Walk.of_keys(database).page(cursor, options.count, take)
+    return [b"%d" % cursor, names]
+
+
+@command("dbsize", 1, "readonly", NO_KEYS)
+def dbsize(database: Database, arguments: Arguments) -> Work[Reply]:
+    count = 0
+    for rows in Walk.of_keys(database).pages():
+        count += sum(_is_alive(database, row) for row in rows)
+        yield from database.pace()
+    return count
+
+
+@command("randomkey", 1, "readonly", NO_KEYS)
+def randomkey(database: Database, arguments: Arguments) -> Work[Reply]:
+    found: list[bytes] = []
+    for rows in Walk.of_keys(database).pages_from_anywhere(_RANDOM_CANDIDATES):
+        found += [row[0] for row in rows if _is_alive(database, row)]
+        if len(found) >= _RANDOM_CANDIDATES:
+            break
+        yield from database.pace()
+    return layout.name_of(found[database.records.random(len(found))]) if found else None
+
+
+@command("flushdb", -1, "write sliced", NO_KEYS)
+@command("flushall", -1, "write sliced admin noscript no_multi", NO_KEYS)
+def flush(database: Database, arguments: Arguments) -> Work[Outcome]:
+    """Empties this database. For FLUSHALL the caller runs it in each."""
+    if len(arguments) > 1 or (arguments and arguments[0].lower() not in (b"sync", b"async")):
+        raise CommandError(SYNTAX_ERROR)
+    count = 0
+    for rows in Walk.of_keys(database).pages():
+        for key, value, _ in rows:
+            if not database.is_atomic and (count == _DROPPED_KEYS_MAX or not _has_room(database)):
+                return Unfinished()
+            database.drop(key, value)
+            count += 1
+        yield from database.pace()
+    return OK
+
+
+def _collect(database: Database, row: Row, pattern: bytes, names: list[bytes]) -> None:
+    name = layout.name_of(row[0])
+    if cursors.matches(database, pattern, name) and _is_alive(database, row):
+        database.count_reply(len(name))
+        names.append(name)
+
+
+def _is_alive(database: Database, row: Row) -> bool:
+    """Overdue keys are deleted, but not so many that the command would be refused or its entry be large."""
+    key, value, deadline_ms = row
+    if deadline_ms is None or deadline_ms > database.records.now_ms:
+        return True
+    if len(database.overdue) < _DROPPED_KEYS_MAX and _has_room(database):
+        database.drop_overdue(layout.name_of(key), value)
+    return False
+
+
+def _has_room(database: Database) -> bool:
+    return database.written_bytes <= database.limits.write_bytes_max // 4

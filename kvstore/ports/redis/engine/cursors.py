@@ -1,0 +1,161 @@
+"""Walks over records that lie in the order of their names' hashes, and the cursors of SCAN and its kin.
+
+A cursor is the next hash, so every node understands it, and it stays right whatever is written meanwhile.
+
+Storage steps over removed records one by one, within a single scan. So a walk divides the hashes into equal
+stretches, over which the removed records spread evenly, and no scan goes beyond its stretch.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, TypeAlias
+
+from msgspec import Struct
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer
+from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, SLICE_WORK_MAX, Collection, Database
+from kvstore.ports.redis.engine.globs import matcher
+from kvstore.ports.redis.engine.layout import HASH_BYTES, HASHES, Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.records import Row
+from kvstore.ports.redis.engine.replies import CommandError, Reply
+
+Render: TypeAlias = Callable[[bytes, bytes], Sequence[bytes]]
+"""From a member and its record's value to its part of the reply."""
+
+KEY_STRETCHES: Final = 128
+"""Removed keys are not counted. With this many, a scan passes less than 10,000 of a million."""
+_REMOVED_IN_A_STRETCH: Final = 5000
+_STRETCHES_MAX: Final = 256
+"""The count of removed members only grows, while storage forgets them in time."""
+_STRETCH_WORK: Final = SLICE_WORK_MAX // 4
+_SMALL_SIZE_MAX: Final = 128
+"""A collection up to this size comes in one page, as it does from Redis."""
+_MATCH_STEPS_IN_A_UNIT: Final = 4096
+_CURSOR: Final = re.compile(rb"([+-]?[0-9]{1,40})?")
+
+
+class ScanOptions(Struct):
+    count: int = 10
+    pattern: bytes = b"*"
+    kind: bytes | None = None
+
+
+class Walk(Struct, frozen=True):
+    """The records whose keys are `prefix`, a hash and a name."""
+
+    database: Database
+    prefix: bytes
+    stretches: int
+
+    @classmethod
+    def of_keys(cls, database: Database) -> "Walk":
+        return cls(database, layout.KEYS, KEY_STRETCHES)
+
+    @classmethod
+    def of_members(cls, database: Database, header: Collection) -> "Walk":
+        return cls(database, header.members, min(1 + header.removed // _REMOVED_IN_A_STRETCH, _STRETCHES_MAX))
+
+    def pages(self, start: int = 0, end: int = HASHES, rows_max: int = PAGE_ROWS_MAX) -> Iterator[list[Row]]:
+        """The rows with hashes from `start` to before `end`. The caller paces itself after each page.
+
+        Pages may be empty.
+        """
+        width = -(-HASHES // self.stretches)
+        for low in range(start, end, width):
+            key, end_key = self._key_at(low), self._key_at(min(low + width, end))
+            while rows := self.database.scan(key, end_key, rows_max):
+                key = rows[-1][0] + b"\0"
+                yield rows
+            if self.stretches > 1:
+                self.database.work += _STRETCH_WORK
+                yield []
+
+    def pages_from_anywhere(self, rows_max: int) -> Iterator[list[Row]]:
+        """All rows, once round from a random hash."""
+        start = self.database.records.random(HASHES)
+        yield from self.pages(start, HASHES, rows_max)
+        yield from self.pages(0, start, rows_max)
+
+    def page(self, cursor: int, count: int, take: Callable[[Row], None]) -> Work[int]:
+        """Gives about `count` rows to `take`, and returns the next cursor. It never stops inside a hash."""
+        last = -1
+        for rows in self.pages(cursor, HASHES, min(count + 1, PAGE_ROWS_MAX)):
+            for row in rows:
+                hash_ = self.hash_of(row[0])
+                if (count <= 0 or is_page_full(self.database)) and hash_ != last:
+                    return hash_
+                take(row)
+                count, last = count - 1, hash_
+                yield from self.database.pace()
+            yield from self.database.pace()
+        return 0
+
+    def hash_of(self, key: bytes) -> int:
+        return int.from_bytes(key[len(self.prefix) : len(self.prefix) + HASH_BYTES])
+
+    def name_of(self, key: bytes) -> bytes:
+        return key[len(self.prefix) + HASH_BYTES :]
+
+    def _key_at(self, hash_: int) -> bytes:
+        return self.prefix + hash_.to_bytes(HASH_BYTES) if hash_ < HASHES else layout.end_of(self.prefix)
+
+
+def scan_members(database: Database, arguments: Sequence[bytes], kind: Kind, render: Render) -> Work[Reply]:
+    """HSCAN and ZSCAN, for members that lie at `header.members + hashed(member)`."""
+    cursor = parse_cursor(arguments[1])
+    header = database.collection(arguments[0], kind)
+    if header is None:
+        return [b"0", []]
+    options = parse_options(arguments[2:])
+    walk = Walk.of_members(database, header)
+    found: list[bytes] = []
+
+    def take(row: Row) -> None:
+        member = walk.name_of(row[0])
+        if matches(database, options.pattern, member):
+            parts = render(member, row[1])
+            database.count_reply(sum(map(len, parts)), len(parts))
+            found.extend(parts)
+
+    cursor = yield from walk.page(cursor, page_size(header.size, options), take)
+    return [b"%d" % cursor, found]
+
+
+def page_size(size: int, options: ScanOptions) -> int:
+    return options.count if size > _SMALL_SIZE_MAX else _SMALL_SIZE_MAX
+
+
+def is_page_full(database: Database) -> bool:
+    """COUNT is only a hint, so a page ends before its reply would be refused."""
+    return database.reply_bytes > database.limits.reply_bytes_max // 8
+
+
+def matches(database: Database, pattern: bytes, name: bytes) -> bool:
+    if pattern == b"*":
+        return True
+    database.work += len(pattern) * len(name) // _MATCH_STEPS_IN_A_UNIT
+    return bool(matcher(pattern)(name))
+
+
+def parse_cursor(word: bytes) -> int:
+    if not _CURSOR.fullmatch(word) or abs(cursor := int(word or b"0")) >> 64:
+        raise CommandError("ERR invalid cursor")
+    return cursor % (1 << 64)
+
+
+def parse_options(words: Sequence[bytes], *, has_type: bool = False) -> ScanOptions:
+    options = ScanOptions()
+    check_option_count(words)
+    for at in range(0, len(words), 2):
+        match words[at].lower(), *words[at + 1 : at + 2]:
+            case b"count", word if integer(word) > 0:
+                options.count = integer(word)
+            case b"match", word:
+                options.pattern = word
+            case b"type", word if has_type:
+                options.kind = word.lower()
+            case _:
+                raise CommandError(SYNTAX_ERROR)
+    return options

@@ -1,0 +1,271 @@
+"""Typed keys and the headers of collections, over one database's records; and the bounds of a command."""
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import PAUSE
+from kvstore.ports.redis.engine.records import Record, Records, Row
+from kvstore.ports.redis.engine.replies import CommandError, TooLarge
+
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+READ_ONLY: Final = "READONLY You can't write against a read only replica: this cluster is a standby"
+
+MEMBER_BYTES_MAX: Final = 16 * 1024
+"""Of a hash's field, and of a member of a set: they are part of a record's key."""
+WRITTEN_RECORDS_MAX: Final = 50_000
+"""Of one command, MULTI or script. Replicas write them to the tablet without a pause, and that must
+stay well below an election timeout."""
+PAGE_ROWS_MAX: Final = 250
+SLICE_WORK_MAX: Final = 500
+"""Between two pauses. A unit of work is one record, or `UNIT_BYTES` of its value: about 10 microseconds."""
+UNIT_BYTES: Final = 4096
+_WRITE_OVERHEAD_BYTES: Final = 24
+"""What a write takes in the log beside its key and value."""
+_RESTORE_OVERHEAD_BYTES: Final = 128
+"""What the request that restores a record takes beside it. `limits.batch_bytes_max` must allow both."""
+_REPLY_OVERHEAD_BYTES: Final = 6
+"""The least that RESP adds to a string."""
+_HEADER: Final = struct.Struct(">B8sQQqq")
+_STRING: Final = bytes([Kind.STRING])
+
+
+class Limits(Struct, frozen=True):
+    key_bytes_max: int = 1024
+    reply_bytes_max: int = 8 << 20
+    write_bytes_max: int = 8 << 20
+
+
+class Collection(Struct):
+    """A header. Whoever changes it, or a member, calls `Database.save`."""
+
+    name: bytes
+    kind: Kind
+    id: bytes
+    deadline_ms: int | None = None
+    size: int = 0
+    removed: int = 0
+    """How many members were ever removed. Their records still slow a scan."""
+    first: int = 0
+    last: int = 0
+    extra: bytes = b""
+    """`first`, `last` (both signed, 64 bits) and `extra` mean what the kind's commands make of them."""
+
+    @property
+    def members(self) -> bytes:
+        """The prefix of its members' records."""
+        return layout.MEMBERS + self.id
+
+    @property
+    def order(self) -> bytes:
+        """The prefix of the records of its second order."""
+        return layout.ORDER + self.id
+
+
+class Database:
+    """Commands reach `records` only through this, which counts their work and bytes."""
+
+    def __init__(self, records: Records, limits: Limits, protocol: int = 2) -> None:
+        self.records = records
+        self.limits = limits
+        self.protocol = protocol
+        self.is_atomic = False
+        """Inside a MULTI or a script."""
+        self.is_in_script = False
+        self.has_run_script = False
+        """In this MULTI."""
+        self.is_standby = False
+        """Commands that write are refused, and overdue keys are hidden but not deleted."""
+        self.keeps_scripts = True
+        """Only database 0 has the loaded scripts."""
+        self.overdue: list[bytes] = []
+        """The names of the keys that this step has deleted as overdue."""
+        self.work = 0
+        self.freed_work = 0
+        """What was spent on the garbage of trees. The steps of one log entry share a bound on it."""
+        self.written_bytes = 0
+        self._counted_bytes: dict[bytes, int] = {}
+        """What each record has added to `written_bytes`."""
+        self.reply_bytes = 0
+
+    # Keys
+
+    def find(self, name: bytes) -> Record | None:
+        """A key of any kind, with the byte of its kind. An overdue key is deleted."""
+        key = layout.key_of(name)
+        record = self.records.get(key)
+        if record is None:
+            self.work += 1
+            return None
+        self.work += 1 + len(record[0]) // UNIT_BYTES
+        if record[1] is not None and record[1] <= self.records.now_ms:
+            self.drop_overdue(name, record[0])
+            return None
+        return record
+
+    def store(self, name: bytes, value: bytes, deadline_ms: int | None) -> None:
+        """Writes a key. If that replaces a collection by something else, the caller calls `replace`."""
+        if len(name) > self.limits.key_bytes_max:
+            raise TooLarge(
+                f"ERR the key has {len(name)} bytes, and key_bytes_max is {self.limits.key_bytes_max}"
+            )
+        self.put(layout.key_of(name), value, deadline_ms)
+
+    def remove(self, name: bytes) -> bool:
+        """Deletes a key of any kind, and says whether it was there."""
+        record = self.find(name)
+        if record is not None:
+            self.drop(layout.key_of(name), record[0])
+        return record is not None
+
+    def drop(self, key: bytes, value: bytes) -> None:
+        self.delete(key)
+        self.abandon(value)
+
+    def drop_overdue(self, name: bytes, value: bytes) -> None:
+        if not self.is_standby:
+            self.drop(layout.key_of(name), value)
+            self.overdue.append(name)
+
+    def replace(self, name: bytes, old_value: bytes) -> None:
+        """Call this before a key gets a value that owes nothing to its old one."""
+        self.abandon(old_value)
+
+    def abandon(self, value: bytes) -> None:
+        """Leaves the members of the key that had this value to the sweep."""
+        if dropped := layout.dropped_key(value):
+            self.put(dropped, b"")
+
+    def string(self, name: bytes) -> Record | None:
+        record = self.find(name)
+        if record is None:
+            return None
+        if record[0][0] != Kind.STRING:
+            raise CommandError(WRONG_TYPE)
+        return record[0][1:], record[1]
+
+    def store_string(self, name: bytes, string: bytes, deadline_ms: int | None) -> None:
+        self.store(name, _STRING + string, deadline_ms)
+
+    # Collections
+
+    def collection(self, name: bytes, kind: Kind) -> Collection | None:
+        record = self.find(name)
+        if record is None:
+            return None
+        value, deadline_ms = record
+        if value[0] != kind:
+            raise CommandError(WRONG_TYPE)
+        _, id_, size, removed, first, last = _HEADER.unpack_from(value)
+        return Collection(name, kind, id_, deadline_ms, size, removed, first, last, value[_HEADER.size :])
+
+    def create(self, name: bytes, kind: Kind) -> Collection:
+        """An empty collection for a free name. Its id is new, so no removed record lies in its way."""
+        id_ = (int.from_bytes(self.get(layout.LAST_ID) or b"") + 1).to_bytes(layout.ID_BYTES)
+        self.put(layout.LAST_ID, id_)
+        return Collection(name, kind, id_)
+
+    def open(self, name: bytes, kind: Kind) -> Collection:
+        return self.collection(name, kind) or self.create(name, kind)
+
+    def save(self, header: Collection) -> None:
+        """Writes the header, or deletes it if the caller has deleted all members. An empty stream stays."""
+        if header.size == 0 and header.kind != Kind.STREAM:
+            self.delete(layout.key_of(header.name))
+            return
+        value = _HEADER.pack(header.kind, header.id, header.size, header.removed, header.first, header.last)
+        self.store(header.name, value + header.extra, header.deadline_ms)
+
+    def check_member(self, member: bytes) -> None:
+        if len(member) > MEMBER_BYTES_MAX:
+            raise TooLarge(
+                f"ERR the field or member has {len(member)} bytes, and the limit is {MEMBER_BYTES_MAX}"
+            )
+
+    # Records
+
+    def get(self, key: bytes) -> bytes | None:
+        record = self.records.get(key)
+        self.work += 1 if record is None else 1 + len(record[0]) // UNIT_BYTES
+        return None if record is None else record[0]
+
+    def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:
+        self.check_write(len(key) + len(value) + _RESTORE_OVERHEAD_BYTES)
+        self.count_write(len(key) + len(value), key)
+        self.records.put(key, value, deadline_ms)
+
+    def delete(self, key: bytes) -> None:
+        self.count_write(len(key), key)
+        self.records.delete(key)
+
+    def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False) -> list[Row]:
+        """See `Records.scan`: only an empty answer means that there is no more."""
+        rows = self.records.scan(start, end, limit, reverse)
+        self.work += 2 + len(rows) + sum(len(key) + len(value) for key, value, _ in rows) // UNIT_BYTES
+        return rows
+
+    def pages(
+        self, start: bytes, end: bytes, limit: int | None = None, reverse: bool = False
+    ) -> Iterator[list[Row]]:
+        """The rows of a range, `limit` at most. The caller paces itself after each page."""
+        while limit is None or limit > 0:
+            rows = self.scan(
+                start, end, PAGE_ROWS_MAX if limit is None else min(limit, PAGE_ROWS_MAX), reverse
+            )
+            if not rows:
+                return
+            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end)
+            if limit is not None:
+                limit -= len(rows)
+            yield rows
+
+    # Bounds
+
+    def pace(self, work: int = 0) -> Sequence[None]:
+        """`yield from` this in every loop whose length the user decides. `work` was done without records."""
+        self.work += work
+        if self.work < SLICE_WORK_MAX:
+            return ()
+        self.work = 0
+        return (PAUSE,)
+
+    def count_reply(self, size_bytes: int, count: int = 1) -> None:
+        """Notes `count` strings of `size_bytes` in all for the reply, to refuse a large one early."""
+        self.reply_bytes += size_bytes + count * _REPLY_OVERHEAD_BYTES
+        self.check_reply(self.reply_bytes)
+
+    def check_reply(self, size_bytes: int) -> None:
+        if size_bytes > self.limits.reply_bytes_max:
+            raise TooLarge(
+                f"ERR the reply is larger than redis.reply_bytes_max, {self.limits.reply_bytes_max} bytes: "
+                "ask for less at a time"
+            )
+
+    def count_write(self, size_bytes: int, key: bytes | None = None) -> None:
+        """A record reaches the log once however often it is written, so it counts with its largest size."""
+        self.work += 1 + size_bytes // UNIT_BYTES
+        size_bytes += _WRITE_OVERHEAD_BYTES
+        if not self.written_bytes:
+            self._counted_bytes.clear()
+        if key is not None:
+            counted_bytes = self._counted_bytes.get(key, 0)
+            size_bytes = max(size_bytes - counted_bytes, 0)
+            self._counted_bytes[key] = counted_bytes + size_bytes
+            if len(self._counted_bytes) > WRITTEN_RECORDS_MAX:
+                raise TooLarge(
+                    f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
+                    "for a member of a set), which no setting raises: nothing was written; write less at once"
+                )
+        self.written_bytes += size_bytes
+        self.check_write(self.written_bytes)
+
+    def check_write(self, size_bytes: int) -> None:
+        if size_bytes > self.limits.write_bytes_max:
+            raise TooLarge(
+                f"ERR the writes are larger than redis.write_bytes_max, {self.limits.write_bytes_max} bytes: "
+                "nothing was written"
+            )

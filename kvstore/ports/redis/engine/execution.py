@@ -1,0 +1,63 @@
+"""Runs one command, or one MULTI."""
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
+from kvstore.ports.redis.engine.calls import call, encode_paced
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.outcomes import Blocked, Unfinished, Work
+from kvstore.ports.redis.engine.replies import Error, Reply, TooLarge, encode
+from kvstore.ports.redis.engine.table import Arguments
+
+_NO_REPLY: Final = (Blocked, Unfinished)
+_UNDONE: Final = b"nothing was written"
+
+
+def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | Unfinished]:
+    """Returns the encoded reply. A command that fails leaves no writes."""
+    database.written_bytes, database.is_atomic = 0, False
+    database.overdue.clear()
+    mark = database.records.mark()
+    try:
+        outcome = yield from call(database, words)
+        if isinstance(outcome, _NO_REPLY):
+            return outcome
+        return (yield from encode_paced(database, outcome, 0))
+    except TooLarge as error:
+        return _undo(database, mark, error)
+
+
+def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work[bytes]:
+    """Returns the encoded reply of EXEC. The caller has checked the watches.
+
+    In place of a command there may be its encoded reply, if the connection has answered it. A command that
+    fails does not undo the others, unless it passes a limit: then nothing is written, and that is the reply.
+    """
+    database.written_bytes, database.is_atomic = 0, True
+    database.has_run_script = False
+    database.overdue.clear()
+    mark = database.records.mark()
+    parts = [b"*%d\r\n" % len(commands)]
+    size_bytes = len(parts[0])
+    try:
+        for words in commands:
+            if isinstance(words, bytes):
+                parts.append(words)
+            else:
+                reply = cast("Reply", (yield from call(database, words)))
+                parts.append((yield from encode_paced(database, reply, size_bytes)))
+            size_bytes += len(parts[-1])
+            database.check_reply(size_bytes)
+            yield from database.pace(1)
+    except TooLarge as error:
+        return _undo(database, mark, error)
+    return b"".join(parts)
+
+
+def _undo(database: Database, mark: int, error: TooLarge) -> bytes:
+    text = error.reply.text
+    if database.records.mark() > mark and _UNDONE not in text:
+        text += b"; " + _UNDONE
+    database.records.undo(mark)
+    return encode(Error(text), database.protocol)

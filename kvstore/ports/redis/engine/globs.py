@@ -1,0 +1,65 @@
+"""The patterns of KEYS, SCAN and PSUBSCRIBE: `*`, `?`, `[a-c]`, `[^a]`, and a backslash to escape."""
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Final
+
+from kvstore.ports.redis.engine.replies import TooLarge
+
+PATTERN_BYTES_MAX: Final = 1024
+
+
+@lru_cache(maxsize=256)
+def matcher(pattern: bytes) -> Callable[[bytes], object]:
+    """A test that takes `len(pattern) * len(name)` steps at most. A long pattern raises `TooLarge`."""
+    if len(pattern) > PATTERN_BYTES_MAX:
+        raise TooLarge(f"ERR the pattern has {len(pattern)} bytes, and the limit is {PATTERN_BYTES_MAX}")
+    first, *others = _between_stars(pattern)
+    if not others:
+        return re.compile(first, re.DOTALL).fullmatch
+    # The earliest place of a middle part is as good as any, so atomic groups lose no match.
+    middle = b"".join(b"(?>.*?%b)" % part for part in others[:-1] if part)
+    # As in Redis, only the single star matches the empty name.
+    not_empty = b"" if pattern == b"*" else b"(?=.)"
+    return re.compile(b"%b%b%b.*%b" % (not_empty, first, middle, others[-1]), re.DOTALL).fullmatch
+
+
+def _between_stars(pattern: bytes) -> list[bytes]:
+    """Regular expressions, each of a fixed length."""
+    parts = [b""]
+    at = 0
+    while at < len(pattern):
+        character = pattern[at : at + 1]
+        at += 1
+        if character == b"*":
+            parts.append(b"")
+        elif character == b"?":
+            parts[-1] += b"."
+        elif character == b"[":
+            expression, at = _class(pattern, at)
+            parts[-1] += expression
+        else:
+            if character == b"\\" and at < len(pattern):
+                character = pattern[at : at + 1]
+                at += 1
+            parts[-1] += re.escape(character)
+    return parts
+
+
+def _class(pattern: bytes, at: int) -> tuple[bytes, int]:
+    """The class whose bracket stands before `at`, and where it ends. The pattern's end closes it too."""
+    is_negated = pattern[at : at + 1] == b"^"
+    at += is_negated
+    ranges = b""
+    while at < len(pattern) and pattern[at] != ord("]"):
+        if pattern[at] == ord("\\") and at + 1 < len(pattern):
+            ends, at = pattern[at + 1 : at + 2], at + 2
+        elif at + 2 < len(pattern) and pattern[at + 1] == ord("-"):
+            ends, at = pattern[at : at + 3 : 2], at + 3
+        else:
+            ends, at = pattern[at : at + 1], at + 1
+        ranges += b"\\x%02x-\\x%02x" % (min(ends), max(ends))
+    if not ranges:
+        return b"." if is_negated else b"(?!)", at + 1
+    return b"[%b%b]" % (b"^" * is_negated, ranges), at + 1

@@ -1,0 +1,111 @@
+"""A sorted set: a record for each member with its score, and a `Tree` of the members in their order.
+
+An item of the tree is the score in 8 bytes that sort like the numbers, then the member. When a large range is
+removed, the records of its members stay until the tree deletes that garbage. So while there is garbage, a
+record counts only if the tree has its item.
+"""
+
+import struct
+from hashlib import blake2b
+from typing import Final
+
+from kvstore.ports.redis.engine.database import Collection, Database
+from kvstore.ports.redis.engine.layout import hashed
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.tree import Tree
+
+SCORE_BYTES: Final = 8
+NAMED_BYTES_MAX: Final = 256
+"""The key of a longer member's record has its start and a digest, and the value has all of it after the
+score. Celery stores whole results as members."""
+_DOUBLE: Final = struct.Struct(">d")
+_SIGN: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+
+
+class SortedSet:
+    """Serves one command. Whoever changes it calls `save`."""
+
+    def __init__(self, database: Database, header: Collection) -> None:
+        self.database = database
+        self.header = header
+        self.tree = Tree(database, header)
+
+    def score(self, member: bytes) -> float | None:
+        value = self.database.get(self._key(member))
+        return unpack_score(value) if value is not None and self.is_live(member, value) else None
+
+    def is_live(self, member: bytes, value: bytes) -> bool:
+        """Whether the member's record, which has this value, counts."""
+        return not self.tree.has_garbage or self._has(value[:SCORE_BYTES] + member)
+
+    def rank(self, member: bytes, score: float) -> int:
+        return self.tree.rank(pack_score(score) + member)
+
+    def count_below(self, score: float, or_equal: bool) -> int:
+        return self.tree.rank((int.from_bytes(pack_score(score)) + or_equal).to_bytes(SCORE_BYTES))
+
+    def ranks_by_name(self, low: bytes, high: bytes | None) -> Work[list[range]]:
+        """Of the members from `low` to before `high`. If the scores differ, these may lie anywhere."""
+        tree = self.tree
+        lowest = tree.item(0)[:SCORE_BYTES]
+        if tree.item(tree.size - 1).startswith(lowest):
+            return [range(tree.rank(lowest + low), tree.size if high is None else tree.rank(lowest + high))]
+        spans: list[range] = []
+        for first, run in tree.runs(0, tree.size):
+            for rank, item in enumerate(run, first):
+                member = item[SCORE_BYTES:]
+                if low <= member and (high is None or member < high):
+                    start = spans.pop().start if spans and spans[-1].stop == rank else rank
+                    spans.append(range(start, rank + 1))
+            yield from self.database.pace(len(run) // 8)
+        return spans
+
+    def set(self, member: bytes, score: float, old_score: float | None) -> None:
+        if old_score is not None:
+            rank = self.rank(member, old_score)
+            self.tree.replace(rank, rank + 1)
+        rank, packed = self.rank(member, score), pack_score(score)
+        self.tree.replace(rank, rank, [packed + member])
+        self.database.put(self._key(member), packed + member if len(member) > NAMED_BYTES_MAX else packed)
+
+    def remove(self, start: int, stop: int) -> None:
+        """Removes the members with these ranks."""
+        for item in self.tree.replace(start, stop):
+            self._delete(item[SCORE_BYTES:])
+
+    def save(self) -> Work[None]:
+        return self.tree.save(self._release)
+
+    def _release(self, item: bytes) -> None:
+        """The member may have been added again since the item became garbage."""
+        member = item[SCORE_BYTES:]
+        value = self.database.get(self._key(member)) or b""
+        if value[:SCORE_BYTES] == item[:SCORE_BYTES] and not self._has(item):
+            self._delete(member)
+
+    def _has(self, item: bytes) -> bool:
+        self.database.work += 1
+        rank = self.tree.rank(item)
+        return rank < self.tree.size and self.tree.item(rank) == item
+
+    def _delete(self, member: bytes) -> None:
+        self.database.delete(self._key(member))
+        self.header.removed += 1
+
+    def _key(self, member: bytes) -> bytes:
+        if len(member) > NAMED_BYTES_MAX:
+            member = member[:NAMED_BYTES_MAX] + blake2b(member, digest_size=32).digest()
+        return self.header.members + hashed(member)
+
+
+def pack_score(score: float) -> bytes:
+    """Minus zero becomes zero."""
+    bits = int.from_bytes(_DOUBLE.pack(score or 0.0))
+    return (bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)).to_bytes(SCORE_BYTES)
+
+
+def unpack_score(item: bytes) -> float:
+    bits = int.from_bytes(item[:SCORE_BYTES])
+    score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(SCORE_BYTES))[0]
+    return score

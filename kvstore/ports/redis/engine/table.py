@@ -1,0 +1,123 @@
+"""The table of commands. Importing `kvstore.ports.redis.engine.commands` fills it."""
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.outcomes import Outcome, Work
+from kvstore.ports.redis.engine.replies import CommandError
+
+Arguments: TypeAlias = Sequence[bytes]
+Handler: TypeAlias = Callable[[Database, Arguments], "Outcome | Work[Outcome]"]
+"""Gets the words after the command's name, and after its subcommand."""
+KeyPositions: TypeAlias = tuple[int, int, int] | Callable[[Arguments], Arguments]
+"""First, last and step among all words, as COMMAND gives them; or a function from all words to the keys."""
+H = TypeVar("H", bound=Handler)
+
+NO_KEYS: Final = (0, 0, 0)
+ONE_KEY: Final = (1, 1, 1)
+TWO_KEYS: Final = (1, 2, 1)
+ALL_KEYS: Final = (1, -1, 1)
+
+FLAGS: Final = {
+    "write": "may change the database, so it runs at the leader",
+    "readonly": "reads the database, at any replica",
+    "blocking": "may return `Blocked`",
+    "pubsub": "needs the grant for messages",
+    "admin": "needs the grant `admin`",
+    "noscript": "is refused in a script",
+    "no_multi": "is refused in a MULTI",
+    "no_auth": "runs before AUTH",
+    "sliced": "may return `Unfinished`, so it is alone in its batch",
+}
+_QUOTED_BYTES_MAX: Final = 128
+
+
+class Command(Struct, frozen=True):
+    name: str
+    """In lower case; `script|load` for a subcommand."""
+    arity: int
+    """The number of words with the name, or the least number negated."""
+    flags: frozenset[str]
+    key_positions: KeyPositions
+    handler: Handler | None
+    """None if the connection answers it."""
+    family: str
+    name_words: int
+
+    def keys(self, words: Arguments) -> Arguments:
+        if callable(self.key_positions):
+            return self.key_positions(words)
+        first, last, step = self.key_positions
+        return words[first : last + 1 or None : step] if first else ()
+
+
+COMMANDS: Final[dict[bytes, Command]] = {}
+_CONTAINERS: Final[set[bytes]] = set()
+
+
+def command(name: str, arity: int, flags: str, keys: KeyPositions = ONE_KEY) -> Callable[[H], H]:
+    """Enters a handler in the table. `flags` are words of `FLAGS`, with spaces between them."""
+
+    def enter(handler: H) -> H:
+        declare(name, arity, flags, keys, handler)
+        return handler
+
+    return enter
+
+
+def declare(
+    name: str, arity: int, flags: str, keys: KeyPositions = NO_KEYS, handler: Handler | None = None
+) -> None:
+    assert name.encode() not in COMMANDS, name
+    assert set(flags.split()) <= FLAGS.keys(), name
+    container, _, subcommand = name.partition("|")
+    if subcommand:
+        _CONTAINERS.add(container.encode())
+    family = "connection" if handler is None else handler.__module__.rpartition(".")[2]
+    COMMANDS[name.encode()] = Command(
+        name, arity, frozenset(flags.split()), keys, handler, family, 1 + bool(subcommand)
+    )
+
+
+def lookup(words: Arguments) -> Command:
+    """Raises `CommandError` if the command is unknown, or has the wrong number of arguments."""
+    name = words[0].lower()
+    found = COMMANDS.get(name)
+    if name in _CONTAINERS:
+        if len(words) > 1:
+            found = COMMANDS.get(b"%b|%b" % (name, words[1].lower()))
+            if found is None:
+                raise CommandError(
+                    b"ERR unknown subcommand '%b'. Try %b HELP." % (quoted(words[1]), name.upper())
+                )
+        elif found is None:
+            raise wrong_arity(name.decode())
+    elif found is None or found.name_words > 1:
+        raise _unknown(words)
+    if len(words) != found.arity and not 0 < -found.arity <= len(words):
+        raise wrong_arity(found.name)
+    return found
+
+
+def has_subcommands(name: bytes) -> bool:
+    return name.lower() in _CONTAINERS
+
+
+def wrong_arity(name: str) -> CommandError:
+    return CommandError(f"ERR wrong number of arguments for '{name}' command")
+
+
+def quoted(word: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> bytes:
+    """As much of a user's word as an error repeats."""
+    return word[:bytes_max].partition(b"\0")[0]
+
+
+def _unknown(words: Arguments) -> CommandError:
+    shown = b""
+    for word in words[1:_QUOTED_BYTES_MAX]:
+        if len(shown) < _QUOTED_BYTES_MAX:
+            shown += b"'%b' " % quoted(word, _QUOTED_BYTES_MAX - len(shown))
+    return CommandError(b"ERR unknown command '%b', with args beginning with: %b" % (quoted(words[0]), shown))

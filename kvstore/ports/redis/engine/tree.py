@@ -1,0 +1,302 @@
+"""A sequence of byte strings, stored as a B+ tree whose inner pages count the items below each child.
+
+Lists, streams and the order of sorted sets are such trees. Finding, inserting or removing an item at any
+position touches one page of each level, and nothing is ever scanned. The root lies in the collection's
+header, so a small collection has no other page. Pages split when they are full and go when they are empty;
+they are never merged.
+
+Removing a range only unlinks the subtrees within it. They become *garbage*, of which later writes of the
+collection each delete a bounded part.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
+from itertools import accumulate, pairwise
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from kvstore.ports.redis.engine.database import Collection, Database
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+
+PAGE_BYTES_MAX: Final = 2048
+"""A larger item has a page to itself."""
+FREED_WORK_MAX: Final = 500
+"""About this many records of garbage are deleted in one log entry, and as many more as its commands add."""
+INSERTED_ITEMS_MAX: Final = 500
+"""Between two pauses."""
+_CACHED_BYTES_MAX: Final = 4 << 20
+"""Of the pages that one command has read. Beyond it they are written, if they have changed, and forgotten."""
+_ENTRY_BYTES: Final = 16
+"""What an entry counts beside its own bytes. This bounds the number of entries in a page."""
+_KEY_BYTES: Final = {Kind.LIST: 0, Kind.ZSET: 32, Kind.STREAM: 16}
+"""How much of each child's first item an inner page repeats."""
+
+
+class Page(Struct, array_like=True, gc=False):
+    entries: list[bytes] = []
+    """In a leaf the items; in an inner page the start of each child's first item."""
+    children: list[int] = []
+    counts: list[int] = []
+
+    def size(self) -> int:
+        return sum(self.counts) if self.children else len(self.entries)
+
+    def is_too_large(self) -> bool:
+        return sum(map(len, self.entries)) + _ENTRY_BYTES * len(self.entries) > PAGE_BYTES_MAX
+
+
+class _Top(Struct, array_like=True, gc=False):
+    """The header's `extra`."""
+
+    root: Page
+    last_number: int = 0
+    garbage: list[int] = []
+
+
+class _Place(Enum):
+    """Where in the whole sequence items are inserted. Growth at an end leaves full pages behind."""
+
+    FRONT = auto()
+    MIDDLE = auto()
+    BACK = auto()
+
+
+_encode: Final = msgpack.Encoder().encode
+_decode_page: Final = msgpack.Decoder(Page).decode
+_decode_top: Final = msgpack.Decoder(_Top).decode
+
+
+class Tree:
+    """Serves one command. Changes reach the records with `save`. Positions count from 0."""
+
+    def __init__(self, database: Database, header: Collection) -> None:
+        self.database = database
+        self.header = header
+        self._top = _decode_top(header.extra) if header.extra else _Top(Page())
+        self._key_bytes = _KEY_BYTES[header.kind]
+        self._pages: dict[int, Page] = {}
+        self._stored: dict[int, bytes] = {}
+        self._changed: dict[int, Page] = {}
+        self._cached_bytes = 0
+
+    @property
+    def size(self) -> int:
+        return self.header.size
+
+    @property
+    def has_garbage(self) -> bool:
+        return bool(self._top.garbage)
+
+    # Reading
+
+    def item(self, position: int) -> bytes:
+        self._make_room()
+        page = self._top.root
+        while page.children:
+            ends = list(accumulate(page.counts))
+            at = bisect_right(ends, position)
+            position -= ends[at] - page.counts[at]
+            page = self._page(page.children[at])
+        return page.entries[position]
+
+    def runs(self, start: int, stop: int, reverse: bool = False) -> Iterator[tuple[int, list[bytes]]]:
+        """The items from `start` to before `stop`, a leaf at a time, each run behind its first position.
+
+        `reverse` reverses the runs, but not the items in them. The caller paces itself after each run."""
+        return self._runs(self._top.root, 0, start, stop, reverse)
+
+    def _runs(
+        self, page: Page, base: int, start: int, stop: int, reverse: bool
+    ) -> Iterator[tuple[int, list[bytes]]]:
+        if start >= stop:
+            return
+        if not page.children:
+            first = max(start, base)
+            self.database.work += len(page.entries) // 16
+            yield first, page.entries[first - base : stop - base]
+            return
+        bases = list(accumulate(page.counts, initial=base))
+        places = range(max(bisect_right(bases, start) - 1, 0), min(bisect_left(bases, stop), len(bases) - 1))
+        for at in reversed(places) if reverse else places:
+            child = self._page(page.children[at], is_kept=False)
+            yield from self._runs(child, bases[at], start, stop, reverse)
+
+    def read(self, start: int, stop: int, reverse: bool = False) -> Work[list[bytes]]:
+        """Items for the reply, which counts against its limit."""
+        items: list[bytes] = []
+        for _, run in self.runs(start, stop, reverse):
+            self.database.count_reply(sum(map(len, run)), len(run))
+            items += reversed(run) if reverse else run
+            yield from self.database.pace()
+        return items
+
+    def rank(self, key: bytes) -> int:
+        """The number of items below `key`. The items must be sorted."""
+        self._make_room()
+        page, rank, short = self._top.root, 0, key[: self._key_bytes]
+        while page.children:
+            at, beyond = bisect_left(page.entries, short), bisect_right(page.entries, short)
+            at = bisect_left(page.children, key, at, beyond, key=self._first_item)
+            if at == 0:
+                return rank
+            rank += sum(page.counts[: at - 1])
+            page = self._page(page.children[at - 1])
+        return rank + bisect_left(page.entries, key)
+
+    def find(self, start: bytes) -> int | None:
+        """The position of the first item that begins with `start`. The items must be sorted."""
+        rank = self.rank(start)
+        return rank if rank < self.size and self.item(rank).startswith(start) else None
+
+    def _first_item(self, number: int) -> bytes:
+        self._make_room()
+        page = self._page(number)
+        return self._first_item(page.children[0]) if page.children else page.entries[0]
+
+    def _page(self, number: int, is_kept: bool = True) -> Page:
+        page = self._pages.get(number)
+        if page is None:
+            stored = self.database.get(self._key(number))
+            assert stored is not None, "a page of a tree is missing"
+            page = _decode_page(stored)
+            if is_kept:
+                self._pages[number], self._stored[number] = page, stored
+                self._cached_bytes += len(stored)
+        return page
+
+    def _make_room(self) -> None:
+        """Never call this while pages are being changed."""
+        if self._cached_bytes > _CACHED_BYTES_MAX:
+            for number, page in self._changed.items():
+                self._write(number, page)
+            self._pages, self._stored, self._changed, self._cached_bytes = {}, {}, {}, 0
+
+    def _key(self, number: int) -> bytes:
+        return self.header.order + number.to_bytes(8)
+
+    # Writing
+
+    def insert(self, position: int, items: Sequence[bytes]) -> Work[None]:
+        for at in range(0, len(items), INSERTED_ITEMS_MAX):
+            run = items[at : at + INSERTED_ITEMS_MAX]
+            self.replace(position + at, position + at, run)
+            yield from self.database.pace(len(run) // 8)
+
+    def replace(self, start: int, stop: int, items: Sequence[bytes] = ()) -> list[bytes]:
+        """Puts a few items in the place of any number. Returns the removed items that are not in garbage."""
+        removed: list[bytes] = []
+        if start == stop and not items:
+            return removed
+        self._make_room()
+        top = self._top
+        place = _Place.BACK if start == self.size else _Place.FRONT if stop == 0 else _Place.MIDDLE
+        self._replace(top.root, start, stop, items, place, removed)
+        self.header.size += len(items) - (stop - start)
+        self.database.work += 2
+        self.database.freed_work -= 2 * (1 + len(items))
+        while top.root.is_too_large():
+            parts, top.root = _split(top.root, place), Page()
+            self._link(top.root, slice(0, 0), parts, [self._new_number() for _ in parts])
+        while len(top.root.children) == 1 and not self._page(top.root.children[0]).is_too_large():
+            top.root = self._unlink(top.root.children[0])
+        return removed
+
+    def _replace(
+        self, page: Page, start: int, stop: int, items: Sequence[bytes], place: _Place, removed: list[bytes]
+    ) -> None:
+        """Leaves it to the caller to split `page`."""
+        if not page.children:
+            removed += page.entries[start:stop]
+            page.entries[start:stop] = items
+            return
+        ends = list(accumulate(page.counts))
+        first = min(bisect_right(ends, start), len(ends) - 1)
+        for at in range(max(first, bisect_left(ends, stop)), first - 1, -1):
+            number, count = page.children[at], page.counts[at]
+            base = ends[at] - count
+            low, high, new = max(start - base, 0), min(stop - base, count), items if at == first else ()
+            if high - low == count and not new:
+                self._top.garbage.append(number)
+                self._link(page, slice(at, at + 1), [], [])
+                continue
+            child = self._page(number)
+            self._replace(child, low, high, new, place, removed)
+            parts = _split(child, place) if child.is_too_large() else [child]
+            # The part with the old items keeps the number, so that it is not written if it has not changed.
+            numbers = [self._new_number() for _ in parts[1:]]
+            numbers.insert(len(numbers) if place is _Place.FRONT else 0, number)
+            self._link(page, slice(at, at + 1), parts, numbers)
+
+    def _link(self, parent: Page, where: slice, parts: list[Page], numbers: list[int]) -> None:
+        parent.entries[where] = [part.entries[0][: self._key_bytes] for part in parts]
+        parent.children[where] = numbers
+        parent.counts[where] = [part.size() for part in parts]
+        for number, part in zip(numbers, parts, strict=True):
+            self._pages[number] = self._changed[number] = part
+
+    def _unlink(self, number: int) -> Page:
+        """Deletes a page's record, and returns the page."""
+        page = self._page(number)
+        self._changed.pop(number, None)
+        if number in self._stored:
+            self.database.delete(self._key(number))
+        return page
+
+    def _new_number(self) -> int:
+        self._top.last_number += 1
+        return self._top.last_number
+
+    def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
+        """Writes the changes and the header. `release` gets each item of the garbage that is deleted."""
+        database, header, garbage = self.database, self.header, self._top.garbage
+        while garbage and database.freed_work < FREED_WORK_MAX:
+            work_before = database.work
+            page = self._unlink(garbage.pop())
+            garbage += page.children
+            if release is not None and not page.children:
+                for item in page.entries:
+                    release(item)
+            database.freed_work += max((database.work - work_before) // 2, 1)
+            yield from database.pace()
+        if garbage and not header.size and header.kind != Kind.STREAM:
+            database.remove(header.name)
+            return
+        for number, page in self._changed.items():
+            self._write(number, page)
+            yield from database.pace()
+        header.extra = _encode(self._top)
+        database.save(header)
+
+    def _write(self, number: int, page: Page) -> None:
+        if (encoded := _encode(page)) != self._stored.get(number):
+            self.database.put(self._key(number), encoded)
+
+
+def tree_of(database: Database, name: bytes, kind: Kind) -> Tree | None:
+    header = database.collection(name, kind)
+    return None if header is None else Tree(database, header)
+
+
+def positions(first: int, last: int, size: int) -> tuple[int, int]:
+    """Start and stop of a range as commands give it: with both ends, and negative from the back."""
+    start = max(first + size, 0) if first < 0 else min(first, size)
+    stop = min((last + size if last < 0 else last) + 1, size)
+    return start, max(start, stop)
+
+
+def _split(page: Page, place: _Place) -> list[Page]:
+    bytes_max = PAGE_BYTES_MAX * 2 // 3 if place is _Place.MIDDLE else PAGE_BYTES_MAX
+    count, is_front = len(page.entries), place is _Place.FRONT
+    cuts, used = [0], 0
+    for at, entry in enumerate(reversed(page.entries) if is_front else page.entries):
+        used += len(entry) + _ENTRY_BYTES
+        if used > bytes_max and at > cuts[-1]:
+            cuts.append(at)
+            used = len(entry) + _ENTRY_BYTES
+    cuts.append(count)
+    if is_front:
+        cuts = [count - cut for cut in reversed(cuts)]
+    return [Page(page.entries[a:b], page.children[a:b], page.counts[a:b]) for a, b in pairwise(cuts)]

@@ -1,0 +1,76 @@
+"""The window: the commands on strings and keys, run on the store's ordinary keys."""
+
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.database import UNIT_BYTES, Database, Limits
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.records import Record, Records
+from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, Command
+
+CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+
+_BLIND: Final = frozenset(("set", "setex", "psetex", "mset", "del", "unlink"))
+"""These need no grant to read, like a put or a delete."""
+_REVEALING_OPTIONS: Final = frozenset((b"nx", b"xx", b"get", b"keepttl"))
+_STRING: Final = bytes([Kind.STRING])
+
+
+def runs_in_a_shard(command: Command) -> bool:
+    """Whether the window has this command, and it needs no other keys than those that it names."""
+    if command.family in ("strings", "keys"):
+        return command.key_positions != NO_KEYS
+    return command.name in ("ping", "echo", "time")
+
+
+def reveals(command: Command, words: Arguments) -> bool:
+    """Whether the reply or the effect depends on what the keys held."""
+    if command.name == "set":
+        return any(word.lower() in _REVEALING_OPTIONS for word in words[3:])
+    return command.name not in _BLIND
+
+
+class WindowDatabase(Database):
+    """A record's key is the bare name, and its value the bare string.
+
+    A put keeps the key's lease and content type, unless the key was deleted before it. `check_put` gets the
+    size of a value and its time to live, and raises `TooLarge`."""
+
+    def __init__(
+        self,
+        records: Records,
+        limits: Limits,
+        protocol: int,
+        check_put: Callable[[int, int], None],
+        read_only: tuple[bytes, ...],
+    ) -> None:
+        super().__init__(records, limits, protocol)
+        self._check_put = check_put
+        self._read_only = read_only
+
+    def find(self, name: bytes) -> Record | None:
+        record = self.records.get(name)
+        self.work += 1
+        if record is None:
+            return None
+        value, deadline_ms = record
+        self.work += len(value) // UNIT_BYTES
+        if (
+            deadline_ms is not None
+            and deadline_ms <= self.records.now_ms
+            and not name.startswith(self._read_only)
+        ):
+            self.drop_overdue(name, _STRING)
+            return None
+        return _STRING + value, deadline_ms
+
+    def store(self, name: bytes, value: bytes, deadline_ms: int | None) -> None:
+        self._check_put(len(value) - 1, 0 if deadline_ms is None else deadline_ms - self.records.now_ms)
+        self.put(name, value[1:], deadline_ms)
+
+    def replace(self, name: bytes, old_value: bytes) -> None:
+        super().delete(name)
+
+    def delete(self, key: bytes) -> None:
+        super().delete(layout.name_of(key))

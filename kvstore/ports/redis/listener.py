@@ -1,0 +1,149 @@
+"""The socket of the Redis port."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from msgspec.structs import replace
+
+from kvstore.base.http.connection import Connection
+from kvstore.base.http.messages import Request
+from kvstore.base.http.server import HttpServer
+from kvstore.errors import KvError
+from kvstore.ports.redis.engine.replies import Error, encode
+from kvstore.ports.redis.resp import connection as redis
+from kvstore.ports.redis.resp.port import RedisPort
+from kvstore.ports.side_port import SideConnection, export_connections
+from kvstore.service.service import Service
+
+
+class RedisListener(HttpServer):
+    """Has the limits of the client port `beside`, and shares its caps on connections."""
+
+    def __init__(self, service: Service, beside: HttpServer) -> None:
+        super().__init__(_no_request, replace(beside.limits, idle_s=math.inf))
+        self.share_caps_with(beside)
+        self.port = RedisPort(service)
+        export_connections(self, service.backend.metrics, "Redis")
+
+    def _new_connection(self) -> Connection:
+        return _RedisConnection(self)
+
+    def drop_slowest(self) -> None:
+        """Drop the connection whose input takes the most memory."""
+        largest = max(self._connections, key=lambda each: each._buffered_bytes)
+        assert isinstance(largest, _RedisConnection)
+        largest.drop()
+
+
+def _no_request(request: Request) -> None:
+    raise AssertionError("the Redis port parses no HTTP")
+
+
+class _RedisConnection(SideConnection):
+    """Passes the events of its transport to a Redis connection, for which it is the `Socket`."""
+
+    def __init__(self, listener: RedisListener) -> None:
+        super().__init__(listener)
+        self._port = listener.port
+        self._redis: redis.Connection | None = None
+        """Made at the first input, when the client's certificate is known."""
+        self._has_input_ended = self._is_input_awaited = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        # A client may be silent for ever, but at a cap it goes first, as does one that has not authenticated.
+        self.is_in_head = self.is_slow = False
+        self._server.slow.pop(self, None)
+        if not self.is_lingering:
+            self.since_s = 0.0
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_refusing:
+            return
+        if self._redis is None:
+            if self.plain_paths is not None:
+                self._refuse_with(b"ERR this port needs TLS: use rediss:// or redis-cli --tls")
+                return
+            assert self.transport is not None
+            peer = self.transport.get_extra_info("peername") or ("", 0)
+            self._redis = self._port.connect(self, peer[:2], self.client_name)
+        self._redis.receive(data)
+
+    def eof_received(self) -> bool:
+        self._has_input_ended = True
+        if self._redis is None or self._is_refusing:
+            return False
+        self._redis.end()
+        return True
+
+    def connection_lost(self, error: BaseException | None) -> None:
+        super().connection_lost(error)
+        if self._redis is not None:
+            self._redis.on_lost()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._redis is not None and not self._is_refusing:
+            self.await_input(self._is_input_awaited)
+            # Not from within the transport's own writing.
+            self._server.loop.call_soon(self._redis.on_drain)
+
+    # ---- for the listener ------------------------------------------------------------------------
+
+    def refuse_busy(self, error: KvError) -> None:
+        self._refuse_with(b"ERR max number of clients reached")
+
+    def expire(self) -> None:
+        self._server.dropped -= 1  # `hang_up` counts it.
+        self._refuse_with(b"ERR the command did not arrive whole within %g s" % self._limits.body_s)
+
+    def end_idle(self) -> None:
+        if self._redis is not None:
+            self._redis.end()
+        elif not self._is_refusing:
+            self.hang_up(is_dropped=False)
+
+    @property
+    def is_idle(self) -> bool:
+        client = self._redis
+        is_in_use = client is not None and (client.is_serving or client.subscriber.count > 0)
+        return not (is_in_use or self.is_lingering)
+
+    def _refuse_with(self, text: bytes) -> None:
+        if self._redis is not None:
+            self._redis.close(Error(text))
+        else:
+            self.write(encode(Error(text), 2))
+            self.hang_up(is_dropped=True)
+
+    # ---- for the Redis connection ----------------------------------------------------------------
+
+    def write(self, content: bytes) -> None:
+        if transport := self._open_transport():
+            if not self.is_slow and self._redis is not None and self._redis.is_trusted:
+                self.since_s = self._server.now_s
+            transport.write(content)
+
+    def await_input(self, is_awaited: bool) -> None:
+        self._is_input_awaited = is_awaited
+        if not is_awaited:
+            self._stop_waiting_for_peer()
+        elif not self.is_paused and self._open_transport():
+            self._wait_for_peer()
+
+    def account(self, held_bytes: int) -> None:
+        if held_bytes != self._buffered_bytes and self._open_transport():
+            self._account_body(held_bytes)
+
+    def hang_up(self, *, is_dropped: bool) -> None:
+        self.account(0)
+        super().hang_up(is_dropped=is_dropped)
+        if self._has_input_ended and (transport := self._open_transport()):
+            transport.close()
+
+    def drop(self) -> None:
+        self._server.buffered_bytes -= self._buffered_bytes
+        self._buffered_bytes, self._is_refusing = 0, True
+        self._server._drop(self)

@@ -1,0 +1,150 @@
+"""A Lua interpreter whose only way out is `redis.call`. It limits a script's memory, but not its time."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha1
+from importlib.resources import files
+from typing import Any, Final, NoReturn, Protocol
+
+from lupa.lua51 import LuaMemoryError, LuaRuntime
+
+from kvstore.ports.redis.engine.lua_messages import Call, Compile, Finished, Invalid, Run
+
+CALL_BYTES_MAX: Final = 8 << 20
+"""Of a call's words, and of a result. No setting allows more."""
+_COMPILED_BYTES_MAX: Final = 4 << 20
+"""Of the sources whose compiled form is kept."""
+_COMPILED_OVERHEAD_BYTES: Final = 1024
+_GARBAGE_BYTES_MAX: Final = 1 << 20
+_PROBLEM_BYTES_MAX: Final = 1024
+
+_TOKEN: Final = re.compile(
+    rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z) | --[^\r\n]* | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
+    | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\()) | [()]""",
+    re.DOTALL | re.VERBOSE,
+)
+"""Strings, comments, tail calls of our libraries, and parentheses. A string that is never closed matches too.
+Else the search would take quadratic time, during which it holds the GIL, so that the child could not end with
+its node."""
+
+
+class Host(Protocol):
+    """The methods must not raise: a script could catch the exception."""
+
+    def call(self, call: Call) -> bytes:
+        """Returns the encoded reply."""
+
+    def log(self, level: int, text: bytes) -> None: ...
+
+    def kill(self, reason: str) -> NoReturn:
+        """Ends the script in a way that it cannot catch. The sandbox is not used again."""
+
+
+class Sandbox:
+    def __init__(self, host: Host, bytes_max: int) -> None:
+        self._host = host
+        self._bytes_max = bytes_max
+        self._compiled: dict[bytes, tuple[Any, bytes]] = {}
+        self._compiled_bytes = 0
+        self._lua = lua = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            attribute_filter=_refuse_attribute,
+            max_memory=0,
+        )
+        functions = {
+            b"call_bytes_max": CALL_BYTES_MAX,
+            b"call_too_large": self._call_too_large,
+            b"call": self._call,
+            b"log": host.log,
+            b"sha1hex": _sha1hex,
+            b"out_of_memory": self._out_of_memory,
+        }
+        outside = lua.table_from(functions)
+        libraries = [self._load(name, outside) for name in ("protection", "resp", "random", "cjson", "bit")]
+        self._compile, self._run = self._load("redis", outside, *libraries)
+        self._collect = lua.globals()[b"collectgarbage"]
+        self._kept_bytes: int = lua.get_memory_used()
+
+    def answer(self, request: Compile | Run) -> Finished | Invalid:
+        self._make_room()
+        try:
+            return self._answer(request)
+        except LuaMemoryError:
+            self._out_of_memory()
+
+    def _answer(self, request: Compile | Run) -> Finished | Invalid:
+        source = request.source
+        if source not in self._compiled:
+            function, problem = self._compile(_prepared(source))
+            if function is None:
+                return Invalid(problem[:_PROBLEM_BYTES_MAX])
+            self._compiled[source] = function, _sha1hex(source)
+            self._compiled_bytes += len(source) + _COMPILED_OVERHEAD_BYTES
+        if isinstance(request, Compile):
+            return Finished(b"")
+        keys, arguments = self._lua.table_from(request.keys), self._lua.table_from(request.arguments)
+        reply = self._run(*self._compiled[source], keys, arguments, request.protocol, request.seed)
+        if len(reply) > CALL_BYTES_MAX:
+            self._host.kill(f"the script's result has {len(reply)} bytes, more than redis.reply_bytes_max")
+        return Finished(reply)
+
+    def _make_room(self) -> None:
+        """What earlier scripts left behind does not count against the next one."""
+        lua = self._lua
+        lua.set_max_memory(0)
+        if self._compiled_bytes > _COMPILED_BYTES_MAX:
+            self._compiled.clear()
+            self._compiled_bytes = 0
+        if lua.get_memory_used() > self._kept_bytes + _GARBAGE_BYTES_MAX:
+            self._collect()
+            self._kept_bytes = lua.get_memory_used()
+        lua.set_max_memory(lua.get_memory_used() + self._bytes_max)
+
+    def _call(self, protocol: int, *words: bytes) -> bytes:
+        reply = self._host.call(Call(protocol, words))
+        if self._lua.get_memory_used() + 2 * len(reply) > self._lua.get_max_memory():
+            self._out_of_memory()
+        return reply
+
+    def _call_too_large(self, size_bytes: int) -> NoReturn:
+        self._host.kill(f"the script sent a command of {size_bytes} bytes, more than redis.write_bytes_max")
+
+    def _out_of_memory(self) -> NoReturn:
+        self._host.kill(f"the script needs more memory than redis.script_bytes_max, {self._bytes_max} bytes")
+
+    def _load(self, name: str, *arguments: object) -> Any:
+        source = files(__package__).joinpath(f"{name}.lua").read_bytes()
+        return self._lua.globals()[b"loadstring"](source, b"=" + name.encode())(*arguments)
+
+
+def _prepared(source: bytes) -> bytes:
+    """Makes a comment of the shebang, and an ordinary call of `return redis.call(...)`.
+
+    Our libraries are Lua functions, and a tail call of one would lose the line that an error has to name."""
+    if source.startswith(b"#!"):
+        source = b"--" + source
+    depth, call_depths = 0, []
+
+    def rewritten(token: re.Match[bytes]) -> bytes:
+        nonlocal depth
+        if token["tail_call"]:
+            call_depths.append(depth)
+            return b"return __results("
+        depth += (token[0] == b"(") - (token[0] == b")")
+        if token[0] == b")" and call_depths[-1:] == [depth]:
+            call_depths.pop()
+            return b"))"
+        return token[0]
+
+    return _TOKEN.sub(rewritten, source)
+
+
+def _sha1hex(text: bytes) -> bytes:
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def _refuse_attribute(target: object, name: object, is_setting: bool) -> NoReturn:
+    raise AttributeError("scripts have no access to Python")

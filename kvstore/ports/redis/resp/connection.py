@@ -1,0 +1,420 @@
+"""One client of the Redis port: bytes in, bytes out, and the state between its commands.
+
+Commands are served strictly in order, by one coroutine that runs while there is input. Memory is bounded
+from both sides: no command starts while the client is behind with reading, and input is held back while
+commands wait for their turn.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, Literal, Protocol
+
+import msgspec
+
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.turns import Slices
+from kvstore.node.meta.access import Credentials
+from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
+from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
+from kvstore.ports.redis.engine.table import Command, lookup
+from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
+from kvstore.ports.redis.resp.pipeline import Pipeline
+from kvstore.ports.redis.resp.pubsub import Subscriber
+from kvstore.ports.redis.resp.transactions import Transaction
+from kvstore.ports.redis.service.batch import WINDOW
+from kvstore.ports.redis.service.checks import is_admitted
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
+from kvstore.types import ShardId
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.port import RedisPort
+
+log = logging.getLogger("kvstore.ports.redis.connection")
+
+READ_AHEAD_BYTES_MAX: Final = 64 << 10
+"""Input that may wait while a batch is under way."""
+BACKLOG_BYTES_MAX: Final = 64 << 20
+"""Input that may wait for the client to read, or for a blocking command. Clients write a whole pipeline
+before they read, and a close can be seen only behind all input, so reading must go on in these cases."""
+FLUSH_BYTES: Final = 64 << 10
+COMMANDS_IN_A_TURN_MAX: Final = 100
+"""Many connections may bring long pipelines in the same turn of the loop."""
+_NO_HTTP: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
+    b"This is the Redis port.\n"
+)
+_OF_HTTP: Final = (b"post", b"host:")
+"""A web page can make a browser send commands as the body of a request. These words come before it."""
+_WITHOUT_WAITING: Final = frozenset({"multi", "exec", "discard", "unwatch"})
+"""These need no result of earlier commands, so a whole transaction can share a batch with others."""
+_NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
+_WHILE_SUBSCRIBED: Final = frozenset(
+    {"subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"}
+)
+_ALONE: Final = frozenset({"blocking", "sliced"})
+_CUT_SHORT: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
+"""How the reply begins when a wait is ended early: it has found nothing, or no leader."""
+_MINUS: Final = ord("-")
+
+
+class Socket(Protocol):
+    is_paused: bool
+    """The client is behind with reading. `Connection.on_drain` must be called when that ends."""
+
+    def write(self, content: bytes) -> None: ...
+
+    def unread_now(self) -> int:
+        """Bytes that were written and are not sent yet."""
+
+    def hold_input(self, is_held: bool) -> None: ...
+
+    def await_input(self, is_awaited: bool) -> None:
+        """Start or stop the clock within which the rest of a command must arrive."""
+
+    def account(self, held_bytes: int) -> None:
+        """Report the memory that the client's input takes. The socket may abort the connection."""
+
+    def hang_up(self, *, is_dropped: bool) -> None:
+        """Close after what was written. `is_dropped` says that a limit or an error is the reason."""
+
+    def drop(self) -> None:
+        """Close at once, and discard what is not sent."""
+
+
+class CommandContext(msgspec.Struct, gc=False):
+    """A `service.context.Context`."""
+
+    caller: Caller
+    credentials: Credentials
+    started_s: float
+    deadline: float
+    shard: ShardId | None = None
+    timeout_s: None = None
+    identity: None = None
+    epoch: None = None
+    wants_redirect: bool = False
+
+
+class Connection:
+    """No method raises or blocks."""
+
+    def __init__(
+        self, port: RedisPort, socket: Socket, number: int, peer: tuple[str, int], certificate_name: str
+    ) -> None:
+        self.port = port
+        self.socket = socket
+        self.id = number
+        self.peer = peer
+        self.credentials: Credentials = (None, certificate_name, peer[0])
+        self.protocol: Literal[2, 3] = 2
+        self.database = 0
+        self.labels = {"name": b"", "lib-name": b"", "lib-ver": b""}
+        """What the client has said about itself."""
+        self.opened_s = self.active_s = port.now()
+        self.last_command = "NULL"
+        self.pipeline = Pipeline(self)
+        self.transaction = Transaction(self)
+        self.subscriber = Subscriber(self)
+        self.is_open = True
+        self.is_serving = False
+        self.is_trusted = False
+        """The client need not authenticate any more."""
+        self.is_ending = False
+        """The connection closes once the input so far is answered."""
+        self.input_bytes = 0
+        self._access = port.backend.access
+        self._input: deque[bytes] = deque()
+        self._parser = Parser(port.backend.config.redis.write_bytes_max)
+        self._output: list[bytes] = []
+        self._output_bytes = 0
+        self._slices = Slices(port.backend.turns)
+        self._drained: Promise[None] | None = None
+        self._is_input_held = self._is_input_awaited = self._has_level = False
+
+    # ---- events of the socket --------------------------------------------------------------------
+
+    def receive(self, piece: bytes) -> None:
+        if not self.is_open:
+            return
+        if self.is_serving:
+            self._input.append(piece)
+            self.input_bytes += len(piece)
+            self._regulate_input()
+        else:
+            if not self._parser.is_inside_command:
+                self._slices = Slices(self.port.backend.turns)
+            self._parser.feed(piece)
+            self.is_serving, self.active_s = True, self.port.now()
+            self.is_ending |= self.port.is_stopping
+            spawn(self._serve()).on_done(self._on_served)
+
+    def end(self) -> None:
+        """Answer the commands that have arrived, and close. Blocking commands do not wait any more. Call it
+        when the client has closed its half, which looks the same as a whole close, or when the node stops."""
+        self.is_ending = True
+        if self.is_serving:
+            self.pipeline.end_wait()
+        else:
+            self.close()
+
+    def on_drain(self) -> None:
+        drained, self._drained = self._drained, None
+        if drained is not None:
+            drained.resolve(None)
+
+    def on_lost(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            del self.port.connections[self.id]
+            self._input.clear()
+            self._output.clear()
+            # The connection is part of reference cycles, so what it holds would wait for the collector.
+            self._parser = Parser(0)
+            self.transaction.clear()
+            self.subscriber.clear()
+            self.pipeline.cancel()
+            self.on_drain()
+
+    def authorize_again(self) -> None:
+        """Close the connection if it waits or is subscribed, and the grant for that is gone."""
+        try:
+            if self.subscriber.count:
+                self.authorize([[b"subscribe", b""]])
+            if self.pipeline.blocked_in is not None:
+                self.authorize([self.pipeline.blocked_in])
+        except CommandError as error:
+            self.close(error.reply)
+
+    # ---- for handlers ----------------------------------------------------------------------------
+
+    @property
+    def caller(self) -> Caller:
+        return self._access.authenticate_locally(self.credentials)
+
+    def new_context(self) -> CommandContext:
+        now_s = self.port.now()
+        deadline = now_s + self.port.backend.config.timeouts.request_s
+        return CommandContext(self.caller, self.credentials, now_s, deadline)
+
+    def authorize(self, commands: Iterable[list[bytes]]) -> None:
+        """Judge accepted commands again, by the present grants. Raises: CommandError."""
+        if (caller := self.caller) is not UNRESTRICTED:
+            for words in commands:
+                self.port.checks.check(caller, self.database, lookup(words))
+
+    def reply(self, reply: Reply) -> None:
+        self.pipeline.add_reply(encode(reply, self.protocol))
+
+    async def encoded(self, reply: Reply) -> bytes:
+        """For a reply that may be long."""
+        pieces: list[bytes] = []
+        for piece in encode_in_pieces(reply, self.protocol):
+            if pieces:
+                await self._slices.pause()
+            pieces.append(piece)
+        return b"".join(pieces)
+
+    def write(self, encoded: bytes) -> None:
+        if encoded[0] == _MINUS:
+            self.port.count_error(encoded)
+        self._output.append(encoded)
+        self._output_bytes += len(encoded)
+
+    def flush(self) -> None:
+        if output := self._output:
+            self._output, self._output_bytes = [], 0
+            if self.is_open:
+                self.socket.write(b"".join(output))
+
+    @property
+    def unsent_bytes(self) -> int:
+        return self._output_bytes + self.socket.unread_now()
+
+    async def pause(self) -> None:
+        """Wait while the client is behind with reading, and give other work its turn."""
+        if self._output_bytes >= FLUSH_BYTES or self.socket.is_paused:
+            self.flush()
+        while self.socket.is_paused and self.is_open:
+            drained = self._drained = Promise()
+            self._regulate_input()
+            await drained
+        await self._slices.pause()
+
+    def close(self, error: Error | None = None) -> None:
+        if self.is_open:
+            if error is not None:
+                self.write(encode(error, self.protocol))
+            self.flush()
+            self.on_lost()
+            self.socket.hang_up(is_dropped=error is not None)
+
+    def drop(self) -> None:
+        if self.is_open:
+            self.on_lost()
+            self.socket.drop()
+
+    # ---- serving ---------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        parser, pipeline, checks = self._parser, self.pipeline, self.port.checks
+        gathered_count = 0
+        while self.is_open:
+            caller: Caller | CommandError | None = self._access.caller(self.credentials)
+            if caller is None:
+                try:
+                    caller = await checks.authenticate(self.credentials)
+                except CommandError as error:
+                    caller = error
+            self.is_trusted = caller is UNRESTRICTED or not isinstance(caller, Caller) or is_admitted(caller)
+            try:
+                words = parser.take(self.is_trusted)
+            except ProtocolError as error:
+                await pipeline.finish()
+                self.close(Error(f"ERR Protocol error: {error}".encode()))
+                return
+            if words is not None:
+                await self._on_command(words, caller)
+                if pipeline.is_full:
+                    await pipeline.finish()
+                if pipeline.is_empty:
+                    await self.pause()
+                    continue
+                if parser.is_inside_command:
+                    if (gathered_count := gathered_count + 1) % COMMANDS_IN_A_TURN_MAX == 0:
+                        await self.port.backend.turns.next()
+                    continue
+            if self._input:
+                self.input_bytes -= len(self._input[0])
+                parser.feed(self._input.popleft())
+                if self._is_input_held:
+                    self._regulate_input()
+                await self._slices.pause()
+            elif pipeline.is_empty:
+                # The loop may bring many pieces of a long command in one turn.
+                if parser.held_bytes > READ_AHEAD_BYTES_MAX:
+                    await self._slices.pause()
+                if not self._input:
+                    return
+            else:
+                await pipeline.finish()
+                if not self._input:
+                    return
+                await self.pause()
+
+    def _on_served(self, served: Promise[None]) -> None:
+        self.is_serving = False
+        if (error := served.error) is not None:
+            log.error("a Redis connection of %s failed", self.peer[0], exc_info=error)
+            self.close(Error(b"ERR outcome unknown: the node failed to handle this; its log says more"))
+        elif self.is_ending:
+            self.close()
+        elif self.is_open:
+            self.flush()
+            if self._parser.is_inside_command and not self._is_input_awaited:
+                self._is_input_awaited = True
+                self.socket.await_input(True)
+            self._regulate_input()
+
+    def _regulate_input(self) -> None:
+        is_blocked = self.pipeline.is_blocked
+        has_backlog = is_blocked or (self._drained is not None and self.is_trusted)
+        bytes_max = BACKLOG_BYTES_MAX if has_backlog else READ_AHEAD_BYTES_MAX
+        is_held = self.input_bytes > bytes_max
+        if is_held and is_blocked:
+            self.close(Error(b"ERR more than %d bytes were sent behind a blocking command" % bytes_max))
+            return
+        if is_held != self._is_input_held:
+            self._is_input_held = is_held
+            self.socket.hold_input(is_held)
+        self.socket.account(self.input_bytes + self._parser.held_bytes + self.transaction.byte_count)
+
+    async def _on_command(self, words: list[bytes] | Oversized, caller: Caller | CommandError) -> None:
+        if self._is_input_awaited:
+            self._is_input_awaited = False
+            self.socket.await_input(False)
+        if isinstance(words, Oversized):
+            self.reply(self.transaction.on_refused(b"", self.too_large("command", words.byte_count)))
+            return
+        try:
+            command = self._accept(words, caller)
+        except CommandError as error:
+            name = words[0].lower()
+            if name in _OF_HTTP:
+                log.warning("closed a connection of %s that sent HTTP to the Redis port", self.peer[0])
+                self.socket.write(_NO_HTTP)
+                self.drop()
+            else:
+                self.reply(self.transaction.on_refused(name, error))
+            return
+        name_of_command = self.last_command = command.name
+        self.port.command_counts[name_of_command] += 1
+        try:
+            if not self.is_open:
+                return
+            if self.transaction.is_open and name_of_command not in _NEVER_QUEUED:
+                self.transaction.queue(command, words, self._parser.command_bytes)
+            elif name_of_command in HANDLERS:
+                if name_of_command not in _WITHOUT_WAITING:
+                    await self.pipeline.finish()
+                if self.is_open:
+                    reply = await HANDLERS[name_of_command](self, words[command.name_words :])
+                    if not isinstance(reply, Answered):
+                        self.pipeline.add_reply(await self.encoded(reply))
+            elif not command.flags.isdisjoint(_ALONE) or (
+                self.database == WINDOW and name_of_command == "publish"
+            ):
+                await self._run_alone(command, words)
+            else:
+                self.pipeline.add(words, self._parser.command_bytes)
+        except CommandError as error:
+            self.reply(error.reply)
+
+    def _accept(self, words: list[bytes], caller: Caller | CommandError) -> Command:
+        command, checks = lookup(words), self.port.checks
+        if not self._has_level and command.name != "quit":
+            checks.check_level()
+            self._has_level = True
+        if caller is not UNRESTRICTED:
+            if isinstance(caller, CommandError):
+                raise caller
+            checks.check(caller, self.database, command)
+        if self.subscriber.count and self.protocol == 2 and command.name not in _WHILE_SUBSCRIBED:
+            raise CommandError(
+                f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
+                "RESET are allowed in this context"
+            )
+        if command.name == "publish":
+            self.port.subscriptions.check_channels(words[1:2])
+        return command
+
+    def too_large(self, what: str, byte_count: int) -> CommandError:
+        bytes_max = self.port.backend.config.redis.write_bytes_max
+        return CommandError(f"ERR the {what} has {byte_count} bytes, redis.write_bytes_max is {bytes_max}")
+
+    async def _run_alone(self, command: Command, words: list[bytes]) -> None:
+        pipeline = self.pipeline
+        await pipeline.finish()
+        await self.pause()
+        self.authorize([words])
+        if "blocking" in command.flags:
+            pipeline.blocked_in = words
+            self._regulate_input()
+        # The window has no record for messages.
+        database = 0 if command.name == "publish" else self.database
+        replies = await pipeline.run(database, [words])
+        pipeline.blocked_in = None
+        for reply in replies:
+            if self.is_ending and reply.startswith(_CUT_SHORT) and _would_wait(command, words):
+                # Later commands were meant to run after the wait.
+                self.close()
+            else:
+                self.write(reply)
+
+
+def _would_wait(command: Command, words: list[bytes]) -> bool:
+    if "blocking" not in command.flags:
+        return False
+    return words[0].lower() != b"xread" or any(word.lower() == b"block" for word in words[1:5])

@@ -1,0 +1,206 @@
+"""The commands with which a client sets up its connection, and asks about it."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, integer
+from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply, Status, Verbatim
+from kvstore.ports.redis.engine.table import Arguments, quoted, wrong_arity
+from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
+from kvstore.ports.redis.resp.server import REDIS_VERSION
+from kvstore.ports.redis.service.batch import WINDOW
+from kvstore.ports.redis.service.checks import ANY_USER, is_admitted, may_see
+from kvstore.ports.redis.service.subscriptions import Kind
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import Connection
+
+LABEL_BYTES_MAX: Final = 1024
+_LABEL: Final = re.compile(rb"[!-~]*")
+
+
+@handles("hello")
+async def hello(connection: Connection, arguments: Arguments) -> Reply:
+    protocol = connection.protocol
+    if arguments:
+        wanted = integer(arguments[0], "ERR Protocol version is not an integer or out of range")
+        if wanted not in (2, 3):
+            raise CommandError("NOPROTO unsupported protocol version")
+        protocol = 2 if wanted == 2 else 3
+    login, name, at = None, None, 1
+    while at < len(arguments):
+        option = arguments[at].lower()
+        if option == b"auth" and at + 2 < len(arguments):
+            login, at = arguments[at + 1 : at + 3], at + 3
+        elif option == b"setname" and at + 1 < len(arguments):
+            name, at = _checked(arguments[at + 1], "Client names"), at + 2
+        else:
+            raise CommandError(b"ERR Syntax error in HELLO option '%b'" % quoted(arguments[at]))
+    if login is not None:
+        await auth(connection, login)
+    if not is_admitted(connection.caller):
+        raise CommandError(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH "
+            "<user> <pass> option can be used to authenticate the client and select the RESP protocol "
+            "version at the same time"
+        )
+    if name is not None:
+        connection.labels["name"] = name
+    connection.protocol = protocol
+    role = b"replica" if connection.port.backend.view.standby() else b"master"
+    return Map([
+        b"server", b"redis", b"version", REDIS_VERSION.encode(), b"proto", protocol, b"id", connection.id,
+        b"mode", b"standalone", b"role", role, b"modules", [],
+    ])  # fmt: skip
+
+
+@handles("auth")
+async def auth(connection: Connection, arguments: Arguments) -> Reply:
+    if len(arguments) > 2:
+        raise CommandError(SYNTAX_ERROR)
+    user = arguments[0] if len(arguments) == 2 else ANY_USER
+    connection.credentials = await connection.port.checks.log_in(connection.credentials, user, arguments[-1])
+    connection.authorize_again()
+    return OK
+
+
+@handles("select")
+async def select(connection: Connection, arguments: Arguments) -> Reply:
+    connection.database = database_of(arguments[0])
+    return OK
+
+
+def database_of(word: bytes) -> int:
+    database = integer(word)
+    if not -(1 << 31) <= database < 1 << 31:
+        raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
+    if not 0 <= database <= WINDOW:
+        raise CommandError("ERR DB index is out of range")
+    return database
+
+
+@handles("ping")
+async def ping(connection: Connection, arguments: Arguments) -> Reply:
+    if len(arguments) > 1:
+        raise wrong_arity("ping")
+    if connection.subscriber.count and connection.protocol == 2:
+        return [b"pong", b"".join(arguments)]
+    return arguments[0] if arguments else Status(b"PONG")
+
+
+@handles("echo")
+async def echo(connection: Connection, arguments: Arguments) -> Reply:
+    return arguments[0]
+
+
+@handles("reset")
+async def reset(connection: Connection, arguments: Arguments) -> Reply:
+    await connection.subscriber.catch_up()
+    connection.transaction.clear()
+    connection.subscriber.clear()
+    connection.credentials = (None, *connection.credentials[1:])
+    connection.database, connection.protocol, connection.labels["name"] = 0, 2, b""
+    return Status(b"RESET")
+
+
+@handles("quit")
+async def close(connection: Connection, arguments: Arguments) -> Answered:
+    await connection.subscriber.catch_up()
+    connection.reply(OK)
+    connection.close()
+    return ANSWERED
+
+
+# ---- CLIENT --------------------------------------------------------------------------------------
+
+
+@handles("client|id")
+async def client_id(connection: Connection, arguments: Arguments) -> Reply:
+    return connection.id
+
+
+@handles("client|getname")
+async def get_name(connection: Connection, arguments: Arguments) -> Reply:
+    return connection.labels["name"] or None
+
+
+@handles("client|setname")
+async def set_name(connection: Connection, arguments: Arguments) -> Reply:
+    connection.labels["name"] = _checked(arguments[0], "Client names")
+    return OK
+
+
+@handles("client|setinfo")
+async def set_library(connection: Connection, arguments: Arguments) -> Reply:
+    label = arguments[0].lower().decode("latin-1")
+    if label not in ("lib-name", "lib-ver"):
+        raise CommandError(b"ERR Unrecognized option '%b'" % quoted(arguments[0]))
+    connection.labels[label] = _checked(arguments[1], label)
+    return OK
+
+
+def _checked(label: bytes, what: str) -> bytes:
+    if len(label) > LABEL_BYTES_MAX:
+        raise CommandError(f"ERR {what} cannot have more than {LABEL_BYTES_MAX} bytes")
+    if not _LABEL.fullmatch(label):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return label
+
+
+@handles("client|info")
+async def describe(connection: Connection, arguments: Arguments) -> Reply:
+    return Verbatim(_line_of(connection))
+
+
+@handles("client|list")
+async def list_clients(connection: Connection, arguments: Arguments) -> Reply:
+    """Lists connections to this node. Only an administrator sees those of other users."""
+    connections, caller = connection.port.connections, connection.caller
+    option = arguments[0].lower() if arguments else None
+    if option is None:
+        chosen = list(connections.values())
+    elif option == b"type" and len(arguments) == 2:
+        kind = arguments[1].lower()
+        if kind not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
+            raise CommandError(b"ERR Unknown client type '%b'" % quoted(arguments[1]))
+        chosen = [
+            each
+            for each in connections.values()
+            if kind == (b"pubsub" if each.subscriber.count else b"normal")
+        ]
+    elif option == b"id" and len(arguments) > 1:
+        ids = []
+        for word in dict.fromkeys(arguments[1:]):
+            ids.append(integer(word, "ERR Invalid client ID"))
+            await connection.pause()
+        chosen = [connections[number] for number in ids if number in connections]
+    else:
+        raise CommandError(SYNTAX_ERROR)
+    lines = []
+    for each in chosen:
+        if may_see(caller, each.caller):
+            lines.append(_line_of(each))
+        await connection.pause()
+    return Verbatim(b"".join(lines))
+
+
+def _line_of(connection: Connection) -> bytes:
+    """Clients expect all of Redis' fields. Those that mean nothing here are 0 or -1."""
+    now_s, transaction, subscriber = connection.port.now(), connection.transaction, connection.subscriber
+    (host, port), labels = connection.peer, {name: text.decode() for name, text in connection.labels.items()}
+    flags = "P" * bool(subscriber.count) + "x" * transaction.is_open + "b" * connection.pipeline.is_blocked
+    input_bytes, unsent_bytes = connection.input_bytes, connection.unsent_bytes
+    return (
+        f"id={connection.id} addr={f'[{host}]' if ':' in host else host}:{port} "
+        f"laddr={connection.port.address} fd=-1 name={labels['name']} "
+        f"age={int(now_s - connection.opened_s)} idle={int(now_s - connection.active_s)} "
+        f"flags={flags or 'N'} db={connection.database} sub={len(subscriber.names[Kind.CHANNEL])} "
+        f"psub={len(subscriber.names[Kind.PATTERN])} ssub=0 "
+        f"multi={len(transaction.commands) if transaction.is_open else -1} qbuf={input_bytes} qbuf-free=0 "
+        f"argv-mem=0 multi-mem={transaction.byte_count} obl=0 oll=0 omem={unsent_bytes} "
+        f"tot-mem={input_bytes + transaction.byte_count + unsent_bytes} events=r "
+        f"cmd={connection.last_command} user={connection.caller.name or ANY_USER.decode()} redir=-1 "
+        f"resp={connection.protocol} lib-name={labels['lib-name']} lib-ver={labels['lib-ver']}\n"
+    ).encode()

@@ -1,0 +1,83 @@
+"""What the Redis connections of one node share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
+from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
+from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.resp import greeting, pubsub, server, transactions  # noqa: F401 - they fill HANDLERS
+from kvstore.ports.redis.resp.connection import Connection, Socket
+from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.subscriptions import Subscriptions
+from kvstore.service.service import Service
+
+ERROR_CODES: Final = frozenset(
+    b"ERR CROSSSLOT EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE".split()
+)
+"""The labels of the metric of errors. Scripts can make up further codes, which count as `other`."""
+
+
+class RedisPort:
+    def __init__(self, service: Service) -> None:
+        self.backend = backend = service.backend
+        self.service = service
+        self.checks = Checks(backend)
+        self.subscriptions = Subscriptions(backend)
+        self.now = backend.runtime.now
+        self.started_s = self.now()
+        self.connections: dict[int, Connection] = {}
+        """The open connections, by their ids."""
+        self.accepted_count = 0
+        self.address = (
+            next((node.resp for node in backend.config.nodes if node.id == backend.view.me), "") or ""
+        )
+        self.is_stopping = False
+        self.command_counts = dict.fromkeys((command.name for command in COMMANDS.values()), 0)
+        metrics = backend.metrics
+        self.durations = metrics.histogram(
+            "kv_redis_batch_duration_seconds",
+            "Seconds from sending a batch of Redis commands to its replies, without blocking commands.",
+            REQUEST_BOUNDS_S,
+        ).of()
+        self._commands = metrics.counter(
+            "kv_redis_commands_total", "Commands that the Redis port has accepted.", ("command",)
+        )
+        self._errors = metrics.counter("kv_redis_errors_total", "Error replies of the Redis port.", ("code",))
+        self._blocked = metrics.gauge("kv_redis_blocked_clients", "Redis connections in a blocking command.")
+        metrics.on_scrape(self._fill_metrics)
+        backend.access.on_change.append(self._authorize_again)
+
+    def connect(self, socket: Socket, peer: tuple[str, int], certificate_name: str = "") -> Connection:
+        """`peer` is the client's address. The caller must tell the connection when the socket is lost."""
+        self.accepted_count += 1
+        connection = Connection(self, socket, self.accepted_count, peer, certificate_name)
+        self.connections[connection.id] = connection
+        return connection
+
+    def stop(self) -> None:
+        """Close each connection as soon as its commands are answered, so that its client goes elsewhere.
+        Idle ones stay for now, because a command may be on its way."""
+        self.is_stopping = True
+        for connection in list(self.connections.values()):
+            if connection.is_serving or connection.subscriber.count:
+                connection.end()
+
+    @property
+    def blocked_count(self) -> int:
+        return sum(each.pipeline.is_blocked for each in self.connections.values())
+
+    def count_error(self, encoded: bytes) -> None:
+        code = encoded[1:12].partition(b" ")[0]
+        self._errors.of(code.decode() if code in ERROR_CODES else "other").value += 1
+
+    def _authorize_again(self) -> None:
+        for connection in list(self.connections.values()):
+            connection.authorize_again()
+
+    def _fill_metrics(self) -> None:
+        self._blocked.of().value = self.blocked_count
+        for name, command_count in self.command_counts.items():
+            if command_count:
+                self._commands.of(name).value = command_count

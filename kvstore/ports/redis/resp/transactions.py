@@ -1,0 +1,243 @@
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH. A transaction stays in the connection until EXEC."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.ports.redis.engine.replies import (
+    NULL_ARRAY,
+    OK,
+    CommandError,
+    Error,
+    Reply,
+    TooLarge,
+    Verbatim,
+    encode,
+)
+from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
+from kvstore.ports.redis.engine.table import Arguments, Command, lookup
+from kvstore.ports.redis.resp.greeting import database_of
+from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
+from kvstore.ports.redis.resp.server import with_key_count
+from kvstore.ports.redis.service.batch import WINDOW, Multi, Watch
+from kvstore.ports.redis.service.checks import may_use
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import Connection
+
+_QUEUED: Final = b"+QUEUED\r\n"
+_DISCARDED: Final = "EXECABORT Transaction discarded because of"
+
+
+class Transaction:
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.clear()
+
+    def clear(self) -> None:
+        self.is_open = False
+        self.commands: list[list[bytes] | bytes] = []
+        self.own_places: list[int] = []
+        """Of the commands that the connection answers itself."""
+        self._first_write_place: int | None = None
+        self.has_errors = False
+        self.watches: dict[tuple[int, bytes], int] = {}
+        """The revision of each watched key, by database and key."""
+        self.is_watch_broken = False
+        """A WATCH has failed. Its client may have sent EXEC already, which must not run unguarded."""
+        self.byte_count = 0
+
+    def on_refused(self, name: bytes, error: CommandError) -> Reply:
+        """Note that a command was not accepted, and return its reply. `name` is empty if it is unknown."""
+        if name == b"exec":
+            self.clear()
+            return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))
+        self.has_errors = self.is_open
+        if name == b"watch" and not error.reply.text.startswith(b"ERR wrong number"):
+            self.is_watch_broken = True
+        return error.reply
+
+    def queue(self, command: Command, words: list[bytes], byte_count: int) -> None:
+        try:
+            self._check(command, words)
+            if command.name == "publish":
+                byte_count += len(words[1])  # The batch repeats the channel with its number of receivers.
+            self.grow(byte_count)
+        except CommandError:
+            self.has_errors = True
+            raise
+        if command.handler is None:
+            self.own_places.append(len(self.commands))
+        if self._first_write_place is None and "write" in command.flags:
+            self._first_write_place = len(self.commands)
+        self.commands.append(words)
+        self._connection.pipeline.add_reply(_QUEUED)
+
+    def _check(self, command: Command, words: list[bytes]) -> None:
+        """Refuses what would change the connection."""
+        is_refused = "no_multi" in command.flags
+        if command.name == "select":
+            with suppress(CommandError):
+                is_refused = database_of(words[1]) != self._connection.database
+        if is_refused:
+            raise CommandError("ERR Command not allowed inside a transaction")
+
+    def grow(self, byte_count: int) -> None:
+        """Raises `CommandError` if the commands and watches would pass their limit."""
+        connection, total = self._connection, self.byte_count + byte_count
+        if total > connection.port.backend.config.redis.write_bytes_max:
+            raise connection.too_large("transaction", total)
+        self.byte_count = total
+
+    async def answer_own(self) -> dict[int, bytes]:
+        """Replaces the connection's own commands by their replies. They change nothing.
+
+        `INFO keyspace` behind a write becomes a DBSIZE instead. Returns the texts of these by place."""
+        connection, infos = self._connection, {}
+        await connection.pipeline.finish()
+        for place in self.own_places:
+            if not connection.is_open:
+                break
+            commands, words = self.commands, self.commands[place]
+            assert isinstance(words, list)
+            connection.authorize([words])
+            reply = await self._answer(lookup(words), words)
+            encoded = commands[place] = await connection.encoded(reply)
+            if isinstance(reply, Verbatim) and self._counts_own_writes(place, words):
+                commands[place], infos[place] = [b"dbsize"], reply.text
+            self.grow(len(encoded) - sum(map(len, words)) - ARGUMENT_BYTES * (len(words) - 1))
+            await connection.pause()
+        return infos
+
+    async def _answer(self, command: Command, words: list[bytes]) -> Reply:
+        try:
+            reply = await HANDLERS[command.name](self._connection, words[command.name_words :])
+        except TooLarge:
+            raise
+        except CommandError as error:
+            return error.reply
+        assert not isinstance(reply, Answered)
+        return reply
+
+    def _counts_own_writes(self, place: int, words: list[bytes]) -> bool:
+        connection = self._connection
+        return (
+            self._first_write_place is not None
+            and self._first_write_place < place
+            and lookup(words).name == "info"
+            and b"keyspace" in map(bytes.lower, words)
+            and connection.database != WINDOW
+            and may_use(connection.caller, connection.database)
+        )
+
+
+@handles("multi")
+async def multi(connection: Connection, arguments: Arguments) -> Reply:
+    if connection.transaction.is_open:
+        raise CommandError("ERR MULTI calls can not be nested")
+    connection.transaction.is_open = True
+    return OK
+
+
+@handles("exec")
+async def execute(connection: Connection, arguments: Arguments) -> Reply | Answered:
+    transaction = connection.transaction
+    if not transaction.is_open:
+        raise CommandError("ERR EXEC without MULTI")
+    try:
+        if transaction.has_errors:
+            raise CommandError(f"{_DISCARDED} previous errors.")
+        if transaction.is_watch_broken:
+            return NULL_ARRAY
+        if any(database != connection.database for database, _ in transaction.watches):
+            raise CommandError(f"{_DISCARDED}: a watched key is in another database")
+        infos = await transaction.answer_own() if transaction.own_places else None
+        step = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
+        connection.authorize(step.distinct)
+        if infos:
+            for reply in await connection.pipeline.run(connection.database, [step]):
+                connection.write(await _with_infos(connection, reply, infos))
+        else:
+            connection.pipeline.add(step, transaction.byte_count)
+        return ANSWERED
+    finally:
+        transaction.clear()
+
+
+async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:
+    """In the reply of EXEC, replaces the counts at the places of `infos` by those texts with these counts."""
+    if not reply.startswith(b"*") or reply.startswith(b"*-1"):
+        return reply
+    pieces, copied, at = [], 0, reply.index(b"\n") + 1
+    for place in range(max(infos) + 1):
+        start, at = at, await _end_of(connection, reply, at)
+        if place in infos and reply.startswith(b":", start):
+            info = with_key_count(infos[place], connection.database, int(reply[start + 1 : at]))
+            pieces += [reply[copied:start], encode(info, connection.protocol)]
+            copied = at
+    return b"".join([*pieces, reply[copied:]])
+
+
+async def _end_of(connection: Connection, encoded: bytes, at: int) -> int:
+    """Where the reply ends that begins at `at`."""
+    left = 1
+    while left:
+        end = encoded.index(b"\r\n", at)
+        kind, rest = encoded[at : at + 1], encoded[at + 1 : end]
+        at, left = end + 2, left - 1
+        if kind in b"$=" and rest != b"-1":
+            at += int(rest) + 2
+        elif kind in b"*~%" and rest != b"-1":
+            left += int(rest) * (2 if kind == b"%" else 1)
+        await connection.pause()
+    return at
+
+
+@handles("discard")
+async def discard(connection: Connection, arguments: Arguments) -> Reply:
+    if not connection.transaction.is_open:
+        raise CommandError("ERR DISCARD without MULTI")
+    connection.transaction.clear()
+    return OK
+
+
+@handles("watch")
+async def watch(connection: Connection, keys: Arguments) -> Reply:
+    transaction, database = connection.transaction, connection.database
+    if transaction.is_open:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    try:
+        revision = None
+        for key in keys:
+            await connection.pause()
+            if (database, key) in transaction.watches or not connection.is_open:
+                continue
+            transaction.grow(len(key) + ARGUMENT_BYTES)
+            # The keys of the window lie in different shards.
+            if revision is None or database == WINDOW:
+                revision = await _revision(connection, [key] if database == WINDOW else keys)
+            transaction.watches[database, key] = revision
+    except CommandError:
+        transaction.is_watch_broken = True
+        raise
+    return OK
+
+
+def _revision(connection: Connection, keys: Arguments) -> Promise[int]:
+    promise: Promise[int] = Promise()
+
+    def done(revision: int | None, error_reply: bytes | None) -> None:
+        promise.settle(revision, CommandError(error_reply[1:-2]) if error_reply else None)
+
+    connection.flush()
+    connection.port.service.redis.revision(connection.new_context(), connection.database, done, keys)
+    return promise
+
+
+@handles("unwatch")
+async def unwatch(connection: Connection, arguments: Arguments) -> Reply:
+    if not connection.transaction.is_open:
+        connection.transaction.clear()
+    return OK

@@ -1,0 +1,197 @@
+"""Lists and reads the keys of a Redis database in bounded pages, for callers that do not speak RESP.
+
+It sends ordinary commands, so it sees what Redis' clients see. A page takes several, and is no snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from io import BytesIO
+from typing import Any, Final, NamedTuple
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import Slices
+from kvstore.errors import InvalidArgument, KeyNotFound, KvError, TooLarge, Unavailable
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.globs import PATTERN_BYTES_MAX
+from kvstore.ports.redis.service.batch import Batch, Command, Step
+from kvstore.ports.redis.service.service import Redis
+from kvstore.reserved import REDIS
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+
+ROWS_MAX: Final = 50
+"""Keys in a page. A page of members has about as many, but a hash, set or zset of up to 128 comes whole."""
+MATCHED_KEYS_MAX: Final = 1000
+"""The keys that one page compares with a pattern."""
+STRING_BYTES_MAX: Final = 1 << 20
+PART_BYTES_MAX: Final = 1024
+PARTS_MAX: Final = 41
+"""Of a member. These are the id of a stream's entry, and 20 fields with their values."""
+_PREVIEW_BYTES: Final = 200
+_SIZE_COMMANDS: Final = {
+    "string": b"strlen",
+    "hash": b"hlen",
+    "list": b"llen",
+    "set": b"scard",
+    "zset": b"zcard",
+    "stream": b"xlen",
+}
+
+
+class Summary(NamedTuple):
+    key: bytes
+    type: str
+    ttl_ms: int | None
+    size: int
+    """The bytes of a string, or the members of a collection."""
+    value: bytes | None
+    """The beginning of a string."""
+
+
+class Member(NamedTuple):
+    parts: list[tuple[bytes, int]]
+    """The beginning and the size of each of the first parts."""
+    part_count: int
+
+
+class Content(NamedTuple):
+    summary: Summary
+    members: list[Member]
+    cursor: bytes | None
+
+
+class Browser:
+    """A cursor is empty for the first page, and None after the last."""
+
+    def __init__(self, backend: Backend, redis: Redis) -> None:
+        self._backend = backend
+        self._redis = redis
+
+    async def keys(
+        self, context: Context, database: int, pattern: bytes = b"*", cursor: bytes = b""
+    ) -> tuple[list[Summary], bytes | None]:
+        """Returns the next keys that match, in the order of their hashes, and the next cursor."""
+        self._authorize(context, database)
+        if len(pattern) > PATTERN_BYTES_MAX:
+            raise InvalidArgument(f"the pattern has {len(pattern)} bytes, the limit is {PATTERN_BYTES_MAX}")
+        count = ROWS_MAX if pattern == b"*" else MATCHED_KEYS_MAX
+        scan = [b"scan", b"%d" % _number(cursor), b"match", pattern, b"count", b"%d" % count]
+        [[cursor, names]] = await self._run(context, database, [scan])
+        if len(names) > ROWS_MAX:
+            cursor = b"%d" % int.from_bytes(layout.hashed(names[ROWS_MAX])[: layout.HASH_BYTES])
+        found = await self._summaries(context, database, names[:ROWS_MAX], _PREVIEW_BYTES)
+        return found, None if cursor == b"0" else cursor
+
+    async def read(self, context: Context, database: int, key: bytes, cursor: bytes = b"") -> Content:
+        """Raises: KeyNotFound."""
+        self._authorize(context, database)
+        self._backend.guard.check_bytes("the key", "key_bytes_max", len(key))
+        bytes_max = min(STRING_BYTES_MAX, self._backend.config.redis.reply_bytes_max // 2)
+        found = await self._summaries(context, database, [key], bytes_max)
+        if not found:
+            raise KeyNotFound("the key does not exist")
+        [summary] = found
+        if summary.type == "string":
+            return Content(summary, [], None)
+        try:
+            rows, rest = await self._members(context, database, summary, cursor, ROWS_MAX)
+        except TooLarge:
+            rows, rest = await self._members(context, database, summary, cursor, 1)
+        cut = [
+            Member([(each[:PART_BYTES_MAX], len(each)) for each in row[:PARTS_MAX]], len(row)) for row in rows
+        ]
+        return Content(summary, cut, rest)
+
+    def _authorize(self, context: Context, database: int) -> None:
+        context.caller.database(database)
+        self._backend.guard.check_reserved(REDIS, "Redis' databases")
+
+    async def _summaries(
+        self, context: Context, database: int, keys: list[bytes], value_bytes: int
+    ) -> list[Summary]:
+        """Leaves out the keys that are absent."""
+        types = await self._run(context, database, [[b"type", key] for key in keys])
+        present = [(key, kind.decode()) for key, kind in zip(keys, types, strict=True) if kind != b"none"]
+        commands: list[Command] = []
+        for key, kind in present:
+            commands += [[b"pttl", key], [_SIZE_COMMANDS[kind], key]]
+            if kind == "string":
+                commands.append([b"getrange", key, b"0", b"%d" % (value_bytes - 1)])
+        replies, found = iter(await self._run(context, database, commands)), []
+        for key, kind in present:
+            ttl_ms, size, value = next(replies), next(replies), next(replies) if kind == "string" else None
+            if ttl_ms != -2:
+                found.append(Summary(key, kind, None if ttl_ms == -1 else ttl_ms, size, value))
+        return found
+
+    async def _members(
+        self, context: Context, database: int, summary: Summary, cursor: bytes, count: int
+    ) -> tuple[list[list[bytes]], bytes | None]:
+        async def run(name: bytes, *words: bytes | int) -> Any:
+            rest = [word if isinstance(word, bytes) else b"%d" % word for word in words]
+            return (await self._run(context, database, [[name, summary.key, *rest]]))[0]
+
+        if summary.type == "stream":
+            entries = await run(b"xrange", b"(" + cursor if cursor else b"-", b"+", b"count", count)
+            has_more = len(entries) == count and (bool(cursor) or summary.size > count)
+            return [[id_, *fields] for id_, fields in entries], entries[-1][0] if has_more else None
+        at = _number(cursor)
+        if summary.type in ("hash", "set"):
+            cursor, words = await run(b"hscan" if summary.type == "hash" else b"sscan", at, b"count", count)
+            return _rows(words, 2 if summary.type == "hash" else 1), None if cursor == b"0" else cursor
+        if summary.type == "list":
+            rows = _rows(await run(b"lrange", at, at + count - 1), 1)
+        else:
+            rows = _rows(await run(b"zrange", at, at + count - 1, b"withscores"), 2)
+        return rows, b"%d" % (at + count) if at + count < summary.size else None
+
+    async def _run(self, context: Context, database: int, commands: Sequence[Step]) -> list[Any]:
+        """Returns the decoded replies. Raises: the first of them that is an error."""
+        replies: list[bytes] = []
+        while len(replies) < len(commands):
+            answer: Promise[list[bytes]] = Promise()
+            self._redis.run(context, Batch(database, 2, list(commands[len(replies) :])), answer.resolve)
+            replies += await answer
+            for reply in replies:
+                if reply.startswith(b"-"):
+                    raise _error_of(reply[1:-2].decode(errors="replace"))
+        slices = Slices(self._backend.turns, context.deadline)
+        return [await _decoded(BytesIO(reply), slices) for reply in replies]
+
+
+async def _decoded(reply: BytesIO, slices: Slices) -> Any:
+    """Reads one value in RESP2, which is neither null nor an error."""
+    await slices.pause()
+    line = reply.readline()
+    mark, text = line[:1], line[1:-2]
+    if mark == b"$":
+        return reply.read(int(text) + 2)[:-2]
+    if mark == b"*":
+        return [await _decoded(reply, slices) for _ in range(int(text))]
+    return int(text) if mark == b":" else text
+
+
+def _error_of(text: str) -> KvError:
+    code, _, detail = text.partition(" ")
+    if code == "WRONGTYPE":
+        return Unavailable("a key has changed its type during the request: try again")
+    if "reply_bytes_max" in detail:
+        return TooLarge(detail, limit="redis.reply_bytes_max")
+    if "stream ID" in detail or "start ID" in detail:
+        return _foreign_cursor()
+    return Unavailable(detail)
+
+
+def _number(cursor: bytes) -> int:
+    if cursor and not (cursor.isdigit() and len(cursor) < 19):
+        raise _foreign_cursor()
+    return int(cursor or b"0")
+
+
+def _foreign_cursor() -> InvalidArgument:
+    return InvalidArgument("the cursor is not the `next` of an earlier page", parameter="cursor")
+
+
+def _rows(words: list[bytes], width: int) -> list[list[bytes]]:
+    return [words[at : at + width] for at in range(0, len(words), width)]

@@ -1,0 +1,110 @@
+"""Decides which Redis commands a caller may send. Failed checks raise `CommandError`, with Redis' codes.
+
+The service checks every step. A connection also checks each command when it arrives, as Redis does for those
+that it queues. A command's keys and sizes are checked where it runs. The window checks `read` and `write`
+itself.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from kvstore.errors import Denied, KvError, Unauthenticated
+from kvstore.node.features import REDIS_LEVEL
+from kvstore.node.meta.access import Credentials
+from kvstore.ports.redis.engine.replies import CommandError
+from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
+from kvstore.ports.redis.service.batch import WINDOW, Multi, Step, distinct_commands
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
+from kvstore.rules.access.grants import ADMIN, PUBSUB
+from kvstore.rules.access.tokens import token_in
+from kvstore.service.backend import Backend
+
+ANY_USER: Final = b"default"
+"""The name that clients send with a password if they were given no name."""
+
+
+class Checks:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._access = backend.access
+        self._guard = backend.guard
+
+    def check_level(self) -> None:
+        """Clients retry after LOADING, and a new cluster raises its level just after it begins to serve."""
+        if (level := self._backend.view.feature_level()) < REDIS_LEVEL:
+            raise CommandError(
+                f"LOADING the Redis port needs feature level {REDIS_LEVEL}, and the cluster has {level}: "
+                "once all nodes are upgraded, run `kvctl cluster upgrade`"
+            )
+
+    async def authenticate(self, credentials: Credentials) -> Caller:
+        try:
+            return await self._access.authenticate(credentials)
+        except KvError as error:
+            raise CommandError(f"TRYAGAIN {error.detail}") from error
+
+    async def log_in(self, before: Credentials, user: bytes, password: bytes) -> Credentials:
+        """Return the credentials for a connection's later commands. The password is a token. Unless
+        authentication is on, any password is accepted."""
+        authorization = f"Bearer {password.decode('latin-1')}"
+        is_token = token_in(authorization) is not None
+        caller = await self.authenticate((authorization if is_token else "", "", before[2]))
+        if is_admitted(caller) and (not _is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
+            return (authorization, *before[1:]) if is_token else before
+        with suppress(Unauthenticated):
+            self._guard.admit(caller)  # Logs the refusal.
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+
+    def check_step(self, caller: Caller, database: int, step: Step) -> None:
+        """In the mode `observe`, the connection has logged what is missing."""
+        if not _is_restricted(caller):
+            return
+        if isinstance(step, Multi):
+            self.check(caller, database, COMMANDS[b"watch" if step.watches else b"exec"])
+        for words in distinct_commands(step):
+            self.check(caller, database, lookup(words))
+
+    def check(self, caller: Caller, database: int, command: Command) -> None:
+        flags = command.flags
+        if caller is UNRESTRICTED or "no_auth" in flags:
+            return
+        try:
+            self._guard.admit(caller)
+            if "admin" in flags:
+                caller.use(ADMIN)
+            elif "pubsub" in flags:
+                caller.use(PUBSUB)
+            elif database != WINDOW and (command.family != "connection" or command.name == "watch"):
+                caller.database(database)
+        except Unauthenticated:
+            raise CommandError("NOAUTH Authentication required.") from None
+        except Denied as denied:
+            raise CommandError(
+                f"NOPERM this user has no permissions to run the '{command.name}' command: it needs the "
+                f"grant '{denied.fields['grant']}'"
+            ) from None
+
+
+def is_admitted(caller: Caller) -> bool:
+    """Whether the caller may send other commands than those that authenticate."""
+    return bool(caller.name) or not _is_restricted(caller)
+
+
+def may_publish(caller: Caller) -> bool:
+    return caller.is_observed or caller.rights.may(PUBSUB)
+
+
+def may_use(caller: Caller, database: int) -> bool:
+    return caller.is_observed or caller.rights.may_use_database(database)
+
+
+def may_see(caller: Caller, other: Caller) -> bool:
+    """Whether the caller may know of the other's connection."""
+    return caller.is_observed or caller.rights.is_admin or caller.name == other.name
+
+
+def _is_restricted(caller: Caller) -> bool:
+    """Whether a missing grant leads to a refusal."""
+    return caller is not UNRESTRICTED and not caller.is_observed

@@ -1,0 +1,262 @@
+"""The `Records` on which commands run: a snapshot of the replica, and the effects of the commands so far."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.records import Row
+from kvstore.ports.redis.engine.replies import CommandError
+from kvstore.ports.redis.engine.window import CROSS_SLOT
+from kvstore.ports.redis.service import messages
+from kvstore.ports.redis.service.batch import WINDOW, Batch
+from kvstore.ports.redis.service.parcel import NotRun
+from kvstore.ports.redis.service.snapshot import Snapshot, has_attributes, record_of, revision_of
+from kvstore.service.backend import Backend
+from kvstore.store.ops import INT64_MAX
+from kvstore.store.quotas.use import Use, use_of
+from kvstore.store.redis.ops import Record
+from kvstore.store.redis.space import prefix_of
+
+SCAN_BYTES_MAX: Final = 1 << 20
+ENTRY_BYTES: Final = 20
+"""The most that a write, a guard or a message takes in the log beside its strings."""
+CLOCK_DOUBT_MS: Final = 50
+"""A follower's shard clock lags behind the leader's. So a key this close to its deadline is read there."""
+
+_UNGUARDED: Final = layout.MEMBERS + layout.ORDER
+"""Members change only together with their collection's header."""
+
+
+class Stopped(BaseException):
+    """The step cannot run now. It is no `Exception`, so that no command or script takes it for its own."""
+
+    def __init__(self, reason: NotRun) -> None:
+        self.reason = reason
+
+
+class Overlay:
+    """Serves the batches of one group, or of one read, in turn. `select` names the current one."""
+
+    def __init__(self, backend: Backend, replica: Replica, *, is_writable: bool) -> None:
+        self._backend = backend
+        self._is_writable = is_writable
+        self.snapshot = Snapshot(backend.router, replica)
+        self._writes = self.snapshot.writes
+        self.guards: dict[bytes, int] = {}
+        """The revisions of the keys that were read."""
+        self.byte_count = 0
+        """Of all guards, writes and messages so far."""
+        self._replaced_bytes = 0
+        """Of those among them that were overwritten or undone."""
+        self._effects: list[tuple[bytes, Record | bool | None]] = []
+        """In their order: a written key with its earlier write, or False if it had none; or the key of a
+        record of messages with True."""
+        self._merged_to = 0
+        self._merged_keys: set[bytes] = set()
+        """The effects before this place have been merged, and those of the current step have these keys."""
+        self._published: dict[bytes, list[messages.Message]] = {}
+        self._prefix = b""
+        self.ordinary_keys: dict[bytes, None] = {}
+        """Those that the window's commands have read or written."""
+        self._prepared: set[bytes] | None = None
+        """The keys that transactions were about to write at the snapshot's revision. Such a write may be
+        visible in other shards already, and the snapshot lacks it even after the lock is gone."""
+        self._receivers: dict[bytes, int] = {}
+        self._may_publish = False
+        self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
+        self.now_ms = self.wall_ms = 0
+        self.read_clocks()
+
+    def select(self, batch: Batch) -> None:
+        self._prefix = b"" if batch.database == WINDOW else prefix_of(batch.database)
+        self._receivers, self._may_publish = batch.receivers, batch.may_publish
+        if not self._prefix and not self._is_writable and self._prepared is None:
+            # A read selects its first batch before any pause. A group has its guards instead.
+            locks = self.snapshot.machine.intents.locks
+            self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
+
+    def read_clocks(self) -> None:
+        """Call this between steps only."""
+        runtime, replica = self._backend.runtime, self.snapshot.replica
+        heard_ms = self._backend.router.clock_of(replica.shard) or 0
+        self.now_ms = max(self.now_ms, heard_ms, replica.stamp_ms(runtime.now()), replica.machine.clock_ms)
+        self.wall_ms = int(runtime.wall_s() * 1000)
+
+    def stored_key(self, key: bytes) -> bytes:
+        return self._prefix + key
+
+    # ---- for commands ----------------------------------------------------------------------------
+
+    def get(self, key: bytes, /) -> Record | None:
+        stored = self._prefix + key
+        if stored in self._writes:
+            return self._writes[stored]
+        if not self._prefix:
+            self._check_ordinary(key, is_write=False)
+        head = self.snapshot.head(stored)
+        record = record_of(head)
+        if not self._is_writable:
+            if record is not None and record[1] is not None and record[1] <= self.now_ms + self._doubt_ms:
+                raise Stopped(NotRun.WRITES)
+        elif (not self._prefix or key[0] not in _UNGUARDED) and stored not in self.guards:
+            self.guards[stored] = revision_of(head)
+            self.byte_count += len(stored) + ENTRY_BYTES
+        return record
+
+    def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False, /) -> list[Row]:
+        prefix = self._prefix
+        rows: list[Row] = []
+        byte_count = 0
+        for key, (value, deadline_ms) in self.snapshot.scan(prefix + start, prefix + end, reverse):
+            if len(rows) >= limit or byte_count >= SCAN_BYTES_MAX:
+                break
+            rows.append((key[len(prefix) :], value, deadline_ms))
+            byte_count += len(key) + len(value)
+        return rows
+
+    def put(self, key: bytes, value: bytes, deadline_ms: int | None = None, /) -> None:
+        assert type(value) is bytes, "a value that the log cannot hold"
+        self._write(key, (value, None if deadline_ms is None else min(max(0, int(deadline_ms)), INT64_MAX)))
+
+    def delete(self, key: bytes, /) -> None:
+        self._write(key, None)
+
+    def _write(self, key: bytes, record: Record | None) -> None:
+        if not self._is_writable:
+            raise Stopped(NotRun.WRITES)
+        if not self._prefix:
+            self._check_ordinary(key, is_write=True)
+        stored = self._prefix + key
+        assert stored, "an empty key"
+        before = self._writes.get(stored, False)
+        self._effects.append((stored, before))
+        self.snapshot.write(stored, record)
+        self.byte_count += _bytes_of(stored, record)
+        if not isinstance(before, bool):
+            self._replaced_bytes += _bytes_of(stored, before)
+
+    def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
+        """Only ordinary keys can lie in another shard, or be locked by a transaction."""
+        if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
+            raise CommandError(CROSS_SLOT)
+        lock = self.snapshot.machine.intents.locks.get(key)
+        if key in (self._prepared or ()) or (lock is not None and (is_write or lock.is_exclusive)):
+            raise Stopped(NotRun.LOCKED)
+        self.ordinary_keys[key] = None
+
+    def publish(self, channel: bytes, message: bytes, /) -> int:
+        if not self._is_writable:
+            raise Stopped(NotRun.WRITES)
+        if not self._may_publish:
+            raise CommandError("NOPERM this user has no permissions to access one of the channels")
+        if not self._prefix:
+            raise CommandError(f"ERR database {WINDOW} carries no messages: publish in another database")
+        stored = self._prefix + messages.RECORD
+        self._effects.append((stored, True))
+        self._published.setdefault(stored, []).append((channel, message))
+        self.byte_count += len(channel) + len(message) + ENTRY_BYTES
+        return self._receivers.get(channel, 0)
+
+    def random(self, below: int, /) -> int:
+        return self._backend.runtime.rng.randrange(below)
+
+    def mark(self) -> int:
+        return len(self._effects)
+
+    def undo(self, mark: int, /) -> None:
+        while len(self._effects) > mark:
+            key, before = self._effects.pop()
+            if before is True:
+                self._replaced_bytes += sum(map(len, self._published[key].pop())) + ENTRY_BYTES
+            elif before is False:
+                self._replaced_bytes += _bytes_of(key, self._writes.pop(key))
+            else:
+                self._replaced_bytes += _bytes_of(key, self._writes[key]) - _bytes_of(key, before)
+                self._writes[key] = before
+
+    def merge(self) -> None:
+        effects, seen = self._effects, self._merged_keys
+        fresh = effects[self._merged_to :]
+        del effects[self._merged_to :]
+        for effect in fresh:
+            if effect[0] not in seen or not isinstance(effect[1], tuple):
+                seen.add(effect[0])
+                effects.append(effect)
+        self._merged_to = len(effects)
+
+    # ---- for the leader --------------------------------------------------------------------------
+
+    def begin_step(self) -> int:
+        """Returns the mark that undoes the step."""
+        self._merged_to = len(self._effects)
+        self._merged_keys.clear()
+        return self._merged_to
+
+    @property
+    def held_bytes(self) -> int:
+        """At least the size of the guards, writes and messages in the log."""
+        return self.byte_count - self._replaced_bytes
+
+    def hides_a_key(self, mark: int) -> bool:
+        """Whether the step since `mark` has deleted a key that an earlier step has created. One op for both
+        would leave no trace of an ordinary key, which WATCH must see."""
+        return any(
+            isinstance(before, tuple) and self._writes[key] is None and self.snapshot.head(key) is None
+            for key, before in dict(reversed(self._effects[mark:])).items()
+        )
+
+    def keys_written(self, mark: int) -> list[bytes]:
+        return [key for key, _ in self._effects[mark:]]
+
+    def adds_data(self, mark: int) -> bool:
+        """Whether the effects since `mark` do more than free space or set deadlines."""
+        grown, has_changed = 0, False
+        for key, before in dict(reversed(self._effects[mark:])).items():
+            if before is True:
+                return True
+            old, new = record_of(self.snapshot.head(key)) if before is False else before, self._writes[key]
+            grown += (len(key) + len(new[0]) if new else 0) - (len(key) + len(old[0]) if old else 0)
+            has_changed |= (old and old[0]) != (new and new[0])
+        return has_changed and grown >= 0
+
+    def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
+        """What the effects since `mark` add to each key under these prefixes, or take from it."""
+        for key, before in dict(reversed(self._effects[mark:])).items():
+            if before is not True and key.startswith(prefixes):
+                old, new = (
+                    record_of(self.snapshot.head(key)) if before is False else before,
+                    self._writes[key],
+                )
+                yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
+
+    def all_writes(self) -> dict[bytes, Record | None]:
+        """The messages come last, so that subscribers get them after the writes."""
+        published = {key: (messages.pack(each), None) for key, each in self._published.items() if each}
+        return self._writes | published if published else self._writes
+
+    def keeps(self) -> list[bytes]:
+        """The ordinary keys that were put, and not deleted before that: see `Write.keeps`."""
+        if not self.ordinary_keys:
+            return []
+        deleted = {key for key, before in self._effects if before is None}
+        return [
+            key
+            for key in self.ordinary_keys
+            if self._writes.get(key) and key not in deleted and has_attributes(self.snapshot.head(key))
+        ]
+
+    def are_guards_current(self) -> bool:
+        """Whether the replica still has the keys as the commands saw them, and no transaction writes them."""
+        machine = self.snapshot.machine
+        if machine.intents.is_blocked(self.guards, ()):
+            return False
+        return machine.revision == self.snapshot.revision or all(
+            revision_of(machine.head(b"h" + key)) == revision for key, revision in self.guards.items()
+        )
+
+
+def _bytes_of(key: bytes, record: Record | None) -> int:
+    return len(key) + ENTRY_BYTES + (len(record[0]) if record else 0)

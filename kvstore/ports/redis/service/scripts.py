@@ -1,0 +1,113 @@
+"""The Lua interpreters of the shards that this node leads, and the time limit of scripts.
+
+Each shard has its own, so a script that loops delays no other shard. An interpreter starts with the first
+script, and ends when a script is killed or none has come for a while.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.ports.redis.engine.lua_messages import Call, Killed, LuaAnswer, LuaRequest, Resume
+from kvstore.types import ShardId
+
+if TYPE_CHECKING:
+    from kvstore.service.backend import Backend
+
+START_S_MAX: Final = 10.0
+IDLE_S_MAX: Final = 300.0
+
+
+class Interpreter(Protocol):
+    ready: Promise[None]
+    """Resolved when it has started, or has been killed. No request may come before."""
+    is_alive: bool
+
+    def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
+        """One request at a time. Once it is dead, the answer is `Killed`."""
+
+    def kill(self, reason: str) -> None: ...
+
+
+class Scripts:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self._hosted: dict[ShardId, _Timed] = {}
+
+    def ask(self, shard: ShardId, request: LuaRequest) -> Promise[LuaAnswer]:
+        """The promise never fails. The caller may abandon a script, and begin another."""
+        timed = self._hosted.get(shard)
+        if timed is not None and isinstance(request, Resume):
+            return timed.ask(request)
+        if timed is not None and timed.is_in_script:
+            timed.interpreter.kill("the script was abandoned")
+        if timed is not None and timed.interpreter.is_alive:
+            return timed.ask(request)
+        return spawn(self._start_and_ask(shard, request))
+
+    def overrun(self, shard: ShardId) -> str | None:
+        """Why the script that waits for one of its commands must stop, if it must."""
+        return self._hosted[shard].overrun()
+
+    async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
+        interpreter = self._backend.start_interpreter()
+        if interpreter is None:
+            return Killed(
+                f"node {self._backend.view.me} leads this database, and needs lupa for scripts. "
+                "In kvstore's source directory there: pip install '.[redis]'"
+            )
+        timed = self._hosted[shard] = _Timed(
+            self._runtime, interpreter, self._backend.config.redis.script_ms_max
+        )
+        timer = self._runtime.call_later(
+            START_S_MAX, interpreter.kill, f"the Lua process did not start within {START_S_MAX:g} s"
+        )
+        await interpreter.ready
+        timer.cancel()
+        return await timed.ask(request)
+
+
+class _Timed:
+    """An interpreter, and the deadline of its script."""
+
+    def __init__(self, runtime: Runtime, interpreter: Interpreter, ms_max: int) -> None:
+        self.interpreter = interpreter
+        self.is_in_script = True
+        self._runtime = runtime
+        self._ms_max = ms_max
+        self._too_long = f"the script ran longer than redis.script_ms_max, {ms_max} ms"
+        self._deadline_s: float | None = None
+        runtime.call_later(IDLE_S_MAX, self._end_if_idle)
+
+    def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
+        now_s = self._runtime.now()
+        if self._deadline_s is None or not (isinstance(request, Resume) or request.shares_time):
+            self._deadline_s = now_s + self._ms_max / 1000
+        elif now_s >= self._deadline_s:
+            self._on_deadline()
+        self.is_in_script = True
+        answer = self.interpreter.ask(request)
+        if not answer.is_done:
+            timer = self._runtime.call_later(max(0.0, self._deadline_s - now_s), self._on_deadline)
+            answer.on_done(lambda _: timer.cancel())
+        answer.on_done(self._on_answer)
+        return answer
+
+    def _on_answer(self, answer: Promise[LuaAnswer]) -> None:
+        self.is_in_script = isinstance(answer.result(), Call)
+
+    def overrun(self) -> str | None:
+        is_late = self._deadline_s is not None and self._runtime.now() >= self._deadline_s
+        return self._too_long if is_late else None
+
+    def _on_deadline(self) -> None:
+        self.interpreter.kill(self._too_long)
+
+    def _end_if_idle(self) -> None:
+        if self._deadline_s is None or self._runtime.now() > self._deadline_s + IDLE_S_MAX:
+            self.interpreter.kill("the script was abandoned")
+        elif self.interpreter.is_alive:
+            self._runtime.call_later(IDLE_S_MAX, self._end_if_idle)

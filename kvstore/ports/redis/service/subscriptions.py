@@ -1,0 +1,261 @@
+"""Delivers published messages to the subscribers on this node.
+
+Channels belong to no database, but a message is written to the database of its publisher (`messages.py`). So
+a node with subscribers follows that record of every database, each by a tail (`node/watch/tail.py`). Tails
+go on through splits and changes of leader, and neither lose nor repeat a change.
+
+`present` checks the grant. The port ends a subscription whose grant is removed later.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+from typing import Final, Protocol
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import Slices, detach
+from kvstore.errors import KvError
+from kvstore.node.watch import Interest
+from kvstore.node.watch.events import Event
+from kvstore.node.watch.tail import Tail
+from kvstore.ports.redis.engine import globs
+from kvstore.ports.redis.engine.replies import CommandError, Push, encode
+from kvstore.ports.redis.service import messages
+from kvstore.ports.redis.service.checks import Checks
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.revisions import read_revisions
+from kvstore.store.kv.ops import Item
+from kvstore.store.redis.space import PREFIXES
+
+PATTERNS_MAX: Final = 10_000
+"""Distinct patterns on one node. Each message is compared with all of them."""
+HELD_BYTES_MAX: Final = 64 << 20
+"""Memory for the subscriptions of one node. Each counts as its name and `_SUBSCRIPTION_BYTES`."""
+_SUBSCRIPTION_BYTES: Final = 400
+_DATABASE_OF: Final = {messages.key_of(database): database for database in range(len(PREFIXES))}
+
+Revisions = Sequence[int]
+"""A revision for each database."""
+
+
+class Kind(Enum):
+    CHANNEL = b"subscribe"
+    PATTERN = b"psubscribe"
+
+
+class Subscriber(Protocol):
+    @property
+    def protocol(self) -> int: ...
+
+    def on_message(self, encoded: bytes) -> None: ...
+
+    def on_messages_lost(self) -> None:
+        """Messages were forgotten before this node read them. The subscriber must unsubscribe from all."""
+
+
+class Subscriptions:
+    """It is the `Reader` and the `Outlet` of its tails."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, Revisions]]] = {kind: {} for kind in Kind}
+        """By channel or pattern. A subscriber gets the messages after its revisions."""
+        self._matchers: dict[bytes, Callable[[bytes], object]] = {}
+        self._held_bytes = 0
+        self._tails: list[Tail] = []
+        self._undelivered: deque[Event] = deque()
+        self._on_drain: list[Callable[[], None]] = []
+        self._is_delivering = False
+        self._delivered_to: list[int] = []
+        """For each database, the revision up to which the subscribers have its messages."""
+        self._counted: dict[int, object] = {}
+        """The databases in which a PUBLISH has counted receivers, with a token for the last time."""
+        self._count = backend.metrics.gauge(
+            "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
+        ).of()
+        self._delivered = backend.metrics.counter(
+            "kv_redis_messages_total", "Published messages that were passed to a subscriber."
+        ).of()
+
+    # ---- subscribing -----------------------------------------------------------------------------
+
+    async def present(self, context: Context) -> Revisions:
+        """Return the revisions after which a new subscription begins. They are read linearizably, so a
+        subscriber gets no message whose PUBLISH was answered before it asked. Raises: CommandError."""
+        Checks(self._backend).check_step(context.caller, 0, [b"subscribe", b""])
+        router = self._backend.router
+        try:
+            found = await read_revisions(
+                router, lambda shard_map: sorted({*map(shard_map.shard_of, PREFIXES)}), context.deadline
+            )
+        except KvError as error:
+            raise CommandError(f"TRYAGAIN {error.detail}") from error
+        return [found[router.shard_of(prefix)].newest for prefix in PREFIXES]
+
+    def check(self, kind: Kind, names: Sequence[bytes]) -> None:
+        """Raise `CommandError` unless there is room for all these subscriptions."""
+        self.check_channels(names)
+        if self._held_bytes + sum(map(_bytes_of, names)) > HELD_BYTES_MAX:
+            raise CommandError(f"ERR the subscriptions of this node would pass {HELD_BYTES_MAX} bytes")
+        if kind is Kind.PATTERN:
+            if len(self._matchers) + len(set(names) - self._matchers.keys()) > PATTERNS_MAX:
+                raise CommandError(f"ERR this node would have more than {PATTERNS_MAX} patterns")
+            if (longest := max(map(len, names))) > globs.PATTERN_BYTES_MAX:
+                limit = globs.PATTERN_BYTES_MAX
+                raise CommandError(f"ERR the pattern has {longest} bytes, and the limit is {limit}")
+
+    def check_channels(self, channels: Iterable[bytes]) -> None:
+        if (longest := max(map(len, channels))) > (limit := self._backend.limits.key_bytes_max):
+            raise CommandError(f"ERR the channel has {longest} bytes, key_bytes_max is {limit}")
+
+    def add(self, subscriber: Subscriber, kind: Kind, name: bytes, after: Revisions) -> None:
+        """The subscription must be new, and have passed `check`. `after` comes from `present`."""
+        if kind is Kind.PATTERN and name not in self._matchers:
+            self._matchers[name] = globs.matcher(name)
+        self._subscribers[kind].setdefault(name, {})[subscriber] = after
+        self._held_bytes += _bytes_of(name)
+        self._count.value += 1
+        if self._tails:
+            return
+        self._delivered_to = list(after)
+        for key, database in _DATABASE_OF.items():
+            tail = Tail(self._backend.watches, Interest(key), self, self, wants_prev=False)
+            tail.begin(after[database] + 1, after[database])
+            self._tails.append(tail)
+
+    def remove(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
+        by_name = self._subscribers[kind]
+        del by_name[name][subscriber]
+        if not by_name[name]:
+            del by_name[name]
+            if kind is Kind.PATTERN:
+                del self._matchers[name]
+        self._held_bytes -= _bytes_of(name)
+        self._count.value -= 1
+        if not self._held_bytes:
+            tails, self._tails = self._tails, []
+            for tail in tails:
+                tail.close()
+            self._undelivered.clear()
+
+    async def catch_up(self, deadline: float) -> None:
+        """Wait until the messages whose receivers this node has counted are delivered, or until `deadline`.
+        Call it before a client unsubscribes."""
+        router, runtime = self._backend.router, self._backend.runtime
+        for database, token in list(self._counted.items()):
+            key = messages.key_of(database)
+            with suppress(KvError):
+                query = ("get", key, None)
+                answer = await router.read(router.shard_of(key), query, "linearizable", deadline, key=key)
+                revision = 0 if answer.value is None else Item(*answer.value).revision
+                while self._tails and self._delivered_to[database] < revision and runtime.now() < deadline:
+                    delivered: Promise[None] = Promise()
+                    timer = runtime.call_later(deadline - runtime.now(), delivered.resolve, None)
+                    self.on_drain(partial(delivered.resolve, None))
+                    await delivered
+                    timer.cancel()
+                if self._counted.get(database) is token:
+                    del self._counted[database]
+
+    # ---- counting --------------------------------------------------------------------------------
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._held_bytes
+
+    def names(self, kind: Kind) -> list[bytes]:
+        return list(self._subscribers[kind])
+
+    def subscriber_count(self, kind: Kind, name: bytes) -> int:
+        return len(self._subscribers[kind].get(name, ()))
+
+    async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
+        """How often this node would deliver a message, for each channel that it would deliver at all."""
+        slices, counts, seen = Slices(self._backend.turns), {}, set()
+        for channel in channels:
+            await slices.pause()
+            if channel in seen:
+                continue
+            seen.add(channel)
+            count = self.subscriber_count(Kind.CHANNEL, channel)
+            for pattern in await self._patterns_of(channel, slices):
+                count += self.subscriber_count(Kind.PATTERN, pattern)
+            if count:
+                counts[channel] = count
+        return counts
+
+    def on_counted(self, database: int) -> None:
+        """Call this when a batch with `receivers` has been answered."""
+        if database < len(PREFIXES):
+            self._counted[database] = object()
+
+    async def _patterns_of(self, channel: bytes, slices: Slices) -> list[bytes]:
+        found = []
+        for pattern, matches in list(self._matchers.items()):
+            await slices.pause()
+            if matches(channel):
+                found.append(pattern)
+        return found
+
+    # ---- for the tails ---------------------------------------------------------------------------
+
+    def wants(self, event: Event) -> bool:
+        return event.item is not None
+
+    def on_events(self, events: list[Event]) -> None:
+        self._undelivered += events
+        if not self._is_delivering:
+            detach(self._deliver())
+
+    def on_compacted(self, oldest: int) -> None:
+        by_names = self._subscribers.values()
+        for subscriber in {each: None for by_name in by_names for some in by_name.values() for each in some}:
+            subscriber.on_messages_lost()
+
+    @property
+    def is_backed_up(self) -> bool:
+        return bool(self._undelivered)
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        self._on_drain.append(callback)
+
+    # ---- delivering ------------------------------------------------------------------------------
+
+    async def _deliver(self) -> None:
+        self._is_delivering = True
+        slices = Slices(self._backend.turns)
+        while self._undelivered:
+            event = self._undelivered.popleft()
+            assert event.item is not None
+            for channel, payload in messages.unpack(event.item.value or b""):
+                self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload])
+                for pattern in await self._patterns_of(channel, slices):
+                    self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload])
+                    await slices.pause()
+                await slices.pause()
+            database = _DATABASE_OF[event.key]
+            self._delivered_to[database] = max(self._delivered_to[database], event.revision)
+        self._is_delivering = False
+        callbacks, self._on_drain = self._on_drain, []
+        for callback in callbacks:
+            callback()
+
+    def _send(self, event: Event, kind: Kind, name: bytes, words: list[bytes]) -> None:
+        database = _DATABASE_OF[event.key]
+        encoded: dict[int, bytes] = {}
+        for subscriber, after in list(self._subscribers[kind].get(name, {}).items()):
+            if event.revision > after[database]:
+                protocol = subscriber.protocol
+                if protocol not in encoded:
+                    encoded[protocol] = encode(Push(words), protocol)
+                subscriber.on_message(encoded[protocol])
+                self._delivered.value += 1
+
+
+def _bytes_of(name: bytes) -> int:
+    return len(name) + _SUBSCRIPTION_BYTES

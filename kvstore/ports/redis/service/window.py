@@ -1,0 +1,218 @@
+"""The window, database 16: Redis' commands on the store's ordinary keys.
+
+This checks the caller's grants, and sends each step to the shard of its keys. The leader runs it there like
+a step of any database, so it is atomic and happens once. MGET, DEL and EXISTS are taken apart by key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.base.runtime.turns import detach
+from kvstore.errors import Denied, KvError, OutcomeUnknown, TooLarge, Unavailable
+from kvstore.ports.redis.engine import window
+from kvstore.ports.redis.engine.replies import CommandError, encode
+from kvstore.ports.redis.engine.table import Arguments, lookup
+from kvstore.ports.redis.service.batch import STEPS_MAX, Batch, Multi, Step
+from kvstore.ports.redis.service.dispatch import Dispatch, EndWait, reply_for
+from kvstore.ports.redis.service.steps import error_reply
+from kvstore.ports.redis.service.window_scans import WindowScans
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.types import ShardId
+
+_BY_KEY: Final = {"mget": b"get", "del": b"del", "unlink": b"del", "exists": b"exists", "touch": b"exists"}
+_CROSS_SLOT: Final = error_reply(window.CROSS_SLOT)
+
+
+class _Part(msgspec.Struct):
+    """What runs in one shard: a step, or its share for one key."""
+
+    step: Step
+    keys: Arguments
+    reply: bytes = b""
+
+
+class _Plan(msgspec.Struct):
+    parts: list[_Part]
+    by_key: bytes | None = None
+    """The command of each part, if the step was taken apart."""
+    refusal: bytes | None = None
+
+
+class Window:
+    def __init__(self, backend: Backend, dispatch: Dispatch) -> None:
+        self._backend = backend
+        self._guard = backend.guard
+        self._router = backend.router
+        self._dispatch = dispatch
+        self._scans = WindowScans(backend)
+        self._homes: dict[ShardId, bytes] = {}
+        """A key of each shard. Batches with the same home travel together."""
+        limits = backend.limits
+        self._parts_max = max(1, min(limits.answer_bytes_max // limits.value_bytes_max, STEPS_MAX))
+        """How many parts are under way at once. Each may answer with a value of the largest size."""
+
+    def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
+        """See `Redis.run`."""
+        is_cancelled = False
+
+        async def answer() -> None:
+            replies = await self._run(context, batch)
+            if not is_cancelled:
+                done(replies)
+
+        def cancel(wants_reply: bool = False, /) -> None:
+            nonlocal is_cancelled
+            is_cancelled |= not wants_reply
+
+        detach(answer())
+        return cancel
+
+    async def _run(self, context: Context, batch: Batch) -> list[bytes]:
+        plans: list[_Plan] = []
+        key_count = 0
+        for step in batch.steps:
+            if not isinstance(step, Multi) and step[0].lower() in self._scans.COMMANDS:
+                if plans:
+                    break
+                return [await self._scan(context, step, batch.protocol)]
+            plan = self._plan(context, step)
+            key_count += sum(len(part.keys) or 1 for part in plan.parts)
+            if plans and key_count > self._parts_max:
+                break
+            plans.append(plan)
+        parts = [part for plan in plans for part in plan.parts]
+        # Only a single step that was taken apart needs several rounds.
+        bytes_max, byte_count = self._backend.config.redis.reply_bytes_max, 0
+        for at in range(0, len(parts), self._parts_max):
+            some = parts[at : at + self._parts_max]
+            await self._run_parts(context, batch, some)
+            byte_count += sum(len(part.reply) for part in some)
+            if byte_count > bytes_max or any(part.reply.startswith(b"-") for part in some):
+                break
+        return [_joined(plan, bytes_max) for plan in plans]
+
+    async def _scan(self, context: Context, words: Arguments, protocol: int) -> bytes:
+        try:
+            lookup(words)
+            return await self._scans.run(context, words, protocol)
+        except (CommandError, KvError) as error:
+            return _refusal(error)
+
+    # ---- checks ----------------------------------------------------------------------------------
+
+    def _plan(self, context: Context, step: Step) -> _Plan:
+        try:
+            keys = self._checked_keys(context, step)
+        except (CommandError, KvError) as error:
+            return _Plan([], refusal=_refusal(error))
+        if not isinstance(step, Multi) and (by_key := _BY_KEY.get(step[0].lower().decode())):
+            return _Plan([_Part([by_key, key], [key]) for key in keys], by_key)
+        return _Plan([_Part(step, keys)])
+
+    def _checked_keys(self, context: Context, step: Step) -> Arguments:
+        """A MULTI is refused as a whole."""
+        is_multi = isinstance(step, Multi)
+        keys = [watch.key for watch in step.watches] if isinstance(step, Multi) else []
+        commands = step.commands if isinstance(step, Multi) else [step]
+        self._guard.check_count(
+            "the MULTI", "batch_ops_max", len(keys) + len(commands), "commands and watches"
+        )
+        for key in keys:
+            self._check_key(context, key, writes=False, reads=True)
+        for words in commands:
+            if isinstance(words, bytes):
+                continue
+            command = lookup(words)
+            if not window.runs_in_a_shard(command):
+                raise CommandError(
+                    f"ERR '{command.name}' is not allowed in {'a MULTI of ' * is_multi}database "
+                    "16, which holds the store's ordinary keys"
+                )
+            own = command.keys(words)
+            keys += own
+            self._guard.check_count(
+                "the MULTI" if is_multi else "the command", "batch_ops_max", len(keys), "keys"
+            )
+            writes, reads = "write" in command.flags, window.reveals(command, words)
+            for at, key in enumerate(own):
+                self._check_key(context, key, writes and (command.name, at) != ("copy", 0), reads)
+        return keys
+
+    def _check_key(self, context: Context, key: bytes, writes: bool, reads: bool) -> None:
+        self._guard.check_key(key)
+        if writes:
+            self._guard.check_writable(key)
+            context.caller.write(key, reads=reads)
+        else:
+            self._guard.check_readable(key)
+            context.caller.read(key)
+
+    # ---- shards ----------------------------------------------------------------------------------
+
+    async def _run_parts(self, context: Context, batch: Batch, parts: list[_Part]) -> None:
+        """Runs the parts of each shard in their order."""
+        by_shard: dict[ShardId, list[_Part]] = {}
+        for part in parts:
+            keys = part.keys or [b"-"]
+            shard, *others = set(map(self._router.shard_of, keys))
+            if others:
+                part.reply = _CROSS_SLOT
+            else:
+                self._homes.setdefault(shard, keys[0])
+                by_shard.setdefault(shard, []).append(part)
+        await gather([spawn(self._run_in(context, batch, *each)) for each in by_shard.items()])
+
+    async def _run_in(self, context: Context, batch: Batch, shard: ShardId, parts: list[_Part]) -> None:
+        while parts:
+            answer: Promise[list[bytes]] = Promise()
+            steps = [part.step for part in parts]
+            self._dispatch.run(
+                Batch(batch.database, batch.protocol, steps, home=self._homes[shard]),
+                context.deadline,
+                answer.resolve,
+            )
+            for part, reply in zip(parts, await answer, strict=False):
+                part.reply = b"" if reply == _CROSS_SLOT else reply
+            parts = [part for part in parts if not part.reply]
+            if self._backend.runtime.now() >= context.deadline:
+                for part in parts:
+                    part.reply = reply_for(Unavailable("the command did not run before its deadline"))
+                return
+            if parts and self._router.shard_map.is_sealed(shard):
+                # A child has refused the keys of its sibling.
+                await self._run_parts(context, batch, parts)
+                return
+
+
+def _joined(plan: _Plan, bytes_max: int) -> bytes:
+    """Parts without a reply have not run."""
+    replies = [part.reply for part in plan.parts]
+    if plan.by_key is None:
+        return plan.refusal or replies[0]
+    errors = [reply for reply in replies if reply.startswith(b"-")]
+    count = replies.count(b":1\r\n")
+    if errors and plan.by_key == b"del" and (count or len(set(errors)) > 1):
+        detail = f"{count} keys are known to be deleted: {errors[0][1:-2].decode(errors='replace')}"
+        return reply_for(OutcomeUnknown(detail))
+    if errors:
+        return errors[0]
+    if plan.by_key != b"get" and all(replies):
+        return encode(count, 2)
+    if sum(map(len, replies)) > bytes_max:
+        return reply_for(TooLarge(f"the reply is larger than redis.reply_bytes_max, {bytes_max} bytes"))
+    return b"".join([b"*%d\r\n" % len(replies), *replies])
+
+
+def _refusal(error: CommandError | KvError) -> bytes:
+    if isinstance(error, Denied):
+        return error_reply(
+            "NOPERM this user has no permissions to access one of the keys: it needs the grant "
+            f"'{error.fields['grant']}'"
+        )
+    return encode(error.reply, 2) if isinstance(error, CommandError) else reply_for(error)

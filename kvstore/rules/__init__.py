@@ -1,0 +1,1 @@
+"""The decisions of rate limits, caches, experiments and access. Nodes and clients share this pure code."""

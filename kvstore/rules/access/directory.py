@@ -1,0 +1,254 @@
+"""All users, roles and tokens of a cluster, as one record. A rule that spans several of them, such as "at
+least one administrator remains", can then be enforced by comparing a single revision."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from hmac import compare_digest
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.errors import AccessRefused, InvalidArgument, NotFound, TooLarge
+from kvstore.rules.access.grants import ADMIN, RESERVED_PREFIXES, Rights, parse_grant
+from kvstore.rules.access.tokens import USER, hash_of, id_of, owner_of
+
+OFF: Final = "off"
+OBSERVE: Final = "observe"
+ON: Final = "on"
+MODES: Final = (OFF, OBSERVE, ON)
+
+BYTES_MAX: Final = 512 * 1024
+"""Size limit of the record, which every change rewrites. Enough for about 3,000 users with a token each."""
+GRANTS_MAX: Final = 1000
+_NAME: Final = re.compile(USER, re.ASCII)
+_HASH: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+
+
+class User(msgspec.Struct, frozen=True):
+    roles: tuple[str, ...] = ()
+    tokens: dict[str, str] = {}
+    """The SHA-256 of each token, by token id. A user without tokens can authenticate by certificate."""
+
+
+class Mirrored(msgspec.Struct, frozen=True):
+    """What a standby has only from its source, as of the cut `mark`."""
+
+    mark: bytes = b""
+    users: frozenset[str] = frozenset()
+    roles: frozenset[str] = frozenset()
+    tokens: frozenset[str] = frozenset()
+
+
+class Directory(msgspec.Struct, frozen=True):
+    mode: str = OFF
+    users: dict[str, User] = {}
+    roles: dict[str, tuple[str, ...]] = {}
+    """The grants of each role, as text."""
+    mirrored: Mirrored | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        if self.mode not in MODES:
+            raise ValueError(f"mode must be one of {', '.join(MODES)}")
+
+    # ---- queries ---------------------------------------------------------------------------------
+
+    def user_of(self, token: str) -> str | None:
+        """The user that this token authenticates, or None if the token is unknown."""
+        token_id = id_of(token) or ""
+        user = self.users.get(owner_of(token_id))
+        stored = None if user is None else user.tokens.get(token_id)
+        # Only the comparison of the hashes needs constant time: the token's id is not a secret.
+        return owner_of(token_id) if stored is not None and compare_digest(stored, hash_of(token)) else None
+
+    def user(self, name: str) -> User:
+        if name not in self.users:
+            raise NotFound(f"there is no user {name!r:.80}")
+        return self.users[name]
+
+    def grants_of(self, role: str) -> tuple[str, ...]:
+        if role not in self.roles:
+            raise NotFound(f"there is no role {role!r:.80}")
+        return self.roles[role]
+
+    def holders_of(self, role: str) -> list[str]:
+        return sorted(name for name, user in self.users.items() if role in user.roles)
+
+    def rights_of(self, user: str, reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> Rights:
+        return Rights(map(parse_grant, self.grants_of_user(user)), reserved)
+
+    def grants_of_user(self, user: str) -> list[str]:
+        return [text for role in self.user(user).roles for text in self.roles.get(role, ())]
+
+    def admins(self) -> list[str]:
+        """The users that have the grant `admin` and at least one token."""
+        roles = {name for name, grants in self.roles.items() if ADMIN in grants}
+        return sorted(name for name, user in self.users.items() if user.tokens and roles & set(user.roles))
+
+    # ---- changes ---------------------------------------------------------------------------------
+
+    def with_mode(self, mode: str) -> Directory:
+        if mode not in MODES:
+            raise InvalidArgument(f"mode must be one of {', '.join(MODES)}, got {mode!r:.80}")
+        return self._checked(replace(self, mode=mode))
+
+    def with_user(self, name: str, roles: Iterable[str], tokens: Mapping[str, str]) -> Directory:
+        """Create a user or replace its roles, and add the tokens."""
+        check_name(name, "a user")
+        roles = tuple(dict.fromkeys(roles))
+        for role in roles:
+            if role not in self.roles:
+                raise NotFound(f"there is no role {role!r:.80}; roles: {_listed(self.roles)}")
+        user = self.users.get(name, User())
+        return self._with(name, User(roles, user.tokens | _checked_tokens(name, tokens)))
+
+    def with_token(self, name: str, tokens: Mapping[str, str]) -> Directory:
+        user = self.user(name)
+        return self._with(name, User(user.roles, user.tokens | _checked_tokens(name, tokens)))
+
+    def without_token(self, name: str, token_id: str) -> Directory:
+        user = self.user(name)
+        if token_id not in user.tokens:
+            raise NotFound(f"{name} has no token {token_id!r:.80}; tokens: {_listed(user.tokens)}")
+        left = {each: hashed for each, hashed in user.tokens.items() if each != token_id}
+        return self._with(name, User(user.roles, left))
+
+    def without_user(self, name: str) -> Directory:
+        self.user(name)
+        return self._checked(
+            replace(self, users={each: self.users[each] for each in self.users if each != name})
+        )
+
+    def with_role(self, name: str, grants: Iterable[object]) -> Directory:
+        check_name(name, "a role")
+        texts = tuple(
+            dict.fromkeys(str(parse_grant(each, f"$.grants[{at}]")) for at, each in enumerate(grants))
+        )
+        if len(texts) > GRANTS_MAX:
+            raise TooLarge(f"a role has at most {GRANTS_MAX} grants", limit="grants_max", max=GRANTS_MAX)
+        return self._checked(replace(self, roles=self.roles | {name: texts}))
+
+    def without_role(self, name: str) -> Directory:
+        self.grants_of(name)
+        if users := self.holders_of(name):
+            raise AccessRefused(
+                f"role {name} is held by {', '.join(users[:10])}: give them other roles first"
+            )
+        return replace(self, roles={each: self.roles[each] for each in self.roles if each != name})
+
+    def with_admin(self, name: str, tokens: Mapping[str, str]) -> Directory:
+        """Give a user the role `admin` and the tokens. The user and the role are created if necessary."""
+        roles = self.users.get(name, User()).roles
+        grants = self.roles.get(ADMIN, ())
+        return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*roles, ADMIN), tokens)
+
+    def merged(self, backup: Directory) -> Directory:
+        """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
+
+        Raises: AccessRefused, if a user or role exists on both sides with different rights. Choosing either
+        side could give a user rights that no administrator intended."""
+        if differing := self._differing(backup):
+            raise AccessRefused(
+                f"this cluster and the backup give different rights to {differing}: "
+                "remove these from this cluster, or set them as in the backup, and restore again"
+            )
+        users = backup.users | {
+            name: User(user.roles, backup.users.get(name, user).tokens | user.tokens)
+            for name, user in self.users.items()
+        }
+        mode = max(self.mode, backup.mode, key=MODES.index)
+        return self._checked(Directory(mode, users, backup.roles | self.roles))
+
+    def following(self, source: Directory, mark: bytes) -> Directory:
+        """Replace what a standby has from its source by the source's users, roles and tokens at a later cut.
+        The standby keeps its own. Raises: as `merged`."""
+        if self.has_followed(mark):
+            return self
+        old = self._last_mirrored()
+        users = {
+            name: User(
+                user.roles, {each: user.tokens[each] for each in user.tokens if each not in old.tokens}
+            )
+            for name, user in self.users.items()
+            if name not in old.users
+        }
+        own = Directory(self.mode, users, {name: self.roles[name] for name in self.roles.keys() - old.roles})
+        if differing := own._differing(source):
+            raise AccessRefused(
+                f"the standby and its source give different rights to {differing}: remove these from the "
+                "standby, or set them as in the source"
+            )
+        added = (source.users.keys() - users, source.roles.keys() - own.roles, source._ids() - own._ids())
+        return replace(own.merged(source), mirrored=Mirrored(mark, *map(frozenset, added)))
+
+    def has_followed(self, mark: bytes) -> bool:
+        return self._last_mirrored().mark >= mark
+
+    def _last_mirrored(self) -> Mirrored:
+        return self.mirrored if isinstance(self.mirrored, Mirrored) else Mirrored()
+
+    def _ids(self) -> set[str]:
+        return {token_id for user in self.users.values() for token_id in user.tokens}
+
+    def _differing(self, other: Directory) -> str:
+        """Names the first users and roles that exist on both sides with different rights."""
+        differing = [
+            f"role {name}"
+            for name, grants in other.roles.items()
+            if {*self.roles.get(name, grants)} != {*grants}
+        ] + [
+            f"user {name}"
+            for name, user in other.users.items()
+            if {*self.users.get(name, user).roles} != {*user.roles}
+        ]
+        return ", ".join(differing[:10])
+
+    def _with(self, name: str, user: User) -> Directory:
+        return self._checked(replace(self, users=self.users | {name: user}))
+
+    def _checked(self, changed: Directory) -> Directory:
+        """Raises: AccessRefused, TooLarge."""
+        if changed.mode == ON and not changed.admins():
+            raise AccessRefused(
+                "no user with a token would have the grant 'admin', so users and nodes could no longer be "
+                "changed: create another administrator first"
+            )
+        size = len(encode(changed))
+        if size > BYTES_MAX and size > len(encode(self)):
+            raise TooLarge(
+                f"users, roles and tokens together would take {size} bytes, the limit is {BYTES_MAX}",
+                limit="access_bytes_max",
+                max=BYTES_MAX,
+                size=size,
+            )
+        return changed
+
+
+def check_name(name: str, what: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"the name of {what} must be 1 to 64 letters, digits, '.', '_', '@' or '-' and begin with "
+            f"a letter or digit, got {name!r:.80}"
+        )
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)) or "none"
+
+
+def _checked_tokens(user: str, tokens: Mapping[str, str]) -> dict[str, str]:
+    for token_id, hashed in tokens.items():
+        if id_of(f"kv_{token_id}_{'0' * 32}") != token_id or owner_of(token_id) != user:
+            raise InvalidArgument(
+                f"the id of a token of {user} must be {user}. and 1 to 16 letters or digits"
+            )
+        if not _HASH.fullmatch(hashed):
+            raise InvalidArgument(f"token {token_id} must be given by its SHA-256, as 64 hexadecimal digits")
+    return dict(tokens)
+
+
+encode = msgspec.json.Encoder(order="deterministic").encode
+decode = msgspec.json.Decoder(Directory).decode
+EMPTY: Final = Directory()

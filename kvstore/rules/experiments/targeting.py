@@ -1,0 +1,143 @@
+"""Conditions on the attributes of a user. To take part, a user must meet all conditions of one rule."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from kvstore.rules.experiments.versions import version_of
+
+Meets = Callable[[Any], bool]
+
+
+class Condition(NamedTuple):
+    attribute: str
+    operator: str
+    wanted: Any
+
+
+Rule = tuple[Condition, ...]
+Convert = Callable[[Condition, Any], Any]
+"""Gets a value whose type is not among the `types_for` the condition, and returns the one to test."""
+
+PLAIN: Final = str | int | float
+COLLECTION: Final = list | tuple | set | frozenset
+
+
+class Target:
+    """Rules, compiled for fast evaluation."""
+
+    __slots__ = ("_convert", "_rules")
+
+    def __init__(self, *rules: Sequence[Condition], convert: Convert | None = None) -> None:
+        self._convert = convert
+        self._rules = [
+            [(each.attribute, OPERATORS[each.operator](each.wanted), types_for(each), each) for each in rule]
+            for rule in rules
+        ]
+
+    def covers(self, user: str | None, attributes: Mapping[str, Any]) -> bool:
+        """Whether the user meets any rule. The attribute named "user" is the `user` argument."""
+        for rule in self._rules:
+            for name, meets, types, condition in rule:
+                found = user if name == "user" else attributes.get(name)
+                if type(found) not in types and found is not None and self._convert is not None:
+                    found = self._convert(condition, found)
+                if not (condition.operator in MET_BY_ABSENCE if found is None else meets(found)):
+                    break
+            else:
+                return True
+        return False
+
+
+def types_for(condition: Condition) -> tuple[type, ...]:
+    """The types of the single values that the condition can compare."""
+    wanted = set(map(type, condition.wanted if isinstance(condition.wanted, list) else [condition.wanted]))
+    return ((str,) if str in wanted else ()) + ((int, float, bool) if wanted - {str} else ())
+
+
+def _one_of(wanted: Sequence[Any]) -> Meets:
+    # A dict, not a set: the garbage collector skips a dict of plain values, but needed 150 ms to scan sets
+    # with a million values.
+    values = dict.fromkeys(wanted)
+    return lambda found: isinstance(found, PLAIN) and found in values
+
+
+def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
+    """Text is compared only with text, and numbers with numbers. Any other value fails the condition."""
+
+    def ready(wanted: Any) -> Meets:
+        kind = str if isinstance(wanted, str) else int | float
+        return lambda found: isinstance(found, kind) and compare(found, wanted)
+
+    return ready
+
+
+def _as_versions(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
+    def ready(wanted: Any) -> Meets:
+        bound = version_of(wanted)
+        return lambda found: (version := version_of(found)) is not None and compare(version, bound)
+
+    return ready
+
+
+def _contains(wanted: Any) -> Meets:
+    """Tests for a substring of a text, or for an element of a list."""
+
+    def meets(found: Any) -> bool:
+        if isinstance(found, str):
+            return isinstance(wanted, str) and wanted in found
+        return isinstance(found, COLLECTION) and wanted in found
+
+    return meets
+
+
+def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
+    """A condition that excludes values. It also excludes a list that has one of them, and whatever it cannot
+    compare, because that may stand for one of them."""
+
+    def negated(wanted: Any) -> Meets:
+        is_excluded = ready(wanted)
+
+        def meets(found: Any) -> bool:
+            if isinstance(found, PLAIN):
+                return not is_excluded(found)
+            return isinstance(found, COLLECTION) and all(
+                isinstance(each, PLAIN | None) and not is_excluded(each) for each in found
+            )
+
+        return meets
+
+    return negated
+
+
+def _equals(wanted: Any) -> Meets:
+    return lambda found: bool(found == wanted)
+
+
+VERSIONS: Final = {
+    "version_eq": _as_versions(operator.eq),
+    "version_ne": _not(_as_versions(operator.eq)),
+    "version_lt": _as_versions(operator.lt),
+    "version_le": _as_versions(operator.le),
+    "version_gt": _as_versions(operator.gt),
+    "version_ge": _as_versions(operator.ge),
+}
+OPERATORS: Final[dict[str, Callable[[Any], Meets]]] = {
+    "eq": _equals,
+    "ne": _not(_equals),
+    "in": _one_of,
+    "not_in": _not(_one_of),
+    "lt": _ordered(operator.lt),
+    "le": _ordered(operator.le),
+    "gt": _ordered(operator.gt),
+    "ge": _ordered(operator.ge),
+    "contains": _contains,
+    "starts_with": lambda wanted: lambda found: isinstance(found, str) and found.startswith(wanted),
+    "ends_with": lambda wanted: lambda found: isinstance(found, str) and found.endswith(wanted),
+    **VERSIONS,
+}
+MET_BY_ABSENCE: Final = frozenset({"ne", "not_in", "version_ne"})
+ORDERS: Final = frozenset({"lt", "le", "gt", "ge"})
+AFFIXES: Final = frozenset({"starts_with", "ends_with"})

@@ -1,0 +1,165 @@
+"""Finds experiments that parse but cannot work as intended, like a variant that no user can get.
+
+Such a definition is rejected when it is written. An experiment that is already stored keeps running, so that
+its users keep their variants. It can always be switched off, so it is checked only while it is on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kvstore.rules.documents import field_error, refuse, shown
+from kvstore.rules.experiments.buckets import BUCKETS
+from kvstore.rules.experiments.document import by_attribute
+from kvstore.rules.experiments.experiment import Definition
+from kvstore.rules.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERSIONS, Rule
+
+_PERCENT: Final = BUCKETS // 100
+_LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
+_LIKE_A_DATE: Final = re.compile(r"\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?,? \d{4}")
+
+
+def validate_definition(definition: Definition, at: str = "") -> None:
+    """Raise InvalidArgument if the experiment is on and cannot work. `at` is put before field names in
+    errors."""
+    if definition.enabled is False:
+        return
+    for traffic in definition.by_traffic():
+        is_own = traffic in definition.rule_traffic
+        owner = f"{_place_of(definition, definition.rule_traffic.index(traffic))}." if is_own else ""
+        _check_shares(definition._replace(traffic=traffic), at, f"{at}{owner}traffic")
+    for number, rule in enumerate(definition.rules):
+        _check_rule(rule, at + _place_of(definition, number))
+
+
+def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
+    """Describe the conditions that work, but probably not as intended."""
+    for number, rule in enumerate(definition.rules):
+        for attribute, operator, wanted in rule:
+            where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
+            if wanted == "" and operator in (*AFFIXES, "contains"):
+                yield str(field_error(where, " is empty, so every text meets it"))
+            elif operator in ORDERS and _LIKE_A_DATE.fullmatch(str(wanted)):
+                yield str(
+                    field_error(where, f": {shown(wanted)} is ordered as text: write it like 2027-01-31")
+                )
+            elif _is_like_a_number(wanted) and (
+                operator in ORDERS or (operator in ("eq", "ne") and "," in wanted)
+            ):
+                problem = f": {shown(wanted)} is text, which no number is compared with"
+                yield str(field_error(where, f"{problem}: write a number like 1200 or 1200.5"))
+
+
+def _is_like_a_number(wanted: Any) -> bool:
+    """Plain digits are text only if they were quoted on purpose, as postal codes are."""
+    return isinstance(wanted, str) and not wanted.isdigit() and bool(_LIKE_A_NUMBER.fullmatch(wanted))
+
+
+def _place_of(definition: Definition, number: int) -> str:
+    return f"target[{number}]" if definition.alternatives else "target"
+
+
+# --- shares ----------------------------------------------------------------------------------------
+
+
+def _check_shares(definition: Definition, at: str, traffic_field: str) -> None:
+    if not definition.traffic:
+        return
+    is_coarse = definition.hash == "fnv1a-mod100"
+    step = "1%" if is_coarse else "0.01%"
+    shares = _shares(definition)
+    if is_coarse and sum(shares) != definition.traffic:
+        raise field_error(
+            traffic_field,
+            f": fnv1a-mod100 gives each variant whole percents, so {sum(shares) / _PERCENT:g}% would take "
+            f"part instead of {definition.traffic / _PERCENT:g}%: {_remedy(definition)}",
+        )
+    for variant, share in zip(definition.variants, shares, strict=True):
+        if variant.weight and not share:
+            raise field_error(
+                f"{at}variants.{variant.name}",
+                f": no user would get it, because its weight's part of the traffic is below {step}, the "
+                f"smallest share that {definition.hash} can give: {_remedy(definition)}",
+            )
+
+
+def _shares(definition: Definition) -> list[int]:
+    """Return the share of all users that each variant gets, in buckets. `fnv1a-mod100` uses only every
+    hundredth bucket, each of which holds 1% of the users."""
+    step = _PERCENT if definition.hash == "fnv1a-mod100" else 1
+    return [step * (-each.start // step - -each.stop // step) for each in definition.ranges()]
+
+
+def _remedy(definition: Definition) -> str:
+    """Suggest the nearest traffic share that works. Changing the hash or the weights would reassign users, so
+    new weights are suggested only if no share works."""
+    percents = sorted(range(_PERCENT, BUCKETS + 1, _PERCENT), key=lambda each: abs(each - definition.traffic))
+    for traffic in percents:
+        shares = _shares(definition._replace(traffic=traffic))
+        is_exact = definition.hash == "fnv1a" or sum(shares) == traffic
+        if is_exact and all(
+            share for each, share in zip(definition.variants, shares, strict=True) if each.weight
+        ):
+            return f"a traffic of {traffic // _PERCENT}% works"
+    return "choose weights that are closer to each other"
+
+
+# --- targets ---------------------------------------------------------------------------------------
+
+
+def _check_rule(rule: Rule, at: str) -> None:
+    for attribute, operator, wanted in rule:
+        if attribute == "user":
+            _check_user(operator, wanted, f"{at}.user.{operator}")
+    for attribute, conditions in by_attribute(rule).items():
+        if not (_can_be_met(conditions) and _has_version(conditions)):
+            problem = f": no value meets all of these conditions: {shown(conditions)}"
+            raise field_error(f"{at}.{attribute}", problem)
+
+
+def _check_user(operator: str, wanted: Any, at: str) -> None:
+    for each in wanted if isinstance(wanted, list) else [wanted]:
+        if not isinstance(each, str):
+            hint = "; compare numbers in an attribute of their own" if operator in ORDERS else ""
+            refuse(at, f"text, as every user is{hint}", each)
+
+
+def _can_be_met(conditions: dict[str, Any]) -> bool:
+    """Returns False only if it is certain that no value meets all these conditions on one attribute."""
+    if "eq" in conditions or "in" in conditions:
+        return _is_met_by_any(conditions, [conditions["eq"]] if "eq" in conditions else conditions["in"])
+    bounds = {operator: conditions[operator] for operator in conditions if operator in ORDERS}
+    needs_text = {isinstance(each, str) for each in bounds.values()}
+    if AFFIXES & conditions.keys():
+        needs_text.add(True)
+    if "contains" in conditions and needs_text:
+        # Comparisons and affixes never match a list. So the value is text, and contains only text.
+        if not isinstance(conditions["contains"], str):
+            return False
+        needs_text.add(True)
+    if len(needs_text) > 1:
+        return False
+    lows = [bounds[each] for each in ("gt", "ge") if each in bounds]
+    highs = [bounds[each] for each in ("lt", "le") if each in bounds]
+    if "starts_with" in conditions:
+        prefix = conditions["starts_with"]
+        if any(low[: len(prefix)] > prefix for low in lows):
+            return False
+        lows.append(prefix)
+    return not lows or not highs or max(lows) < min(highs) or _is_met_by_any(conditions, [max(lows)])
+
+
+def _has_version(conditions: dict[str, Any]) -> bool:
+    """Returns False only if it is certain that no version meets the conditions that compare versions."""
+    wanted = {operator: conditions[operator] for operator in conditions if operator in VERSIONS}
+    lows = [wanted[each] for each in ("version_gt", "version_ge", "version_eq") if each in wanted]
+    highs = [wanted[each] for each in ("version_lt", "version_le", "version_eq") if each in wanted]
+    is_open = all(VERSIONS["version_lt"](high)(low) for low in lows for high in highs)
+    return is_open or _is_met_by_any(wanted, lows)
+
+
+def _is_met_by_any(conditions: dict[str, Any], values: list[Any]) -> bool:
+    checks = [OPERATORS[operator](wanted) for operator, wanted in conditions.items()]
+    return any(all(meets(value) for meets in checks) for value in values)

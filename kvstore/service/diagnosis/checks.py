@@ -1,0 +1,541 @@
+"""The checks of `doctor`. Each takes two samples of the cluster, a moment apart, and returns one finding.
+
+A "trouble", as the API calls it, is a failing health check that a node reports about itself.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
+from kvstore.service.diagnosis.samples import ClusterSample, quantile
+from kvstore.types import shard_name
+
+OK, WARNING, FAILED = "ok", "warning", "FAILED"
+
+CLOCK_S_MAX = 5.0
+FREE_BYTES_MIN = 1 << 30
+SYNC_S_MAX = 0.1
+"""A p99 of log syncs above this gives a warning, because every write waits for a sync."""
+SYNC_S_STALLED = 1.0
+LAG_ENTRIES_MAX = 1000
+LOOP_LAG_S_MAX = 0.1
+FILES_SHARE_MAX = 0.8
+QUOTA_SHARE_MAX = 0.9
+BACKUP_AHEAD_S_MAX = 3600.0
+STANDBY_LAG_S = 30.0
+NAMED_MAX = 5
+RECLAIM_LEVEL = 3
+METRICS: Final = (
+    "kv_disk_free_bytes",
+    "kv_event_loop_lag_seconds",
+    "kv_interpreter_info",
+    "kv_quota_limit",
+    "kv_quota_used",
+    "kv_raft_replication_lag_entries",
+    "kv_wal_fsync_duration_seconds",
+    "process_max_fds",
+    "process_open_fds",
+)
+"""The metrics that the checks read."""
+
+
+class Finding(NamedTuple):
+    check: str
+    state: str
+    found: str
+    next: str = ""
+    """The suggested remedy."""
+
+
+def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
+    """Runs all checks. A check that finds no problem but lacks data from a node gives a warning."""
+    started = [str(each["id"]) for each in now.nodes if not _is_reserved(each)]
+    measured = dict(before.metrics()).keys() & dict(now.metrics()).keys()
+    # A node reports its feature level and its troubles together. So if the level is unknown, a lack of
+    # troubles does not mean that the node is healthy.
+    silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
+    findings = []
+    for check in _CHECKS:
+        finding = check(before, now)
+        lacking = [
+            node
+            for node in started
+            if (check in _NEED_METRICS and node not in measured)
+            or (check in _NEED_TROUBLES and node in silent)
+        ]
+        if finding.state == OK and lacking:
+            found = f"not checked on {_first_few(lacking)}"
+            finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
+        findings.append(finding)
+    return findings + _quotas(now)
+
+
+def _quotas(now: ClusterSample) -> list[Finding]:
+    """A cluster without quotas has no such finding."""
+    limits: dict[tuple[str, str], int] = {}
+    used = Counter[tuple[str, str]]()
+    for _, metrics in now.metrics():
+        limits |= {(of["quota"], of["unit"]): int(value) for of, value in metrics.of("kv_quota_limit")}
+        used.update({(of["quota"], of["unit"]): int(value) for of, value in metrics.of("kv_quota_used")})
+    full = [
+        f"{name} ({used[name, unit]} of {limit} {unit})"
+        for (name, unit), limit in sorted(limits.items())
+        if used[name, unit] >= QUOTA_SHARE_MAX * limit
+    ]
+    if full:
+        step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set NAME"
+        return [Finding("quotas", WARNING, f"full or nearly full: {_first_few(full)}", step)]
+    return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
+
+
+def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
+    reserved = [each["id"] for each in now.nodes if _is_reserved(each)]
+    down = [node for node in _down(now) if node not in reserved]
+    if down:
+        return Finding(
+            "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they stopped"
+        )
+    unseen = [
+        f"{node} ({each.error})"
+        for node, each in now.scrapes.items()
+        if each.metrics is None and node not in reserved
+    ]
+    if unseen:
+        found = f"up but unreachable from here, so some checks skip them: {_first_few(unseen)}"
+        return Finding(
+            "nodes", WARNING, found, "run doctor on a machine that reaches the addresses in `kvctl node ls`"
+        )
+    if reserved:
+        step = f"start them, or release the id: kvctl node rm {reserved[0]}"
+        return Finding("nodes", WARNING, f"added, but not started yet: {_first_few(reserved)}", step)
+    return Finding("nodes", OK, f"all {len(now.nodes)} are up")
+
+
+def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
+    without = _leaderless(now)
+    if without:
+        step = "all nodes are up; if this persists, check their network, then see: kvctl cluster recover"
+        if _down(now):
+            step = "start the nodes that hold them: kvctl shard ls; if lost for good: kvctl cluster recover"
+        return Finding("leaders", FAILED, f"no leader: shard {_first_few(without)}", step)
+    cut_off = _troubles(now, "leaders_known")
+    if cut_off:
+        return Finding(
+            "leaders", WARNING, _first_few(cut_off), "if this persists, check the network of these nodes"
+        )
+    counts = Counter(str(each["leader"]) for each in now.shards)
+    shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
+    return Finding("leaders", OK, f"every shard has a leader: {shares}")
+
+
+def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
+    closed = [each for each in _all_troubles(now) if _name(each) == "restored"]
+    if closed:
+        step = "repeat `kvctl backup restore DIR`, or abort it with `kvctl backup restore --abort`"
+        if "recover" in _describe(closed[0]):
+            step = "repeat `kvctl cluster recover` with --yes"
+        found = f"the store is closed to requests: {closed[0].get('detail')}"
+        return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
+    if standby := now.cluster.get("standby"):
+        return _standby(standby)
+    return Finding("serving", OK, "the store accepts requests")
+
+
+def _standby(standby: Mapping[str, Any]) -> Finding:
+    found, lag_s = f"a read-only standby of {standby.get('source')}", standby.get("lag_s")
+    if lag_s is None:
+        return Finding("serving", WARNING, f"{found}, without a whole cut", "let `kvctl mirror` end its copy")
+    found += f"; its last cut is {lag_s:.0f} s old"
+    if lag_s > STANDBY_LAG_S:
+        step = "check `kvctl mirror`; if the source is lost, run or repeat: kvctl cluster promote"
+        return Finding("serving", WARNING, found, step)
+    return Finding("serving", OK, found)
+
+
+def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
+    rows = [
+        (f"{shard_name(shard['id'])} {replica['node']}", replica)
+        for shard in _all_shards(now)
+        for replica in shard.get("replicas") or []
+    ]
+    lost = {name: replica["node"] for name, replica in rows if replica.get("role") == "quarantined"}
+    copying = [name for name, replica in rows if replica.get("role") == "learner"]
+    waiting = [each for each in lost if each not in copying]
+    if waiting:
+        step = f"check the disk, then: kvctl shard rebuild {waiting[0]}"
+        return Finding("replicas", FAILED, f"damaged or lost (shard, node): {_first_few(waiting)}", step)
+    # Roles come from a shard's leader. For leaderless shards, use the nodes' own reports of quarantine.
+    damaged = [
+        _describe(each)
+        for each in _all_troubles(now)
+        if _name(each) == "no_quarantine" and each.get("node") not in lost.values()
+    ]
+    if damaged:
+        step = "check the disk, then: kvctl shard rebuild (if there is no leader: kvctl quarantine lift)"
+        return Finding("replicas", FAILED, f"damaged: {_first_few(damaged)}", step)
+    down = {*_down(now)}
+    if away := [name for name, replica in rows if replica["node"] in down]:
+        found = f"on nodes that are down (shard, node): {_first_few(away)}"
+        return Finding("replicas", WARNING, found, "start these nodes")
+    if without := _leaderless(now):
+        return Finding(
+            "replicas", WARNING, f"not checked for shard {_first_few(without)}", "see the check `leaders`"
+        )
+    if copying:
+        return Finding("replicas", WARNING, f"being copied (shard, node): {_first_few(copying)}", "wait")
+    return Finding("replicas", OK, "all in service")
+
+
+def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
+    differing = _troubles(now, "state_hash")
+    if differing:
+        step = "replace the replica that differs from the others: docs/operations/repair.md"
+        return Finding("state hashes", FAILED, _first_few(differing), step)
+    return Finding("state hashes", OK, "no replica is known to differ from the others")
+
+
+def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
+    wanted = now.cluster.get("replication")
+    member_count = sum(each.get("state", "member") in ("member", "down") for each in now.nodes)
+    if wanted == 1:
+        found = "replication is 1: each shard has one copy, so losing a disk loses data"
+        step = "kvctl cluster set --replication 3"
+        if member_count < 3:
+            step = f"take backups, or add nodes until there are three, then: {step}"
+        return Finding("copies", WARNING, found, step)
+    short = []
+    for shard in _all_shards(now):
+        count = len({each["node"] for each in shard.get("replicas") or [] if each.get("role") != "learner"})
+        if count < (wanted or 0):
+            short.append(f"{shard_name(shard['id'])} has {count}")
+    if short:
+        found = f"fewer than the configured {wanted} replicas: shard {_first_few(short)}"
+        step = "add nodes for the missing replicas: kvctl node add"
+        if member_count >= (wanted or 0):
+            step = "they are added automatically: kvctl cluster status shows the progress"
+        return Finding("copies", WARNING, found, step)
+    holders = {each["node"] for shard in _all_shards(now) for each in shard.get("replicas") or []}
+    if away := sorted(holders.intersection(_down(now))):
+        found = f"fewer than the configured {wanted} replicas are running, without {_first_few(away)}"
+        return Finding("copies", WARNING, found, "start these nodes")
+    return Finding("copies", OK, "every shard has all of its replicas")
+
+
+def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
+    if kept := _troubles(now, "put_aside"):
+        step = "on these nodes: kvctl aside ls DIR; export what you miss, then: kvctl aside drop"
+        return Finding("put aside", WARNING, f"replicas from before a recovery: {_first_few(kept)}", step)
+    return Finding("put aside", OK, "no replica is put aside")
+
+
+def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
+    """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
+    backup, or if the balancer has seen no progress for long."""
+    placement = [each for each in _all_troubles(now) if _name(each) == "placement"]
+    uncopied = [each for each in placement if "cannot be copied" in _describe(each)]
+    unable = [each for each in _all_troubles(now) if _name(each) in ("no_quarantine", "disk_space")]
+    culprits = {*_down(now), *(each["node"] for each in unable), *(["leader"] if _leaderless(now) else [])}
+    waiting = now.cluster.get("waiting") or []
+    stuck = [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]
+    if stuck := stuck or [_describe(each) for each in uncopied]:
+        step = "start or repair what it waits for; the split then continues by itself"
+        return Finding("splits", WARNING, f"stuck: {_first_few(stuck)}", step)
+    if pinned := [each for each in waiting if each.endswith("backup")]:
+        step = (
+            "let the backup finish; one that was interrupted, or taken by a kvctl before 0.4, holds for 2 min"
+        )
+        return Finding("splits", WARNING, f"held back: {_first_few(pinned)}", step)
+    if any("no split has advanced" in _describe(each) for each in placement):
+        found = f"no progress for long: {_first_few(waiting) or split_progress_of(now.cluster)}"
+        return Finding("splits", WARNING, found, "see the logs of the nodes: docs/operations/growth.md")
+    progress = split_progress_of(now.cluster) or "no split is under way"
+    return Finding("splits", OK, "; ".join([progress, *waiting[:1]]))
+
+
+def split_progress_of(cluster: Mapping[str, Any]) -> str:
+    """Describes the splits in an answer of `/v1/cluster`, if any. Older releases do not send the fields."""
+    count, splitting = cluster.get("shards"), cluster.get("splitting") or []
+    wanted = cluster.get("shards_wanted", count)
+    if count == wanted and not splitting:
+        return ""
+    return f"{count} of {wanted} shards, {len(splitting)} splitting"
+
+
+def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
+    """Fails for replicas that are far behind and not catching up. Brief lag is normal after a restart."""
+    name = "kv_raft_replication_lag_entries"
+    earlier = {
+        (node, *labels.values()): lag
+        for node, metrics in before.metrics()
+        for labels, lag in metrics.of(name)
+    }
+    behind = Counter[str]()
+    for node, metrics in now.metrics():
+        for labels, lag in metrics.of(name):
+            if lag >= earlier.get((node, *labels.values()), 0) > LAG_ENTRIES_MAX:
+                behind[labels["peer"]] += int(lag)
+    if behind:
+        found = _first_few([f"{node} by {lag:,} entries" for node, lag in behind.most_common()])
+        step = "check the node's disk, CPU and network"
+        return Finding("lag", FAILED, f"falling behind: {found}", step)
+    return Finding("lag", OK, "all replicas keep up")
+
+
+def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:
+    old = _troubles(now, "transactions")
+    if old:
+        step = "start the nodes of the shard that they wait for: kvctl shard ls"
+        return Finding("transactions", FAILED, f"undecided: {_first_few(old)}", step)
+    return Finding("transactions", OK, "no transaction is stuck")
+
+
+def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
+    full = _troubles(now, "disk_space")
+    if full:
+        step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
+        if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
+            step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
+        if any("(0 MiB free" in each for each in full):
+            step = "enlarge the disk or remove other files; until then that node cannot delete or restart"
+        is_refusing = any("only deletes" in each for each in full)
+        outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
+        return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)
+    free = {node: metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
+    little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]
+    if little:
+        return Finding(
+            "disk space", WARNING, f"running low: {_first_few(little)}", "free up space, or enlarge the disk"
+        )
+    least = f": at least {min(free.values()) / 1e9:,.1f} GB per node" if free else ""
+    return Finding("disk space", OK, f"enough free space{least}")
+
+
+def _syncs(before: ClusterSample, now: ClusterSample) -> Finding:
+    stalled = _troubles(now, "log_disk")
+    if stalled and all("the disk is full" in each for each in stalled):
+        return Finding(
+            "syncs", FAILED, f"log writes wait: {_first_few(stalled)}", "see the check `disk space`"
+        )
+    if stalled:
+        return Finding(
+            "syncs", FAILED, f"log writes hang: {_first_few(stalled)}", "check the disk: SMART, kernel log"
+        )
+    earlier, slow, worst_s = dict(before.metrics()), [], 0.0
+    for node, metrics in now.metrics():
+        sync_s = quantile(0.99, "kv_wal_fsync_duration_seconds", earlier.get(node, metrics), metrics) or 0.0
+        worst_s = max(worst_s, sync_s)
+        if sync_s > SYNC_S_MAX:
+            slow.append((sync_s, f"{node} {_milliseconds(sync_s)}"))
+    if slow:
+        state = FAILED if worst_s > SYNC_S_STALLED else WARNING
+        found = f"slow log syncs, p99: {_first_few([text for _, text in sorted(slow, reverse=True)])}"
+        return Finding("syncs", state, found, "every write waits for a sync: use a faster disk")
+    return Finding("syncs", OK, f"p99 {_milliseconds(worst_s)}" if worst_s else "no writes to measure")
+
+
+def _processor(_before: ClusterSample, now: ClusterSample) -> Finding:
+    lags = {node: metrics.total("kv_event_loop_lag_seconds") for node, metrics in now.metrics()}
+    late = [f"{node} {_milliseconds(lag_s)}" for node, lag_s in lags.items() if lag_s > LOOP_LAG_S_MAX]
+    if late:
+        step = "give these machines more CPU, or add nodes"
+        return Finding("processor", WARNING, f"recent event loop lag: {_first_few(late)}", step)
+    return Finding("processor", OK, "no significant event loop lag")
+
+
+def _files(_before: ClusterSample, now: ClusterSample) -> Finding:
+    short = [
+        f"{node} {used:.0f} of {limit:.0f}"
+        for node, metrics in now.metrics()
+        if (limit := metrics.total("process_max_fds"))
+        and (used := metrics.total("process_open_fds")) > FILES_SHARE_MAX * limit
+    ]
+    if short:
+        return Finding("open files", WARNING, f"close to the limit: {_first_few(short)}", "raise ulimit -n")
+    return Finding("open files", OK, "well below the limit")
+
+
+def _clocks(_before: ClusterSample, now: ClusterSample) -> Finding:
+    ahead = {node: each.clock_s for node, each in now.scrapes.items() if each.metrics is not None}
+    apart_s = max(ahead.values()) - min(ahead.values()) if ahead else 0.0
+    if apart_s > CLOCK_S_MAX:
+        first, last = max(ahead, key=ahead.__getitem__), min(ahead, key=ahead.__getitem__)
+        found = f"{first} is {apart_s:.0f} s ahead of {last}"
+        return Finding("clocks", WARNING, found, "use NTP: log timestamps and certificate checks need it")
+    return Finding("clocks", OK, f"within {CLOCK_S_MAX:.0f} s of each other")
+
+
+def _certificates(_before: ClusterSample, now: ClusterSample) -> Finding:
+    ending = _troubles(now, "certificates")
+    if not ending:
+        return Finding("certificates", OK, "no certificate expires soon")
+    invalid = [each for each in ending if EXPIRED in each or NOT_YET_VALID in each]
+    step = "renew them (kvctl cert), and remove old CAs from the ca file; no restart is needed"
+    return Finding("certificates", FAILED if invalid else WARNING, _first_few(invalid or ending), step)
+
+
+def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
+    releases: dict[str, list[str]] = {}
+    for each in now.nodes:
+        if each.get("release"):
+            releases.setdefault(str(each["release"]), []).append(str(each["id"]))
+    if len(releases) > 1:
+        found = "; ".join(f"{release}: {_first_few(nodes)}" for release, nodes in sorted(releases.items()))
+        return Finding("versions", WARNING, found, "upgrade the nodes with the older release, one at a time")
+    levels = list((now.cluster.get("feature_levels") or {}).values())
+    in_force = now.cluster.get("feature_level", 0)
+    if levels and None not in levels and min(levels) > in_force:
+        found = f"the cluster is at feature level {in_force}, but all nodes support {min(levels)}"
+        return Finding(
+            "versions", WARNING, found, "once you no longer need to roll back: kvctl cluster upgrade"
+        )
+    return Finding("versions", OK, ", ".join(releases) or "no release reported")
+
+
+def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
+    groups: dict[tuple[str, str], list[str]] = {}
+    for node, metrics in now.metrics():
+        labels = next((labels for labels, _ in metrics.of("kv_interpreter_info")), {})
+        name = labels.get("interpreter", "not reported by this release")
+        groups.setdefault((name, labels.get("optimised", "unknown")), []).append(node)
+    remarks = {"yes": ", optimised", "no": ", built without optimisation"}
+    found = "; ".join(
+        f"{name}{remarks.get(optimised, '')}: {_first_few(nodes)}"
+        for (name, optimised), nodes in sorted(groups.items())
+    )
+    if any(optimised == "no" for _, optimised in groups):
+        step = "nodes run about a fifth faster on a Python built with --enable-optimizations"
+        return Finding("interpreter", WARNING, found, step)
+    return Finding("interpreter", OK, found)
+
+
+def _settings(_before: ClusterSample, now: ClusterSample) -> Finding:
+    differing = _troubles(now, "member")
+    if differing:
+        step = "give all nodes the same cluster.yaml, and restart those whose file changed"
+        return Finding("settings", WARNING, _first_few(differing), step)
+    return Finding("settings", OK, "the same on all nodes")
+
+
+def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
+    """Reports the troubles that no other check covers."""
+    covered = {
+        "member",
+        "transactions",
+        "disk_space",
+        "log_disk",
+        "no_quarantine",
+        "leaders_known",
+        "restored",
+        "state_hash",
+        "put_aside",
+        "certificates",
+    }
+    found = [
+        f"{_name(each)}: {_describe(each)}" for each in _all_troubles(now) if each.get("name") not in covered
+    ]
+    if found:
+        return Finding("health", WARNING, _first_few(found), "see the node's log")
+    return Finding("health", OK, "no other problems reported")
+
+
+_CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = (
+    _nodes,
+    _leaders,
+    _serving,
+    _replicas,
+    _state_hashes,
+    _copies,
+    _put_aside,
+    _splits,
+    _lag,
+    _transactions,
+    _disk_space,
+    _syncs,
+    _processor,
+    _files,
+    _clocks,
+    _certificates,
+    _versions,
+    _interpreters,
+    _settings,
+    _others,
+)
+_NEED_METRICS: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks, _interpreters)
+_NEED_TROUBLES: Final = (
+    _certificates,
+    _serving,
+    _replicas,
+    _state_hashes,
+    _put_aside,
+    _transactions,
+    _disk_space,
+    _syncs,
+    _versions,
+    _settings,
+    _others,
+)
+"""The checks that need every node's troubles. Those in `_NEED_METRICS` need every node's metrics."""
+
+
+def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
+    """Checks that the newest backup is recent enough."""
+    age_s = (now - created).total_seconds()
+    found = f"the newest backup was started {age_s / 3600:,.1f} h ago"
+    if age_s < -BACKUP_AHEAD_S_MAX:
+        return Finding(
+            "backup", FAILED, f"the newest backup is dated {created}, in the future", "check the clocks"
+        )
+    if age_s > age_s_max:
+        return Finding("backup", FAILED, found, "kvctl backup create DIR")
+    return Finding("backup", OK, found)
+
+
+def _is_reserved(node: Mapping[str, Any]) -> bool:
+    """Whether the node's id was reserved by `kvctl node add` but the node has not joined yet."""
+    return node.get("state") == "joining" and not node.get("up", True)
+
+
+def _down(now: ClusterSample) -> list[str]:
+    return [each["id"] for each in now.nodes if not each.get("up", True)]
+
+
+def _all_shards(now: ClusterSample) -> list[Mapping[str, Any]]:
+    return now.shards if now.meta is None else [now.meta, *now.shards]
+
+
+def _leaderless(now: ClusterSample) -> list[int | str]:
+    meta = ["meta"] if now.cluster.get("meta_leader", "") is None else []
+    return [*meta, *(now.cluster.get("shards_without_leader") or [])]
+
+
+def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
+    """Returns the failing health checks of all nodes. Older releases do not send the field."""
+    return list(now.cluster.get("troubles") or [])
+
+
+def _troubles(now: ClusterSample, name: str) -> list[str]:
+    return [_describe(each) for each in _all_troubles(now) if each.get("name") == name]
+
+
+def _name(trouble: Mapping[str, Any]) -> str:
+    return str(trouble.get("name"))
+
+
+def _describe(trouble: Mapping[str, Any]) -> str:
+    return f"{trouble.get('node')}: {trouble.get('detail')}"
+
+
+def _first_few(names: list[Any]) -> str:
+    """Lists only the first few names, so that a finding fits on one line."""
+    shown = ", ".join(map(str, names[:NAMED_MAX]))
+    return shown if len(names) <= NAMED_MAX else f"{shown} and {len(names) - NAMED_MAX} more"
+
+
+def _milliseconds(seconds: float) -> str:
+    if seconds == float("inf"):
+        return "over 5 s"
+    return f"{seconds * 1000:.3g} ms" if seconds < 0.1 else f"{seconds * 1000:.0f} ms"

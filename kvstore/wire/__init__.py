@@ -1,1 +1,0 @@
-"""The encodings used between nodes, and between clients and nodes. This package does no I/O."""

@@ -1,0 +1,1 @@
+"""Invariants, and the checks at the end of a run."""

@@ -1,0 +1,71 @@
+"""Checks that keys expire on time in idle shards, at the end of a run.
+
+A key with a TTL is written to each shard, and then leadership is transferred repeatedly. No other write
+advances the shard clocks, and yet no change of leader may lengthen or shorten a key's life (pitfalls 4, 42).
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from kvstore.base.http.messages import Response
+from kvstore.types import ShardId, node_of
+
+if TYPE_CHECKING:
+    from tests.sim.faults.drawn import Faults
+
+TTL_S = 5
+EARLY_S = 0.9 * TTL_S
+"""The keys must still exist at this time: clock rates differ by less than 10 %."""
+TURNS_S = (1.2, 2.2, 3.2, 4.2, 5.2, 6.2, 7.2)
+"""The times of the leadership transfers. If each leader restarted the TTL, the key would outlive the run."""
+
+
+class Idle:
+    """Call `begin` after the clients have stopped. `check` reports keys that expired too early or late."""
+
+    def __init__(self, faults: Faults, rng: Random) -> None:
+        self.cluster = faults.cluster
+        self.world = faults.world
+        self.rng = rng
+        self.failures: list[str] = []
+        self._keys = {shard: self.cluster.key_in(shard, "idle-") for shard in self.cluster.shard_map.shards}
+        self._kept: set[ShardId] = set()
+
+    def begin(self) -> None:
+        for shard, key in self._keys.items():
+            self._put(shard, key)
+        for delay_s in TURNS_S:
+            self.world.after(delay_s, self._turn)
+        self.world.after(EARLY_S, self._look_early)
+
+    def _put(self, shard: ShardId, key: str) -> None:
+        def done(response: Response | None) -> None:
+            if response is not None and response.status in (200, 201):
+                self._kept.add(shard)
+
+        name = self.rng.choice(self.cluster.node_ids())
+        self.cluster.request(name, "PUT", f"/v1/kv/{key}?ttl={TTL_S}s", {"KV-Timeout": "1s"}, b"1", done)
+
+    def _turn(self) -> None:
+        for shard in self._keys:
+            leader = self.cluster.leader_of(shard)
+            if leader is not None:
+                core = leader.node.host.replicas[shard].core
+                heirs = [node_of(voter) for voter in core.configuration.voters if voter != core.me]
+                leader.node.ask_transfer(shard, self.rng.choice(heirs))
+
+    def _is_there(self, shard: ShardId) -> bool:
+        """Whether any replica of the shard still has the key."""
+        query = ["get", self._keys[shard].encode(), None]
+        replicas = (process.node.host.replicas.get(shard) for process in self.cluster.processes.values())
+        return any(replica is not None and replica.machine.query(query) is not None for replica in replicas)
+
+    def _look_early(self) -> None:
+        gone = [shard for shard in sorted(self._kept) if not self._is_there(shard)]
+        self.failures += [f"life of a key in idle shard {shard} ended too soon" for shard in gone]
+
+    def check(self) -> list[str]:
+        left = [shard for shard in sorted(self._kept) if self._is_there(shard)]
+        return self.failures + [f"life of a key in idle shard {shard} did not end in time" for shard in left]

@@ -1,0 +1,5 @@
+import sys
+
+from tests.sim.planted.replay import main
+
+sys.exit(main())

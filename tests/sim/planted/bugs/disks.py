@@ -1,0 +1,97 @@
+"""Bugs in what a cluster does about full disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore.node.disk import maintenance, rewrites
+from kvstore.node.disk.full_nodes import FullNodes
+from kvstore.node.disk.overdue import Overdue
+from kvstore.node.disk.rewrites import Rewrites
+from kvstore.node.meta import balancer
+from kvstore.node.replication.router import Router
+from kvstore.service.backup import Backups
+from kvstore.store.kv import compaction
+from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import Aim
+
+STAGED = "tests/sim/stories/repair/test_full_disks.py::"
+
+
+def _day(kind: str) -> Aim:
+    return Aim("bad-day", ("full disk", kind))
+
+
+@planted(13, "only writes compact the history", aim=_day("full disks"), sign="disks stay full")
+def history_waits_for_writes() -> Iterator[None]:
+    with patch.object(Overdue, "sweep", lambda overdue: None):
+        yield
+
+
+@planted(13, "the last delete keeps its values for good", aim=_day("full disks"), sign="disks stay full")
+def newest_change_is_never_compacted() -> Iterator[None]:
+    with patch.object(compaction._Record, "is_large", False):
+        yield
+
+
+@planted(13, "a full node does not rewrite its files", aim=_day("full disks"), sign="disks stay full")
+def files_are_never_rewritten() -> Iterator[None]:
+    with patch.object(Rewrites, "sweep", lambda rewrites: None):
+        yield
+
+
+@planted(13, "a full node keeps a long log for slow peers", aim=_day("full disks"), sign="disks stay full")
+def full_disk_keeps_its_log() -> Iterator[None]:
+    with patch.object(maintenance, "FULL_LOG_SHARE", 0.01):
+        yield
+
+
+@planted(13, "a reclaim leaves the history", aim=_day("reclaim"), sign="frees too little")
+def reclaim_keeps_history() -> Iterator[None]:
+    catch_up = compaction.Compaction.catch_up
+    with patch.object(compaction.Compaction, "catch_up", lambda self, batch, _: catch_up(self, batch, 0)):
+        yield
+
+
+@planted(13, "a leader with room lets its followers run out", aim=_day("full disks"), sign="has run out")
+def leader_minds_only_its_own_disk() -> Iterator[None]:
+    with patch.object(Router, "refuses_growth", lambda router, replica: router.is_read_only):
+        yield
+
+
+@planted(13, "a full node leads on and refuses writes", aim=_day("one full disk"), sign="full disk")
+def full_node_keeps_leading() -> Iterator[None]:
+    with patch.object(FullNodes, "on_measured", lambda self, is_full: self._router.set_read_only(is_full)):
+        yield
+
+
+@planted(
+    13, "the balancer gives a full node leaderships", aim=_day("one full disk"), sign="leads with a full"
+)
+def full_node_gets_leaderships() -> Iterator[None]:
+    observe = balancer.observe
+    with (
+        patch.object(balancer, "observe", lambda *given: replace(observe(*given), full=frozenset())),
+        patch.object(FullNodes, "shuns", lambda *_: False),
+    ):
+        yield
+
+
+@planted(0, "the pins of a finished backup only expire", aim=_day("backups"), sign="block a split")
+def backup_keeps_its_pins() -> Iterator[None]:
+    with patch.object(Backups, "_names_pins", lambda backups: False):
+        yield
+
+
+@planted(
+    13,
+    "deletes use up the rest of a full disk",
+    shown_by=f"{STAGED}test_deletes_wait_for_a_rewrite_once_they_have_used_a_quarter_of_a_full_disk",
+    sign="was not held",
+)
+def deletes_are_never_held() -> Iterator[None]:
+    with patch.object(rewrites, "GROWTH_SHARE", 100.0):
+        yield

@@ -1,0 +1,34 @@
+"""Planted bugs in the writes and reads of the etcd port."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from kvstore.ports.etcd.service.reading import Line
+from kvstore.service.identities import Identities
+from tests.sim.planted.plant import planted
+
+TESTS = "tests/sim/stories/etcd/test_writes.py::"
+
+
+@planted(
+    23,
+    "a write for etcd's clients is sent again without an identity",
+    shown_by=TESTS + "test_a_put_that_its_leader_commits_but_never_answers_succeeds_once",
+    sign="twice",
+)
+def etcd_write_resent_without_identity() -> Iterator[None]:
+    with patch.object(Identities, "take", lambda _: None), patch.object(Identities, "release"):
+        yield
+
+
+@planted(
+    0,
+    "a large read keeps its place in the line after its end",
+    shown_by=TESTS + "test_long_ranges_that_wait_in_line_outlast_their_leader",
+    sign="the line is stuck",
+)
+def etcd_read_never_leaves_the_line() -> Iterator[None]:
+    with patch.object(Line, "leave"):
+        yield

@@ -1,0 +1,103 @@
+"""Bugs in work queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore.service.queue_takes import Lines, Taking
+from kvstore.service.queues import Queue
+from kvstore.store.queues.apply import StoredQueue
+from kvstore.store.queues.layout import Hold, decoded
+from tests.sim.planted.plant import planted
+
+TESTS = "tests/sim/stories/apps/test_queues.py::test_"
+CROWD = TESTS + "the_checker_accepts_a_crowd_that_loses_its_leader"
+
+
+@planted(0, "a hold ends after a tenth of its TTL", shown_by=CROWD, sign="two holders")
+def item_comes_back_early() -> Iterator[None]:
+    write_hold = StoredQueue.write_hold
+
+    def early(queue: StoredQueue, item_id: int, hold: Hold, old_due_ms: int | None) -> None:
+        write_hold(queue, item_id, replace(hold, due_ms=hold.due_ms - hold.ttl_ms * 9 // 10), old_due_ms)
+
+    with patch.object(StoredQueue, "write_hold", early):
+        yield
+
+
+@planted(0, "an item that comes back is deleted", shown_by=CROWD, sign="is lost")
+def returned_item_is_dropped() -> Iterator[None]:
+    next_item = StoredQueue.next_item
+
+    def dropping(queue: StoredQueue) -> Any:
+        found = next_item(queue)
+        if found is None or found[1] is None:
+            return found
+        return queue.delete(*found)
+
+    with patch.object(StoredQueue, "next_item", dropping):
+        yield
+
+
+@planted(0, "a put loses its identity", shown_by=CROWD, sign="was put")
+def retried_enqueue_runs_again() -> Iterator[None]:
+    write = Queue.write
+
+    def anonymous(queue: Queue, op: Any, identity: Any, deadline: float) -> Any:
+        return write(queue, op, None if hasattr(op, "value") else identity, deadline)
+
+    with patch.object(Queue, "write", anonymous):
+        yield
+
+
+@planted(
+    0,
+    "any token of an item acknowledges it",
+    shown_by=TESTS + "an_item_comes_back_after_its_ttl_and_its_old_token_is_refused",
+)
+def late_ack_is_accepted() -> Iterator[None]:
+    def any_hold(queue: StoredQueue, op: Any) -> Hold | None:
+        return decoded(queue.read(queue.keys.hold(op.item_id)), Hold)
+
+    with patch.object(StoredQueue, "hold_of", any_hold):
+        yield
+
+
+@planted(
+    0,
+    "a take goes on after its caller has left",
+    shown_by=TESTS + "a_take_whose_caller_has_left_loses_nothing",
+    sign="caller that has left",
+)
+def take_outlives_its_caller() -> Iterator[None]:
+    with patch.object(Taking, "abandon", lambda taking: None):
+        yield
+
+
+@planted(
+    0,
+    "the retry of a take does not confirm its hold",
+    shown_by=TESTS + "the_node_that_a_caller_has_left_does_not_give_back_what_the_retry_holds",
+    sign="two workers",
+)
+def retried_take_is_unconfirmed() -> Iterator[None]:
+    async def nothing(*_: Any) -> int:
+        return 0
+
+    with patch.object(Queue, "extend", nothing):
+        yield
+
+
+@planted(0, "a put wakes all waiting takes", shown_by=TESTS + "a_put_wakes_one_waiting_take_at_each_node")
+def takes_fight_over_the_head() -> Iterator[None]:
+    ready_count = Lines._ready_count
+
+    async def everybody(lines: Lines, key: bytes, line: Any) -> int:
+        return await ready_count(lines, key, line) and len(line)
+
+    with patch.object(Lines, "_ready_count", everybody):
+        yield

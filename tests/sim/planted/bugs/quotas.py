@@ -1,0 +1,33 @@
+"""Bugs in quotas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from kvstore.node.quotas import gate, ledger
+from tests.sim.planted.plant import planted
+
+STAGED = "tests/sim/stories/apps/test_quotas.py::"
+
+
+@planted(
+    13,
+    "each leader gives away all the room of a quota",
+    shown_by=f"{STAGED}test_the_slack_holds_when_all_leaders_admit_at_once",
+    sign="beyond the slack",
+)
+def quota_has_no_steps() -> Iterator[None]:
+    with patch.object(ledger, "SLACK", 100.0):
+        yield
+
+
+@planted(
+    13,
+    "a full quota refuses the retry of a committed transaction",
+    shown_by=f"{STAGED}test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota",
+    sign="504 == 200|507 == 200",
+)
+def quota_refuses_a_replay() -> Iterator[None]:
+    with patch.object(gate, "_repeats_a_vote", lambda *_: False):
+        yield

@@ -1,0 +1,227 @@
+"""Planted bugs in the Redis port. They are hunted in the histories of `through_redis.py`, or by a staged test
+of `test_through_redis.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore import errors
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.commands import scripts
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.replies import Error
+from kvstore.ports.redis.service import delivery, runner, script_store, steps
+from kvstore.ports.redis.service.confirmations import Confirmations
+from kvstore.ports.redis.service.leader import Leader
+from kvstore.ports.redis.service.overlay import Overlay
+from kvstore.ports.redis.service.snapshot import Snapshot
+from kvstore.ports.redis.service.subscriptions import Subscriptions
+from kvstore.store.redis import apply
+from kvstore.store.sessions import Sessions
+from kvstore.store.slices import steps_of
+from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import Aim
+
+TESTS = "tests/sim/runs/test_through_redis.py::"
+
+
+@planted(
+    0,
+    "a group is applied although a key that it read has changed",
+    shown_by=TESTS + "test_a_slow_script_does_not_bring_back_a_key_that_has_expired",
+    sign="^wrong",
+)
+def redis_guards_ignored() -> Iterator[None]:
+    with patch.object(apply, "_is_void", lambda batch, op: steps_of(op.term != batch.term)):
+        yield
+
+
+@planted(
+    0,
+    "a group goes on, and is applied, in a later term",
+    shown_by=TESTS + "test_a_script_of_an_earlier_term_runs_again_and_sees_what_came_between",
+    sign="^wrong",
+)
+def redis_term_not_checked() -> Iterator[None]:
+    is_void = apply._is_void
+
+    def in_any_term(batch, op):
+        return is_void(batch, replace(op, term=batch.term))
+
+    with (
+        patch.object(apply, "_is_void", in_any_term),
+        patch.object(Leader, "check_term", lambda leader: not leader._has_ended),
+        patch.object(steps.Steps, "_check_term"),
+    ):
+        yield
+
+
+@planted(
+    23,
+    "no replies are kept, so a batch that is sent again runs again",
+    aim=Aim("redis", faults=("bad_network", "one_way_cut"), clients=("registers",), nodes=3, fault_s=8),
+)
+def redis_kept_replies_not_used() -> Iterator[None]:
+    with patch.object(Sessions, "keep_decided"):
+        yield
+
+
+@planted(
+    0,
+    "a group without effects is answered without a read round",
+    shown_by=TESTS + "test_a_script_that_only_reads_gets_no_old_value_from_a_deposed_leader",
+    sign="^wrong",
+)
+def redis_no_read_round() -> Iterator[None]:
+    confirm = Leader._confirm
+
+    async def at_once(leader, group):
+        return group.op(leader._term) is None or await confirm(leader, group)
+
+    with patch.object(Leader, "_confirm", at_once):
+        yield
+
+
+@planted(
+    0,
+    "any replica answers a reading batch from its own state",
+    aim=Aim("redis", faults=(), clients=("registers",), nodes=3, fault_s=2),
+    sign="not linearizable",
+)
+def redis_reads_are_stale() -> Iterator[None]:
+    read = runner.read
+
+    def stale(backend, replica, call):
+        read_then = backend.router.read_then
+        with patch.object(
+            backend.router,
+            "read_then",
+            lambda shard, query, _, *rest: read_then(shard, query, "stale", *rest),
+        ):
+            read(backend, replica, call)
+
+    with patch.object(runner, "read", stale):
+        yield
+
+
+@planted(
+    0,
+    "EXEC runs although a watched key has changed",
+    aim=Aim("redis", faults=(), clients=("registers",), nodes=3, fault_s=3),
+    sign="not linearizable",
+)
+def redis_watch_ignored() -> Iterator[None]:
+    with patch.object(Snapshot, "has_changed", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a key is read until the store removes it",
+    aim=Aim("redis", faults=(), clients=("deadlines",), nodes=3),
+    sign="after its deadline",
+)
+def redis_overdue_key_is_read() -> Iterator[None]:
+    with patch.object(Database, "find", lambda database, name: database.records.get(layout.key_of(name))):
+        yield
+
+
+@planted(
+    0,
+    "a write of unknown outcome is reported as not applied",
+    shown_by=TESTS + "test_a_write_that_commits_after_its_timeout_was_not_reported_as_refused",
+    sign="^wrong",
+)
+def redis_doubt_is_refusal() -> Iterator[None]:
+    with patch.object(delivery, "OutcomeUnknown", errors.Unavailable):
+        yield
+
+
+@planted(
+    0,
+    "the wait of a closed connection still pops",
+    shown_by=TESTS + "test_a_connection_that_is_closed_while_it_waits_takes_no_element",
+    sign="^wrong",
+)
+def redis_cancelled_wait_pops() -> Iterator[None]:
+    with patch.object(delivery.Delivery, "end_wait"):
+        yield
+
+
+@planted(
+    0,
+    "an element is popped for a waiter whose node has not confirmed its client",
+    aim=Aim("redis", faults=("pause",), clients=("leaving",), nodes=3, fault_s=15),
+    sign="a client that had left",
+)
+def redis_frozen_waiter_pops() -> Iterator[None]:
+    with patch.object(Confirmations, "_must_ask", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a killed script keeps its writes",
+    shown_by=TESTS + "test_a_script_that_loops_writes_nothing_and_delays_its_shard_by_its_limit",
+    sign="^wrong",
+)
+def redis_killed_script_keeps_writes() -> Iterator[None]:
+    reply_of = scripts._reply_of
+
+    def without_undo(answer):
+        return Error(b"ERR nothing was written") if isinstance(answer, scripts.Killed) else reply_of(answer)
+
+    with patch.object(scripts, "_reply_of", without_undo):
+        yield
+
+
+@planted(
+    0,
+    "a node goes on using a script after SCRIPT FLUSH",
+    aim=Aim("redis", faults=(), clients=("scripts",), nodes=3),
+)
+def redis_flushed_script_stays_cached() -> Iterator[None]:
+    find = script_store._Sources._find
+
+    async def cached(sources, sha):
+        cache = vars(sources._dispatch).setdefault("cache", {})
+        cache[sha] = cache.get(sha) or await find(sources, sha)
+        return cache[sha]
+
+    with patch.object(script_store._Sources, "_find", cached):
+        yield
+
+
+@planted(
+    0,
+    "only the last message of a group is published",
+    aim=Aim("redis", faults=("slow_disk",), clients=("channels",), nodes=3, fault_s=10),
+)
+def redis_messages_overwrite_each_other() -> Iterator[None]:
+    all_writes = Overlay.all_writes
+
+    def last_only(overlay):
+        overlay._published = {key: messages[-1:] for key, messages in overlay._published.items()}
+        return all_writes(overlay)
+
+    with patch.object(Overlay, "all_writes", last_only):
+        yield
+
+
+@planted(
+    0,
+    "a subscription begins after the revision at which it was confirmed",
+    aim=Aim("redis", faults=(), clients=("channels",), nodes=3),
+    sign="missed",
+)
+def redis_subscription_begins_late() -> Iterator[None]:
+    present = Subscriptions.present
+
+    async def late(subscriptions, context):
+        return [revision + 3 for revision in await present(subscriptions, context)]
+
+    with patch.object(Subscriptions, "present", late):
+        yield

@@ -1,0 +1,119 @@
+"""Bugs in the birth of a sealed shard's children."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore.node.replication.replica import Replica
+from kvstore.node.splits.births import Births
+from kvstore.store.splits import copier
+from kvstore.store.splits.copier import Copier
+from tests.sim.planted.plant import planted
+
+TESTS = "tests/sim/stories/splits/test_birth.py::"
+
+
+@planted(
+    0,
+    "a node that restarts with a sealed parent bears its children again",
+    shown_by=TESTS + "test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_the_parent",
+    sign="has forgotten",
+)
+def child_born_at_every_start() -> Iterator[None]:
+    bear = Births.bear
+    born: list[tuple[Births, Any]] = []
+
+    def noted(self: Births, copy: Any) -> None:
+        bear(self, copy)
+        born.extend((self, half.shard) for half in copy.halves)
+
+    with (
+        patch.object(Births, "bear", noted),
+        patch.object(Births, "_is_unknown", lambda self, child: (self, child) not in born),
+    ):
+        yield
+
+
+@planted(
+    0,
+    "a child is born again on a node from which it was moved away",
+    shown_by=TESTS + "test_a_child_that_was_moved_away_is_not_born_again",
+    sign="was destroyed, and is made again",
+)
+def child_born_after_its_tombstone() -> Iterator[None]:
+    def is_not_hosted(self: Births, child: Any) -> bool:
+        return child not in self._host.replicas and child not in self._hosting._creating
+
+    with patch.object(Births, "_is_unknown", is_not_hosted):
+        yield
+
+
+@planted(
+    0,
+    "a child is born again after damage has erased it from the log",
+    shown_by=TESTS + "test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again",
+    sign="has forgotten",
+)
+def child_born_after_log_damage() -> Iterator[None]:
+    with patch.object(Births, "doubt", lambda self, replicas: None):
+        yield
+
+
+@planted(
+    0,
+    "a child starts at index 0",
+    shown_by=TESTS + "test_a_new_replica_of_a_child_gets_the_parents_keys",
+    sign="two states at index 0",
+)
+def child_starts_at_index_0() -> Iterator[None]:
+    with patch.object(copier, "FIRST_INDEX", 0):
+        yield
+
+
+@planted(
+    0,
+    "a child starts in term 0",
+    shown_by=TESTS + "test_a_late_copy_of_a_cache_put_does_not_undo_a_put_to_the_child",
+    sign="an old value is back",
+)
+def child_starts_in_term_0() -> Iterator[None]:
+    finish = Copier.finish
+
+    def without_term(self: Copier) -> Any:
+        seal, self._parent.seal = self._parent.seal, replace(self._parent.seal, term=0)
+        try:
+            return finish(self)
+        finally:
+            self._parent.seal = seal
+
+    with patch.object(Copier, "finish", without_term):
+        yield
+
+
+@planted(
+    0,
+    "only a replica that applies the seal's entry has children",
+    shown_by=TESTS + "test_a_voter_that_gets_the_seal_with_a_snapshot_has_children",
+    sign="the children have lost their majority",
+)
+def birth_only_by_the_entry() -> Iterator[None]:
+    apply_slice, due = Replica.apply_slice, Births.due
+    by_entry: list[Replica] = []
+
+    def noted(self: Replica) -> bool:
+        was_sealed = self.machine.seal is not None
+        try:
+            return apply_slice(self)
+        finally:
+            if self.machine.seal is not None and not was_sealed:
+                by_entry.append(self)
+
+    with (
+        patch.object(Replica, "apply_slice", noted),
+        patch.object(Births, "due", lambda self, parent: due(self, parent) if parent in by_entry else None),
+    ):
+        yield

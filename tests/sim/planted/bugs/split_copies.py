@@ -1,0 +1,43 @@
+"""Bugs in the copy that a shard's replica makes of itself before a split."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from unittest.mock import patch
+
+from kvstore.store.splits.copier import Copier
+from tests.sim.planted.plant import planted
+
+_TESTS = "tests/sim/stories/splits/test_copies.py"
+
+
+def _following_only(is_copied: Callable[[bytes | None], bool]) -> AbstractContextManager[object]:
+    follow = Copier._follow
+
+    def follow_some(copier: Copier, writes: Mapping[bytes, bytes | None]) -> None:
+        follow(copier, {key: value for key, value in writes.items() if is_copied(value)})
+
+    return patch.object(Copier, "_follow", follow_some)
+
+
+@planted(
+    0,
+    "the copy misses a write behind its cursor",
+    shown_by=f"{_TESTS}::test_a_put_during_the_copy_is_kept",
+    sign="a put is lost",
+)
+def copy_misses_a_write() -> Iterator[None]:
+    with _following_only(lambda value: value is None):
+        yield
+
+
+@planted(
+    0,
+    "the copy misses a deletion behind its cursor",
+    shown_by=f"{_TESTS}::test_a_key_deleted_during_the_copy_stays_deleted",
+    sign="a deleted key is back",
+)
+def copy_misses_a_deletion() -> Iterator[None]:
+    with _following_only(lambda value: value is not None):
+        yield

@@ -1,0 +1,95 @@
+"""Planted bugs in the feeding and the promotion of a standby."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from kvstore.service import standby as service
+from kvstore.store.kv.ops import Put
+from kvstore.store.ops import Runs
+from kvstore.store.standby import apply
+from kvstore.store.standby.ops import Drain
+from tests.sim.planted.plant import planted
+
+TESTS = "tests/sim/stories/backup/test_standby.py::"
+UNCOMMITTED = TESTS + "test_rows_that_were_staged_but_not_committed_never_show"
+
+
+@planted(
+    0,
+    "a standby applies a client's put",
+    shown_by=TESTS + "test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports",
+    sign="was not refused",
+)
+def standby_takes_puts() -> Iterator[None]:
+    with patch.object(Put, "SPEC", Put.SPEC._replace(runs=Runs.ON_STANDBY)):
+        yield
+
+
+@planted(0, "a mirror commits after another has claimed", shown_by=UNCOMMITTED, sign="an earlier epoch")
+def any_epoch_commits() -> Iterator[None]:
+    with (
+        patch.object(apply, "may_commit", _unless_promoted),
+        patch.object(service, "may_commit", _unless_promoted),
+    ):
+        yield
+
+
+def _unless_promoted(ledger: Any, epoch: int) -> bool:
+    return not ledger.is_promoted
+
+
+@planted(0, "a claim keeps what a dead mirror has staged", shown_by=UNCOMMITTED, sign="rows of no cut")
+def claim_keeps_staged_rows() -> Iterator[None]:
+    repeat = service._AllShards.repeat
+
+    async def without_drops(shards: Any, op: Any) -> Any:
+        has_cut = any(
+            each.ledger and service.ledger_of(each.ledger).cut for each in (await shards.states()).values()
+        )
+        if isinstance(op, Drain) and op.facts is None and has_cut:
+            return [service.standby_of(each.standby) for each in (await shards.states()).values()]
+        return await repeat(shards, op)
+
+    with patch.object(service._AllShards, "repeat", without_drops):
+        yield
+
+
+@planted(
+    0,
+    "a promotion opens the shards as they are",
+    shown_by=TESTS + "test_an_interrupted_promotion_completes_a_cut_that_only_some_shards_have",
+    sign="half a cut",
+)
+def promotion_skips_the_last_cut() -> Iterator[None]:
+    finish = service._AllShards.finish
+
+    async def unless_promoted(shards: Any, ledger: Any) -> Any:
+        return [None] if ledger.is_promoted else await finish(shards, ledger)
+
+    with patch.object(service._AllShards, "finish", unless_promoted):
+        yield
+
+
+@planted(
+    0,
+    "revisions go on from the last cut",
+    shown_by=TESTS + "test_a_fence_after_a_promotion_is_above_those_of_the_lost_lag",
+    sign="issued again",
+)
+def promotion_forgets_the_lag() -> Iterator[None]:
+    with patch.object(service, "revision_above", lambda facts, now_s: facts.revision + 1):
+        yield
+
+
+@planted(
+    0,
+    "a promotion leaves the source's deadlines in the holds of queues",
+    shown_by=TESTS + "test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the_clocks",
+    sign="a hold ends early",
+)
+def holds_keep_the_old_clock() -> Iterator[None]:
+    with patch.object(apply, "adopt_hold", lambda *_: None):
+        yield

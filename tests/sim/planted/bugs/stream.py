@@ -1,0 +1,107 @@
+"""Bugs of the change stream."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore.core.backup import reader
+from kvstore.node.backup import running_cut
+from kvstore.store.format import keys
+from kvstore.store.journal import Journal
+from kvstore.store.kv import history
+from kvstore.store.machine import Machine
+from kvstore.store.splits import halves
+from tests.sim.planted.plant import planted
+
+TESTS = "tests/sim/stories/backup/test_change_stream.py::"
+OVERLAPPING = TESTS + "test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing"
+
+
+@planted(0, "a cut is the revisions that the shards happen to have", shown_by=OVERLAPPING, sign="torn")
+def cut_takes_no_transaction() -> Iterator[None]:
+    with patch.object(running_cut, "closure", lambda least, *_: (dict(least), set())):
+        yield
+
+
+@planted(
+    0,
+    "a cut takes a transaction without what came before its votes",
+    shown_by=TESTS + "test_a_cut_has_what_a_transaction_has_read",
+    sign="torn",
+)
+def cut_ignores_votes() -> Iterator[None]:
+    closure = running_cut.closure
+
+    def without_votes(least: Any, committed: Any, commits: Any) -> Any:
+        blind = {shard: [each._replace(voted=0) for each in own] for shard, own in commits.items()}
+        return closure(least, committed, blind)
+
+    with patch.object(running_cut, "closure", without_votes):
+        yield
+
+
+@planted(
+    0,
+    "a cut overlooks a transaction that was half done before its first round",
+    shown_by=TESTS + "test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other",
+    sign="torn",
+)
+def cut_forgets_unfinished_commits() -> Iterator[None]:
+    closure = running_cut.closure
+    with patch.object(running_cut, "closure", lambda least, _, commits: closure(least, (), commits)):
+        yield
+
+
+@planted(0, "the revisions ahead of a cut are read again after it", shown_by=OVERLAPPING, sign="repeated")
+def stream_repeats_revisions_ahead() -> Iterator[None]:
+    starts = reader._starts
+    with patch.object(reader, "_starts", lambda *given: [replace(each, ahead=()) for each in starts(*given)]):
+        yield
+
+
+@planted(
+    0,
+    "a changed key is read as it is now, and not as of the cut",
+    shown_by=TESTS + "test_small_pages_end_inside_a_transaction_and_go_on_in_the_children",
+)
+def stream_reads_past_its_cut() -> Iterator[None]:
+    with patch.object(history.Reader, "replaced_after", lambda self, key, revision, head, *_: head):
+        yield
+
+
+@planted(
+    0,
+    "a journal that has forgotten changes of leases answers with the rest",
+    shown_by=TESTS + "test_leases_are_listed_again_when_their_changes_are_forgotten",
+)
+def journal_hides_its_gap() -> Iterator[None]:
+    after = Journal.leases_after
+    with patch.object(
+        Journal, "leases_after", lambda self, index: after(self, max(index, self._leases_after))
+    ):
+        yield
+
+
+@planted(
+    0,
+    "the children of a shard do not inherit its followers' pins",
+    shown_by=TESTS + "test_pins_keep_the_history_through_a_split_and_then_expire",
+)
+def split_drops_follower_pins() -> Iterator[None]:
+    with patch.dict(halves.RULES, {keys.FOLLOWER_PINS: halves.NEITHER}):
+        yield
+
+
+@planted(
+    0,
+    "a follower's pins stay while a disk is full",
+    shown_by=TESTS + "test_a_full_disk_and_a_retirement_release_the_pins",
+    sign="the history is freed",
+)
+def follower_pins_fill_the_disk() -> Iterator[None]:
+    with patch.object(Machine, "has_follower_pins", lambda self: False):
+        yield

@@ -1,0 +1,1 @@
+"""Random runs: what one seed does, for each kind of run."""

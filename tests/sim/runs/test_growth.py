@@ -1,0 +1,18 @@
+"""From three nodes to five and seven, and to three others; `python -m tests.sim.runs.growth` runs more
+seeds."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.runs.growth import run_seed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_calm", [True, False], ids=["calm", "with kills"])
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_cluster_grows_and_shrinks_to_others(seed: int, is_calm: bool) -> None:
+    outcome = run_seed(seed, is_calm=is_calm)
+    assert outcome.failures == []
+    assert outcome.operations > 1000
+    assert is_calm or outcome.kills > 5

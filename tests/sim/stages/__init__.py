@@ -1,0 +1,1 @@
+"""Scripted clusters, which bring a story to the state that it needs."""

@@ -1,0 +1,474 @@
+"""The change stream: each cut is a whole state of the cluster, whatever happens meanwhile."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from kvstore.base.config.settings import History
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.backup import reader
+from kvstore.core.backup.changes import Keys, Leases, StreamLost
+from kvstore.core.wire import peer
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.methods import METHODS
+from kvstore.store import commands, journal
+from kvstore.store.format import keys
+from kvstore.store.stream import queries, rows
+from kvstore.store.txn.ops import DECIDE
+from kvstore.types import NodeId
+from tests.sim.clients.stream_clients import PACKED, Copy, Follower, full_backup
+from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
+from tests.sim.stages.recovering import lose, recover
+from tests.sim.stages.redis_stages import RedisScript
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stages.standby import Standby
+from tests.sim.stages.standby import cut as cut_of_source
+from tests.support.etcd_calls import LocalCall
+
+NODES = (N1, N2, N3)
+
+
+def followed(script: Script, *, reads: bool = True) -> Follower:
+    return Follower(script, *full_backup(script)).restart(reads=reads)
+
+
+def started(**options: Any) -> Script:
+    script = Script(**options)
+    script.start()
+    return script
+
+
+def with_short_history(**options: Any) -> Script:
+    short = History(revisions=5, minutes=0.01)
+    return started(edit=lambda config: msgspec.structs.replace(config, history=short), **options)
+
+
+def assert_like_a_backup(follower: Follower) -> Copy:
+    copy, (_, backup) = follower.caught_up(), full_backup(follower.script)
+    assert (copy.rows, copy.leases, copy.records) == (backup.rows, backup.leases, backup.records)
+    return copy
+
+
+def grant(script: Script, lease: str, ttl: str = "1h") -> None:
+    body = msgspec.json.encode({"id": lease, "ttl": ttl})
+    assert script.ask(N1, "POST", "/v1/leases", body, JSON).status in (200, 201)
+
+
+class Transfers:
+    """Transfers between accounts of all shards. Each also writes a receipt of its own, in a third shard."""
+
+    def __init__(self, script: Script, seed: int, clients: int) -> None:
+        self.script, self.rng = script, Random(seed)
+        self.accounts = [f"account-{number}" for number in range(24)]
+        self.began: list[float] = []
+        self.acknowledged: dict[int, float] = {}
+        self.is_running = True
+        self._hurry_until = 0.0
+        for client in range(clients):
+            script.world.after(client / 1000, self._transfer)
+
+    def hurry(self, seconds: float) -> None:
+        self._hurry_until = self.script.world.now + seconds
+
+    def _transfer(self) -> None:
+        if not self.is_running:
+            return
+        if self.script.world.now > self._hurry_until and self.rng.random() < 0.95:
+            self.script.world.after(self.rng.uniform(0, 0.15), self._transfer)
+            return
+        world, number, waiting = self.script.world, len(self.began), [True]
+        self.began.append(world.now)
+        source, target = self.rng.sample(self.accounts, 2)
+        ops = [incr(source, -1), incr(target, 1), put(f"receipt-{number}", f"{source} {target}")]
+
+        def done(response: Any) -> None:
+            if response is not None and response.status == 200:
+                self.acknowledged[number] = world.now
+            if waiting and waiting.pop():
+                world.after(self.rng.uniform(0, 0.15), self._transfer)
+
+        body = msgspec.json.encode({"then": ops})
+        self.script.cluster.request(self.rng.choice(NODES), "POST", "/v1/txn", JSON, body, done)
+        world.after(3.0, done, None)
+
+    def check(self, follower: Follower) -> None:
+        for cut, copy in follower.cuts:
+            balances = dict.fromkeys(self.accounts, 0)
+            receipts = {int(key[8:]): row[1] for key, row in copy.rows.items() if key.startswith(b"receipt-")}
+            for receipt in receipts.values():
+                source, target = receipt.decode().split()
+                balances[source] -= 1
+                balances[target] += 1
+            found = {name: int(copy.rows.get(name.encode(), [0, 0])[1]) for name in self.accounts}
+            assert found == balances, "a cut is torn"
+            before = {number for number, at in self.acknowledged.items() if at * 1000 < cut.begun_ms}
+            assert before <= receipts.keys(), "a cut lacks an acknowledged write"
+            assert all(self.began[number] * 1000 <= cut.time_ms for number in receipts), "a cut is too new"
+
+
+def delay_reads(script: Script, rng: Random) -> None:
+    """Makes the shards of one round answer at times that are several transactions apart."""
+    for process in script.cluster.processes.values():
+        router = process.node.router
+        if "read" in vars(router):
+            continue
+
+        def late(shard: Any, query: Any, *rest: Any, read: Any = router.read, at: Any = process) -> Any:
+            if query[0] not in ("commits", "revision"):
+                return read(shard, query, *rest)
+            promise: Any = Promise()
+            at.node.runtime.call_later(
+                rng.uniform(0, 0.04),
+                lambda: read(shard, query, *rest).on_done(
+                    lambda done: promise.settle(None if done.error else done.result(), done.error)
+                ),
+            )
+            return promise
+
+        router.read = late
+
+
+def cuts_under_faults(seed: int, cut_count: int = 50) -> Follower:
+    script, rng = started(seed=seed, shards=2), Random(seed)
+    with patch.object(reader, "CUT_S", 0.0):
+        follower = followed(script)
+        transfers = Transfers(script, seed, clients=8)
+        # Transfers cost processor time, so they are rare while no cut is being taken.
+        follower.on_item = lambda item: transfers.hurry(0.2)
+
+        def cuts(share: float) -> None:
+            delay_reads(script, rng)
+            wanted = len(follower.cuts) + share * cut_count
+            script.run_until(lambda: len(follower.cuts) >= wanted, 30.0, "the follower takes cuts")
+            script.run(rng.uniform(0, 0.1))
+
+        cuts(0.3)
+        script.kill(victim := rng.choice(NODES))
+        cuts(0.15)
+        script.restart(victim)
+        follower.kill()
+        script.run(0.2)
+        follower.restart()
+        cuts(0.15)
+        follower.kill()
+        script.set_cluster(rng.choice([each for each in NODES if each != victim]), shards=4)
+        script.run_until(
+            lambda: script.process(victim).node.cluster_map.splits.copy_below > 0, 30.0, "a copy"
+        )
+        follower.restart()
+        script.wait_for_seal()
+        cuts(0.2)
+        follower.restart()
+        cuts(0.2)
+        transfers.is_running = False
+        follower.caught_up()
+        transfers.check(follower)
+    assert len(follower.cuts[-1][0].position.shards) > 2
+    script.check()
+    return follower
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.soak if seed else pytest.mark.slow) for seed in range(20)]
+)
+def test_fifty_cuts_under_transfers_kills_and_a_split_are_whole(seed: int) -> None:
+    follower = cuts_under_faults(seed)
+    assert any(shard.ahead for cut, _ in follower.cuts for shard in cut.position.shards), "no cut was hard"
+    receipts = [row[0] for item in follower.items if isinstance(item, Keys) for row in item.rows]
+    assert len(receipts) > 200, "transfers went on"
+
+
+@pytest.mark.slow
+def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
+    script = started(shards=4)
+    with patch.object(reader, "CUT_S", 0.0):
+        follower, transfers = followed(script), Transfers(script, 1, clients=16)
+        delay_reads(script, Random(1))
+        transfers.hurry(0.6)
+        script.run(0.6)
+        transfers.is_running = False
+        follower.caught_up()
+    transfers.check(follower)
+    assert any(shard.ahead for cut, _ in follower.cuts for shard in cut.position.shards), "no cut was hard"
+    receipts = [
+        row[0] for item in follower.items if isinstance(item, Keys) for row in item.rows if b"rec" in row[0]
+    ]
+    assert len(receipts) == len(set(receipts)), "a change is repeated"
+
+
+def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> None:
+    bank = Bank()
+    script, (position, copy) = bank.script, full_backup(bank.script)
+
+    def lose_a_decision(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        is_write = isinstance(message, peer.ForwardWrite) and target == N2
+        return None if is_write and commands.decode(message.command)[1][0][0] == DECIDE else message
+
+    script.network.sift = lose_a_decision
+    bank.transfer(N3)
+    bank.wait_until_held(0, 1)
+    script.run_until(lambda: not bank.is_held(0), 1.0, "the first shard has committed")
+    follower = Follower(script, position, copy).restart()
+    script.run(0.05)
+    assert bank.ask(N1, [put(bank.key_in(shard, "other-"), "") for shard in (0, 2)]).status == 200
+    assert bank.is_held(1)
+    script.run_until(lambda: bool(follower.cuts), 5.0, "a cut")
+    found = follower.cuts[0][1].rows
+    balances = [int(found[account.encode()][1]) for account in bank.accounts]
+    assert balances == [OPENING - 1, OPENING + 1, OPENING], "a cut is torn"
+
+
+def test_a_cut_has_what_a_transaction_has_read() -> None:
+    """Two transfers follow each other while the second round has read only some shards."""
+    bank = Bank()
+    script, router, held = bank.script, bank.script.process(N1).node.router, []
+    read = router.read
+
+    def hold_shard_0(shard: Any, query: Any, *rest: Any) -> Any:
+        if (shard, query[0]) != (0, "revision"):
+            return read(shard, query, *rest)
+        held.append(Promise[Any]())
+        return held[0]
+
+    with patch.object(router, "read", hold_shard_0):
+        body = msgspec.json.encode({"cluster_id": script.process(N1).node.boot.identity.cluster_id.hex()})
+        cut = script.send(N1, "POST", "/v1/changes", body, JSON)
+        script.run(0.1)
+        for pair in ((1, 2), (0, 1)):
+            assert bank.ask(N2, [incr(bank.accounts[each], 1) for each in pair]).status == 200
+    read(0, ("revision",), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
+        lambda done: held[0].resolve(done.result())
+    )
+    script.run_until(lambda: cut.is_done, 1.0, "a cut")
+    shards = msgspec.json.decode(cut.response.body)["shards"]
+    found = [(each["revision"], each["ahead"]) for each in shards[:3]]
+    assert found == [(2, []), (2, [3]), (1, [2])], "a cut is torn"
+
+
+def test_the_stream_carries_all_that_a_backup_has() -> None:
+    script = started(nodes=4, shards=2)
+    grant(script, "old")
+    script.fill(N1, 30, "folder/")
+    follower = followed(script)
+    grant(script, "short", "2s")
+    script.ask(N1, "PUT", "/v1/kv/leased?lease=short", b"v", {"Content-Type": "a/b"})
+    script.ask(N1, "PUT", "/v1/kv/brief?ttl=2s", b"v")
+    script.ask(N1, "PUT", "/v1/kv/longer?ttl=2s", b"v")
+    assert script.ask(N1, "POST", "/v1/locks/held", b'{"ttl": "1m"}', JSON).status == 200
+    assert script.ask(N1, "PUT", "/v1/roles/reader", b'{"grants": ["read a/"]}', JSON).status in (200, 201)
+    script.ask(N1, "PUT", "/v1/kv/longer?ttl=1m", b"v")
+    assert script.ask(N1, "POST", "/v1/queues/print/items", b"job").status in (200, 201)
+    copy = assert_like_a_backup(follower)
+    assert ({b"leased", b"brief"} <= copy.rows.keys(), len(copy.leases), len(copy.records)) == (True, 2, 1)
+
+    assert script.ask(N1, "DELETE", "/v1/kv?prefix=folder/&confirm=*").status == 200
+    assert script.ask(N1, "DELETE", "/v1/leases/old").status == 200
+    assert any(key.startswith(b"_kvstore/queues/") for key in copy.rows)
+    assert script.ask(N1, "DELETE", "/v1/queues/print").status == 200
+    script.run(10.0)
+    copy = assert_like_a_backup(follower)
+    assert (list(copy.rows), copy.leases) == ([b"longer"], {})
+    assert sum(isinstance(item, Leases) and item.is_reset for item in follower.items) == 1
+    clock_ms = follower.cuts[-1][0].position.clocks()(b"longer")
+    assert 46_000 < copy.rows[b"longer"][4] - clock_ms < 50_000, "an idle shard's clock stands still"
+
+
+def test_the_stream_carries_the_keys_of_both_ports() -> None:
+    script = RedisScript(shards=2)
+    follower = followed(script)
+
+    def etcd(name: str, **fields: Any) -> None:
+        call = LocalCall(EtcdPort(script.process(N2).api.service), name, METHODS[name].request(**fields))
+        script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
+        assert call.failure is None, call.failure
+
+    etcd("LeaseGrant", ID=7, TTL=600)
+    etcd("Put", key=b"leased", lease=7)
+    for key in (b"twice", b"twice", b"gone"):
+        etcd("Put", key=key, value=b"v")
+    for command in ("SET a 1", "RPUSH list a b", "HSET hash f v", "SET brief 1"):
+        script.say(N1, command)
+    copy = assert_like_a_backup(follower)
+    assert (copy.rows[b"_etcd/{etcd}/twice"][-1], len(copy.leases)) == (2, 1)
+    etcd("LeaseRevoke", ID=7)
+    etcd("DeleteRange", key=b"gone")
+    for command in ("EXPIRE a 100", "DEL hash", "PEXPIRE brief 1"):
+        script.say(N1, command)
+    script.run(2.0)
+    later = assert_like_a_backup(follower)
+    assert len(later.rows) <= len(copy.rows) - 4
+
+
+def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = 2
+    script.start()
+    refused = script.ask(N1, "POST", "/v1/changes", b'{"cluster_id": ""}', JSON)
+    assert (refused.status, b"feature level 3" in refused.body) == (501, True)
+
+
+def test_a_standby_refuses_to_be_followed_and_can_retire_a_follower() -> None:
+    standby = Standby()
+    follower = followed(standby)
+    follower.caught_up()
+    follower.kill()
+    standby.claim()
+    standby.feed(Leases([], is_reset=True), cut_of_source(1))
+    body = msgspec.json.encode({"cluster_id": follower.cuts[0][0].position.cluster_id})
+    refused = standby.ask(N1, "POST", "/v1/changes", body, JSON)
+    assert (refused.status, b"a standby has no change stream" in refused.body) == (501, True)
+    assert standby.ask(N1, "DELETE", "/v1/followers/follower").status == 200
+
+
+def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> None:
+    script = started(shards=1)
+    follower = followed(script)
+    follower.caught_up()
+    follower.kill()
+    body = msgspec.json.encode({"then": [put(f"key-{number}", "v") for number in range(60)]})
+    assert script.ask(N1, "POST", "/v1/txn", body, JSON).status == 200
+    send, held = follower._send, []
+
+    def hold_the_second_page(request: reader.Request, done: Any) -> None:
+        if b'"ordinal":16' in request.body and not held:
+            held.append((request, done))
+        else:
+            send(request, done)
+
+    with (
+        patch.object(rows, "SLICE_WORK", 2 * rows.PUT_WORK),
+        patch.object(follower, "_send", hold_the_second_page),
+    ):
+        follower.restart()
+        script.run_until(lambda: bool(held), 2.0, "the first page is read")
+        script.put(N1, "key-59", "later")
+        script.split(2)
+        send(*held[0])
+        cut_count = len(follower.cuts)
+        script.run_until(lambda: len(follower.cuts) > cut_count, 5.0, "a cut")
+    assert [row[1] for row in follower.cuts[cut_count][1].rows.values()] == [b"v"] * 60
+    assert sum(len(item.rows) for item in follower.items if isinstance(item, Keys)) == 60
+    assert_like_a_backup(follower)
+
+
+def test_leases_are_listed_again_when_their_changes_are_forgotten() -> None:
+    script = started(shards=1)
+    grant(script, "revoked")
+    follower = followed(script)
+    follower.caught_up()
+    follower.kill()
+    with patch.object(journal, "LEASES_MAX", 2), patch.object(queries, "PAGE_LEASES", 2):
+        script.ask(N1, "DELETE", "/v1/leases/revoked")
+        for number in range(5):
+            grant(script, f"lease-{number}")
+            script.run(0.3)
+        assert len(assert_like_a_backup(follower.restart()).leases) == 5
+
+
+def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
+    script = with_short_history(shards=1)
+    follower = followed(script, reads=False)
+    script.run(0.1)
+    script.fill(N1, 20, "before")
+    script.split(2)
+    script.fill(N1, 20, "after")
+    assert [script.replica(N1, child).machine.compacted for child in (1, 2)] == [0, 0], "history is gone"
+    follower.read()
+    assert len(assert_like_a_backup(follower).rows) == 40
+
+    with patch("kvstore.service.changes.PIN_MS", 1000):
+        follower.restart().caught_up()
+    follower.kill()
+    script.run(1.5)
+    script.fill(N1, 40, "missed")
+    with pytest.raises(StreamLost, match="away too long"):
+        follower.restart().caught_up()
+
+
+def test_a_full_disk_and_a_retirement_release_the_pins() -> None:
+    script = with_short_history(shards=1)
+
+    def is_pinned() -> bool:
+        return script.replica(N1).machine.engine.get(keys.FOLLOWER_PINS) is not None
+
+    follower = followed(script, reads=False)
+    script.run_until(is_pinned, 1.0, "the history is pinned")
+    follower.kill()
+    assert script.ask(N2, "DELETE", "/v1/followers/follower").status == 200
+    script.run_until(lambda: not is_pinned(), 1.0, "the pin is released")
+
+    follower.restart(reads=False)
+    script.run_until(is_pinned, 1.0, "the history is pinned")
+    script.fill(N1, 20)
+    script.cluster.machines[N3].files.capacity_bytes = 0
+    script.run_until(lambda: script.replica(N1).machine.compacted > 10, 10.0, "the history is freed")
+    follower.restart(reads=False)
+    script.run(0.5)
+    assert not is_pinned()
+
+
+def test_a_follower_gets_through_a_reclaim_but_not_through_a_restore() -> None:
+    script = started(shards=1)
+    follower = followed(script)
+    follower.caught_up()
+    script.fill(N1, 3)
+    script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*")
+    assert script.ask(N1, "POST", "/v1/cluster/reclaim").status == 200
+    assert_like_a_backup(follower)
+
+    def step(**fields: Any) -> Any:
+        headers = PACKED | {"Content-Type": "application/msgpack"}
+        answer = script.ask(N1, "POST", "/v1/restore", msgspec.msgpack.encode(fields), headers)
+        return msgspec.msgpack.decode(answer.body)
+
+    step(step="end", id=step(step="begin", id=b"backup", revision=1 << 50)["id"])
+    with pytest.raises(StreamLost, match="restored"):
+        follower.caught_up()
+
+
+def test_a_follower_that_has_writes_which_a_recovery_lost_is_told() -> None:
+    script = started(shards=1)
+    script.lead(N2)
+    follower = followed(script)
+    script.part(N1)
+    script.put(N2, "lost", "v")
+    assert b"lost" in follower.caught_up().rows
+    lose(script, N2, N3)
+    script.mend()
+    script.run(2.0)
+    recover(script)
+    script.fill(N1, 3)
+    with pytest.raises(StreamLost, match="recovered"):
+        follower.caught_up()
+
+
+def test_an_idle_cluster_writes_nothing_for_a_follower_and_all_nodes_see_it_die() -> None:
+    script = started(shards=1)
+
+    def written() -> list[int]:
+        return [process.node.wal.bytes_written for process in script.cluster.processes.values()]
+
+    def lags_s(*names: NodeId) -> list[float]:
+        return [script.process(name).node.followers.lags_s()["follower"] for name in names]
+
+    with patch.object(reader, "RENEW_S", 1.0):
+        follower = followed(script)
+        script.run(3.0)
+        before, cut_count = written(), len(follower.cuts)
+        script.run(5.0)
+    assert (written(), len(follower.cuts) - cut_count) == (before, 5), "an idle cluster has written"
+    assert max(lags_s(*NODES)) < 2
+    follower.kill()
+    script.kill(N3)
+    script.restart(N3)
+    script.run(4.0)
+    assert min(lags_s(*NODES)) >= 4
+    assert script.ask(N2, "DELETE", "/v1/followers/follower").status == 200
+    script.run(0.5)
+    assert [script.process(name).node.followers.lags_s() for name in NODES] == [{}] * 3

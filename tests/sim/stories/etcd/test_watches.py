@@ -1,0 +1,97 @@
+"""etcd's watches and leases on whole clusters. `tests/sim/planted/bugs/etcd_watches.py` has the bugs that
+these show."""
+
+from __future__ import annotations
+
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.methods import METHODS
+from tests.sim.stages.script import Script
+from tests.sim.stages.split_stages import hosted
+from tests.support.etcd_calls import LocalCall
+
+AT_ONCE_S = 0.05
+"""Less than a tick of the feeds, and than the delay with which followers apply."""
+
+
+class Cluster(Script):
+    """Four nodes, of which one has no replica."""
+
+    def __init__(self) -> None:
+        super().__init__(nodes=4)
+        self.start()
+        self.run(1.5)
+        self.names = list(self.cluster.processes)
+        self.ports = {name: EtcdPort(self.process(name).api.service) for name in self.names}
+        [self.outsider] = [name for name in self.names if 0 not in hosted(self, name)]
+
+    def call(self, name, method, **fields):
+        call = LocalCall(self.ports[name], method, METHODS[method].request(**fields))
+        self.run_until(lambda: call.is_ended, 6.0, "the call is answered")
+        return call.result()
+
+    def watch(self, name, requires_leader=False, **fields) -> LocalCall:
+        stream = LocalCall(self.ports[name], "Watch", requires_leader=requires_leader)
+        stream.write(create_request=fields)
+        self.run_until(lambda: bool(stream.messages), 6.0, "the watch is created")
+        assert stream.read()[0].created
+        return stream
+
+
+def revisions_of(stream: LocalCall) -> list[int]:
+    return [event.kv.mod_revision for message in stream.messages for event in message.events]
+
+
+def test_events_and_the_answers_to_progress_requests_come_at_once_on_every_node() -> None:
+    cluster = Cluster()
+    streams = [cluster.watch(name, key=b"a") for name in cluster.names]
+    for _ in range(3):
+        cluster.run(1.13)
+        revision = cluster.call(cluster.leader(), "Put", key=b"a").header.revision
+        cluster.run(AT_ONCE_S)
+        assert [revisions_of(stream)[-1:] for stream in streams] == [[revision]] * 4, "told late"
+    revision = cluster.call(cluster.leader(), "Put", key=b"other").header.revision
+    for stream in streams:
+        stream.read()
+        stream.write(progress_request={})
+    cluster.run(AT_ONCE_S)
+    answers = [[(each.watch_id, each.header.revision) for each in stream.read()] for stream in streams]
+    assert answers == [[(-1, revision)]] * 4, "no progress"
+    cluster.check()
+
+
+def test_watches_and_leases_go_on_across_a_split() -> None:
+    cluster = Cluster()
+    streams = [cluster.watch(name, key=b"a", range_end=b"c") for name in cluster.names]
+    streams[0].is_backed_up = True
+    name = cluster.outsider
+    cluster.call(name, "LeaseGrant", ID=1, TTL=2)
+    keepalives = LocalCall(cluster.ports[name], "LeaseKeepAlive")
+    written = [cluster.call(name, "Put", key=b"b", lease=1).header.revision]
+    cluster.set_cluster(shards=2)
+    while len(written) < 15 or not cluster.process(name).node.router.shard_map.sealed:
+        keepalives.write(ID=1)
+        written.append(cluster.call(name, "Put", key=b"a", lease=1).header.revision)
+        cluster.run(0.2)
+    assert {each.TTL for each in keepalives.read()} == {2}
+    streams[0].drain()
+    cluster.run(2.5)
+    expiry = written[-1] + 1
+    assert [revisions_of(stream) for stream in streams] == [[*written, expiry, expiry]] * 4, "changes differ"
+    cluster.check()
+
+
+def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -> None:
+    cluster = Cluster()
+    cut_off = {cluster.leader(), cluster.outsider}
+    strict = {name: cluster.watch(name, requires_leader=True, key=b"a") for name in cluster.names}
+    patient = [cluster.watch(name, key=b"a") for name in sorted(cut_off)]
+    for name in sorted(cut_off):
+        cluster.part(name)
+    cluster.run(4.0)
+    assert {name: each.failure.text for name, each in strict.items() if each.is_ended} == dict.fromkeys(
+        cut_off, "etcdserver: no leader"
+    )
+    revision = cluster.call(min(strict.keys() - cut_off), "Put", key=b"a").header.revision
+    cluster.mend()
+    cluster.run_until(lambda: all(revisions_of(each) == [revision] for each in patient), 12.0, "they go on")
+    cluster.check()

@@ -1,0 +1,163 @@
+"""A Redis command has limits on its time and its memory, and its work ends with its client."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from kvstore.base.runtime.promises import sleep
+from kvstore.node import settings_of
+from kvstore.ports.redis.engine.outcomes import PAUSE
+from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.service import steps
+from kvstore.ports.redis.service.batch import Batch
+from kvstore.ports.redis.service.overlay import Overlay
+from kvstore.ports.redis.service.reader import READ_S_MAX
+from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, multi
+from tests.sim.stages.script import N1, N2, N3
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def script():
+    script = RedisScript()
+    yield script
+    assert not script.exits
+
+
+@pytest.fixture
+def slices(script):
+    """SUNION never ends. This lists the times of its slices, each of which takes 50 ms."""
+    times = []
+
+    def endless(database, arguments):
+        while True:
+            times.append(script.world.now)
+            yield PAUSE
+
+    for name in (N1, N2, N3):
+        backend = script.process(name).api.service.backend
+        backend.turns.next = lambda runtime=backend.runtime: sleep(runtime, 0.05)
+    with patch.dict(COMMANDS, {b"sunion": msgspec.structs.replace(COMMANDS[b"sunion"], handler=endless)}):
+        yield times
+
+
+@pytest.mark.parametrize("name", [N1, N2])
+@pytest.mark.parametrize(
+    ("step", "limit", "limit_s"),
+    [
+        (multi("SET a 1", "SUNION s"), b"timeouts.request_s", 5),
+        ([b"EVAL", b"redis.call('SET', 'a', 1) redis.pcall('SUNION', 's')", b"0"], b"redis.script_ms_max", 1),
+    ],
+)
+def test_a_write_is_stopped_inside_a_command_and_undone(script, slices, name, step, limit, limit_s) -> None:
+    reply = script.say(name, step)
+    assert (reply[:4], limit in reply, reply.endswith(b"nothing was written\r\n")) == (b"-ERR", True, True)
+    assert 0.8 * limit_s < slices[-1] - slices[0] < 1.1 * limit_s
+    assert script.replies(script.begin(N3, "GET a", [b"EVAL", b"return 1", b"0"])) == [NIL, b":1\r\n"]
+
+
+@pytest.mark.parametrize(("is_half_closed", "limit_s"), [(False, READ_S_MAX), (True, 5)])
+def test_a_read_is_stopped_at_its_limit(script, slices, is_half_closed, limit_s) -> None:
+    read = script.begin(N2, "SUNION s")
+    if is_half_closed:
+        read.end_wait(True)
+    assert b"limit of %g s" % limit_s in script.replies(read, 1.2 * limit_s)[0]
+
+
+@pytest.mark.parametrize(("step", "grace_s"), [("SUNION s", 0.4), (multi("SET a 1", "SUNION s"), 1.2)])
+def test_work_ends_when_its_client_has_left(script, slices, step, grace_s) -> None:
+    left = script.begin(N2, step)
+    script.run(0.3)
+    left.end_wait(False)
+    script.run(3.0)
+    assert 0 < slices[-1] - slices[0] < grace_s
+    assert (left.replies, script.say(N3, "GET a")) == ([], NIL)
+
+
+def test_a_client_that_leaves_takes_no_other_read_and_no_short_write_with_it(script, slices) -> None:
+    left, other, write = script.begin(N2, "SUNION s"), script.begin(N2, "GET b"), script.begin(N3, "SET a 1")
+    script.run(0.0002)
+    write.end_wait(False)
+    script.run(0.3)
+    left.end_wait(False)
+    assert (script.replies(other, 1.0), script.say(N1, "GET a")) == ([NIL], bulk("1"))
+
+
+def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
+    def alive_count() -> int:
+        return sum(isinstance(each, Overlay | Batch) for each in gc.get_objects())
+
+    gc.collect()
+    gc.disable()
+    try:
+        before = alive_count()
+        for name in (N1, N2):
+            script.begin(name, "BLPOP q 0")
+            for step in ("RPUSH q a", "GET a", "NOPE", "SETRANGE a 9000000 x", multi("SET a 1", "SUNION s")):
+                script.say(name, step)
+        script.run(6.0)
+        assert alive_count() == before
+    finally:
+        gc.enable()
+
+
+def test_only_the_last_value_of_a_record_is_held_and_counted(script) -> None:
+    script.say(N1, f"SETRANGE a {MIB} x")
+    tracemalloc.start()
+    reply = script.say(N1, multi(*["SETRANGE a 0 y", "RENAME a b", "RENAME b a"] * 60))
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert reply == b"*180\r\n" + (b":%d\r\n" % (MIB + 1) + 2 * OK) * 60
+    assert peak_bytes < 40 * MIB
+
+
+def test_a_multi_is_undone_to_the_first_value_and_a_command_in_it_to_the_last(script) -> None:
+    script.replies(script.begin(N1, "RPUSH q a", "SET text x"))
+    pushes = ["RPUSH q b", "RPUSH q c", "LMOVE q text LEFT LEFT", "DEL text", "SET text y"]
+    assert script.say(N1, multi(*pushes, f"SADD s {'m' * 20_000}")).endswith(b"nothing was written\r\n")
+    assert (script.say(N1, "LLEN q"), script.say(N1, "GET text")) == (b":1\r\n", bulk("x"))
+    script.say(N1, multi(*pushes))
+    assert script.say(N1, "LRANGE q 0 -1") == b"*3\r\n" + bulk("a") + bulk("b") + bulk("c")
+
+
+def test_a_script_is_stopped_as_soon_as_the_keys_that_it_has_read_are_too_large(script) -> None:
+    source = b"for n = 1, 1e9 do redis.call('EXISTS', string.rep('k', 1000) .. n) end"
+    with patch.object(steps, "STEP_BYTES_MAX", 10_000):
+        assert b"keys, writes and reply together" in script.say(N1, [b"EVAL", source, b"0"])
+
+
+def test_a_key_that_is_overdue_at_watch_is_no_change(script) -> None:
+    with patch.object(script.process(N1).node.expiry, "sweep"):
+        for database in (0, 16):
+            script.say(N1, "SET w 1 PX 10", database)
+            script.run(0.1)
+            revision = script.watch(N2, database=database)
+            assert script.say(N2, multi("INCR n", w=revision), database) == b"*1\r\n:1\r\n"
+
+
+def test_exec_sees_an_ordinary_key_that_came_and_went_in_one_pipeline(script) -> None:
+    revision = script.watch(N2, database=16)
+    assert script.replies(script.begin(N3, "SET w 1", "DEL w", database=16)) == [OK, b":1\r\n"]
+    assert script.say(N2, multi("INCR n", w=revision), 16) == NO_ARRAY
+
+
+@pytest.mark.slow
+def test_an_entry_may_be_larger_than_any_request(script):
+    """The entry of this command holds a new value and the old one, 10 MiB together."""
+    value = "v" * 5 * MIB
+    assert script.say(N1, f"SET k {value}") == OK
+    assert script.say(N2, f"SET k {value} GET") == bulk(value)
+
+
+def test_a_write_that_fits_into_no_entry_is_refused_and_stops_no_node():
+    with patch.object(settings_of, "ENTRY_BYTES_MAX", 50_000):
+        script = RedisScript()
+    assert b"a log entry of more than 50000 bytes" in script.say(N1, "SET k " + "v" * 60_000)
+    assert script.say(N1, "GET k") == NIL
+    assert not script.exits

@@ -1,0 +1,129 @@
+"""Users and grants change while nodes stop and are cut off."""
+
+from __future__ import annotations
+
+import json
+
+from kvstore.rules.access import tokens
+from tests.sim.clients.access_clients import bearer, hashes
+from tests.sim.stages.script import N1, N2, N3, Script
+
+JSON = {"Content-Type": "application/json"}
+ROOT, ANN, EVE = (tokens.make(name, b"\x01", b"s" * 20) for name in ("root", "ann", "eve"))
+IN_FORCE_S = 1.0
+
+
+def put(script: Script, node: str, target: str, content: object) -> None:
+    answer = script.ask(node, "PUT", target, json.dumps(content).encode(), JSON)  # type: ignore[arg-type]
+    assert answer.status == 200, answer.body
+
+
+def secured() -> Script:
+    """A cluster with authentication on, in which ann may read `a`."""
+    script = Script()
+    script.start()
+    script.cluster.headers = bearer(ROOT)
+    put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})
+    put(script, N1, "/v1/roles/reader", {"grants": ["read a"]})
+    put(script, N1, "/v1/users/ann", {"roles": ["reader"], "tokens": hashes(ANN)})
+    return script
+
+
+def statuses(script: Script, token: str) -> list[int]:
+    return [script.ask(node, "GET", "/v1/kv/a", b"", bearer(token)).status for node in (N1, N2, N3)]
+
+
+def test_a_new_token_is_good_at_once_and_a_removed_grant_ends_within_a_second_on_every_node() -> None:
+    script = secured()
+    assert statuses(script, ANN) == [404, 404, 404]
+    put(script, N2, "/v1/roles/reader", {"grants": ["read b"]})
+    script.run(IN_FORCE_S)
+    assert statuses(script, ANN) == [403, 403, 403]
+    put(script, N3, "/v1/roles/reader", {"grants": ["read a"]})
+    script.run(IN_FORCE_S)
+    assert statuses(script, ANN) == [404, 404, 404]
+
+
+def test_a_node_that_starts_cut_off_still_knows_users_and_grants() -> None:
+    script = secured()
+    script.run(2.0)
+    script.kill(N1, N2, N3)
+    script.restart(N1)
+    script.run(1.0)
+    assert script.ask(N1, "GET", "/v1/info", b"", bearer(ANN)).status == 200
+    assert script.ask(N1, "GET", "/v1/info", b"", bearer("none")).status == 401
+    assert script.ask(N1, "GET", "/v1/kv/b", b"", bearer(ANN)).status == 403
+    assert script.ask(N1, "GET", "/v1/info", b"", bearer(EVE)).status == 503
+
+
+def test_a_node_with_an_old_copy_refuses_no_new_token() -> None:
+    script = secured()
+    script.run(2.0)
+    script.kill(N3)
+    put(script, N1, "/v1/users/eve", {"roles": [], "tokens": hashes(EVE)})
+    script.restart(N3)
+    status = 503
+    while status == 503:
+        status = script.ask(N3, "GET", "/v1/info", b"", bearer(EVE)).status
+        script.run(0.01)
+    assert status == 200
+
+
+def test_a_node_that_was_away_hears_of_what_changed() -> None:
+    script = secured()
+    script.kill(N3)
+    put(script, N1, "/v1/roles/reader", {"grants": []})
+    script.restart(N3)
+    script.run(3.0)
+    assert statuses(script, ANN) == [403, 403, 403]
+
+
+def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
+    script = secured()
+    replaced, token = (tokens.make(tokens.JOIN, b"\x01", letter * 20) for letter in (b"a", b"b"))
+
+    def add(shown: str, **fields: object) -> int:
+        return script.ask(N2, "POST", "/v1/nodes", json.dumps(fields).encode(), JSON | bearer(shown)).status
+
+    for each in (replaced, token):
+        assert add(ROOT, id="n4", token_sha256=tokens.hash_of(each)) == 201
+    script.run(IN_FORCE_S)
+    assert statuses(script, replaced) == [401] * 3
+    assert statuses(script, token) == [403] * 3
+    assert add(token, id="n5", directory="ab" * 16) == 403
+    assert add(token, id="n4", token_sha256=tokens.hash_of(EVE)) == 403
+
+    answers: list[int] = []
+    script.cluster.headers = bearer(token)
+    script.cluster.join("n4", N3, answers.append)
+    script.run(5.0)
+    assert answers == [201]
+    assert statuses(script, token) == [401] * 3
+
+
+def test_a_new_cluster_without_users_asks_for_no_token_and_reports_its_checks_once_ready() -> None:
+    script = Script()
+    script.restart(N1, N2, N3)
+    waiting = {N1, N2, N3}
+    while waiting:
+        assert script.world.now < 30
+        script.run(0.002)
+        for name in sorted(waiting):
+            answer = script.ask(name, "GET", "/readyz?verbose=1")
+            assert answer.status in (200, 503)
+            assert json.loads(answer.body)["checks" if answer.status == 200 else "failed"]
+            if answer.status == 200:
+                waiting.remove(name)
+
+
+def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_loaded() -> None:
+    """Seed 669: the feature level rose while a request waited, and authentication was never on."""
+    script = Script()
+    script.start()
+    script.run(2.0)
+    poll = script.send(N1, "GET", "/v1/kv/a?wait=1s", headers={"If-None-Match": '"0"'})
+    script.run(0.9)
+    access = script.process(N1).node.access
+    access._as_of, access.is_open = -1, False
+    script.run_until(lambda: poll.is_done, 1.0, "the wait ends")
+    assert poll.status == 503

@@ -1,0 +1,1 @@
+"""A cluster of real nodes on virtual time, with a fake network, disk and Lua process."""

@@ -1,0 +1,145 @@
+"""A seeded network: every frame may be delayed, lost, repeated or overtaken; links may be cut or reset."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire import peer
+from kvstore.types import NodeId
+from tests.sim.world.world import SimRuntime, World
+
+Deliver = Callable[[NodeId, Lane, bytes], None]
+
+Sift = Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]
+"""A filter: maps (source, target, message) to the message that arrives, or None to drop it."""
+
+
+class NetworkFaults:
+    """Probabilities per frame and delays in seconds; the defaults are a healthy local network."""
+
+    def __init__(self) -> None:
+        self.loss = 0.0
+        self.repeat = 0.0
+        self.repeat_within_s = 0.01
+        """Maximum delay of a duplicate."""
+        self.reorder = 0.0
+        self.delay_low, self.delay_high = 0.0002, 0.002
+
+
+class Network:
+    def __init__(self, world: World, rng: Random) -> None:
+        self._world = world
+        self._rng = rng
+        self.faults = NetworkFaults()
+        self._listeners: dict[NodeId, Deliver] = {}
+        self.cut: set[tuple[NodeId, NodeId]] = set()
+        """Directed links on which nothing arrives."""
+        self.astray: set[tuple[NodeId, NodeId]] = set()
+        """Directed links that are down because the source has a wrong address for the target, or has not
+        dialled it since a reset."""
+        self.closed_until: dict[tuple[NodeId, NodeId], float] = {}
+        """For each directed link that was reset: the time before which it cannot be dialled."""
+        self._resets: Counter[tuple[NodeId, NodeId]] = Counter()
+        self.stuck: set[tuple[NodeId, NodeId, Lane]] = set()
+        """Single connections that hang, while others between the same nodes do not."""
+        self.delays: dict[tuple[NodeId, NodeId], float] = {}
+        """Extra delay of each directed link, in seconds."""
+        self.counts = {"sent": 0, "lost": 0, "repeated": 0, "reordered": 0, "cut": 0}
+        self.sift: Sift | None = None
+        """Set by scripted tests that filter single messages."""
+        self._last_arrival: dict[tuple[NodeId, NodeId, Lane], float] = {}
+
+    def listen(self, node: NodeId, deliver: Deliver) -> None:
+        self._listeners[node] = deliver
+
+    def leave(self, node: NodeId) -> None:
+        self._listeners.pop(node, None)
+
+    def is_up(self, source: NodeId, target: NodeId) -> bool:
+        return target in self._listeners and (source, target) not in self.astray
+
+    def send(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> bool:
+        if not self.is_up(source, target):
+            return False
+        self.counts["sent"] += 1
+        if self.sift is not None:
+            passed = [self.sift(source, target, message) for message in peer.decode(frame)]
+            frame = peer.encode([message for message in passed if message is not None])
+        self._world.stir(frame)
+        rng, faults = self._rng, self.faults
+        if self._is_cut(source, target, lane):
+            self.counts["cut"] += 1
+            return True
+        if faults.loss and rng.random() < faults.loss:
+            self.counts["lost"] += 1
+            return True
+        arrival = self._arrival(source, target, lane)
+        resets = self._resets.get((source, target), 0)
+        self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
+        if faults.repeat and rng.random() < faults.repeat:
+            self.counts["repeated"] += 1
+            arrival += rng.uniform(0, faults.repeat_within_s)
+            self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
+        return True
+
+    def reset(self, source: NodeId, target: NodeId, down_s: float) -> None:
+        """Lose what is in flight on a link, and take it down until its source dials again."""
+        link = source, target
+        self._resets[link] += 1
+        self.astray.add(link)
+        self.closed_until[link] = self._world.now + down_s
+
+    def reconnect(self) -> None:
+        """Remove all cuts, hung connections and extra delays."""
+        self.cut.clear()
+        self.stuck.clear()
+        self.delays.clear()
+
+    def _is_cut(self, source: NodeId, target: NodeId, lane: Lane) -> bool:
+        return (source, target) in self.cut or (source, target, lane) in self.stuck
+
+    def _arrival(self, source: NodeId, target: NodeId, lane: Lane) -> float:
+        rng, faults, link = self._rng, self.faults, (source, target, lane)
+        arrival = self._world.now + rng.uniform(faults.delay_low, faults.delay_high)
+        if self.delays:
+            arrival += self.delays.get((source, target), 0.0)
+        if faults.reorder and rng.random() < faults.reorder:
+            self.counts["reordered"] += 1
+            return arrival + rng.uniform(0, 10 * faults.delay_high)
+        arrival = max(arrival, self._last_arrival.get(link, 0.0))
+        self._last_arrival[link] = arrival
+        return arrival
+
+    def inject(self, source: NodeId, target: NodeId, message: peer.PeerMessage) -> None:
+        """Deliver a message that was held back, now."""
+        self._deliver(source, target, Lane.CONTROL, peer.encode([message]))
+
+    def _arrive(self, resets: int, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
+        if resets == self._resets.get((source, target), 0):
+            self._deliver(source, target, lane, frame)
+
+    def _deliver(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
+        if self._is_cut(source, target, lane):
+            self.counts["cut"] += 1
+            return
+        listener = self._listeners.get(target)
+        if listener is not None:
+            listener(source, lane, frame)
+
+
+class SimTransport:
+    """`Transport` of one node on the simulated network."""
+
+    def __init__(self, network: Network, me: NodeId, runtime: SimRuntime) -> None:
+        self._network = network
+        self._me = me
+        self._runtime = runtime
+
+    def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
+        return bool(self._runtime.when_done(self._network.send, self._me, node, lane, frame))
+
+    def is_connected(self, node: NodeId) -> bool:
+        return self._network.is_up(self._me, node)

@@ -1,0 +1,57 @@
+from pathlib import Path
+
+import pytest
+
+from kvstore.base.config import SECTIONS, ConfigError, describe_settings, parse_config
+from tests.unit.base.config.test_reading import TEXT
+
+UNITS = {
+    "bytes": "byte",
+    "ms": "millisecond",
+    "s": "second",
+    "minutes": "minute",
+}
+
+
+def test_every_setting_is_described_with_its_unit() -> None:
+    described = {path: text for path, _, text in describe_settings()}
+    for section, struct in SECTIONS.items():
+        for name in struct.__struct_fields__:
+            text = described[f"{section}.{name}"]
+            unit = next((unit for word, unit in UNITS.items() if word in name.split("_")), "")
+            assert unit in text, f"{section}.{name}: {text}"
+
+
+def test_a_file_with_every_default_written_out_means_the_same() -> None:
+    lines: dict[str, list[str]] = {}
+    for path, default, _ in describe_settings():
+        section, _, name = path.partition(".")
+        lines.setdefault(section, []).append(f"  {name}: {default}")
+    text = "\n".join(f"{section}:\n" + "\n".join(rows) for section, rows in lines.items())
+    assert parse_config(f"{TEXT}{text}\n") == parse_config(TEXT)
+
+
+def test_the_error_for_an_unknown_node_lists_the_known_nodes() -> None:
+    config = parse_config(TEXT)
+    assert config.node("n2").zone == "b"
+    with pytest.raises(ConfigError, match="'n9', found n1, n2, n3"):
+        config.node("n9")
+
+
+def test_nodes_on_one_host_are_warned_about() -> None:
+    laptop = TEXT.replace("host: h1, ", "").replace("host: h2, ", "")
+    assert "1 host(s) for replication 3" in parse_config(laptop).warnings()[0]
+    assert parse_config(TEXT).warnings() == []
+
+
+def test_a_variable_that_programs_use_for_redis_is_only_warned_about() -> None:
+    variables = {"KVSTORE_REDIS_URL": "redis://db", "KVSTORE_REDIS_SCRIPT_MS_MAX": "50"}
+    config = parse_config(TEXT, environment=variables)
+    assert config.redis.script_ms_max == 50
+    (warning,) = config.warnings()
+    assert "KVSTORE_REDIS_URL sets nothing" in warning
+
+
+def test_the_example_in_the_repository_is_valid_and_warns_of_nothing() -> None:
+    text = (Path(__file__).parents[4] / "cluster.yaml").read_text(encoding="utf-8")
+    assert parse_config(text).warnings() == []

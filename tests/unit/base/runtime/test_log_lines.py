@@ -1,0 +1,72 @@
+"""Log lines on a file that cannot always be written."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvstore.base.runtime.log_lines import LogLines
+
+
+@pytest.fixture
+def descriptor(tmp_path: Path) -> Iterator[int]:
+    opened = os.open(tmp_path / "log", os.O_CREAT | os.O_RDWR)
+    yield opened
+    os.close(opened)
+
+
+def record(message: str, *arguments: object) -> logging.LogRecord:
+    return logging.LogRecord("kvstore.node", logging.INFO, "", 0, message, arguments, None)
+
+
+def test_each_record_is_a_line(descriptor: int, tmp_path: Path) -> None:
+    lines = LogLines(descriptor)
+    lines.handle(record("shard=%d", 3))
+    lines.handle(record("bad name \udcff"))
+    first, second = (tmp_path / "log").read_text().splitlines()
+    assert first.endswith("INFO kvstore.node: shard=3")
+    assert second.endswith(r"bad name \udcff")
+
+
+def test_lines_lost_to_a_full_disk_are_reported_in_one_line(
+    descriptor: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = LogLines(descriptor)
+    full = os.open("/dev/full", os.O_WRONLY)
+    monkeypatch.setattr(lines, "_descriptor", full)
+    for _ in range(3):
+        lines.handle(record("lost"))
+    monkeypatch.setattr(lines, "_descriptor", descriptor)
+    lines.handle(record("back"))
+    lines.handle(record("again"))
+    os.close(full)
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert logged[0] == "3 lines are missing here: the log could not be written"
+    assert [line.split()[-1] for line in logged[1:]] == ["back", "again"]
+
+
+def test_a_line_that_was_cut_off_is_not_joined_to_the_next(
+    descriptor: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, room = os.write, [20, 0]
+
+    def scarce(to: int, content: bytes) -> int:
+        if not room:
+            return write(to, content)
+        size = room.pop(0)
+        if not size:
+            raise OSError("no space left")
+        return write(to, content[:size])
+
+    monkeypatch.setattr(os, "write", scarce)
+    lines = LogLines(descriptor)
+    for message in ("cut", "next"):
+        lines.handle(record(message))
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert len(logged[0]) == 20
+    assert logged[1].startswith("1 lines are missing")
+    assert logged[2].endswith("next")

@@ -1,0 +1,80 @@
+"""`ends_with`, and the traffic of a rule."""
+
+import pytest
+
+from kvstore.errors import InvalidArgument
+from kvstore.rules.experiments import stored
+from kvstore.rules.experiments.document import document_of, parse_definition
+from kvstore.rules.experiments.experiment import Experiment
+from kvstore.rules.experiments.validation import likely_mistakes
+
+STAFF, PRO = {"email": {"ends_with": "@shop.example"}}, {"plan": {"eq": "pro"}}
+ROLLOUT = {"enabled": True, "traffic": "10%", "target": [{"traffic": "1%"}, PRO, STAFF | {"traffic": 1}]}
+USERS = [f"u{number}" for number in range(500)]
+
+
+def taking_part(document, **attributes):
+    experiment = Experiment("e", stored.read(stored.normalize(document)))
+    return {user for user in USERS if experiment.assign(user, attributes).is_exposed}
+
+
+def test_a_user_has_the_highest_traffic_of_the_rules_that_are_met():
+    def share(traffic):
+        return taking_part({"enabled": True, "traffic": traffic})
+
+    assert taking_part(ROLLOUT, email="ann@shop.example", plan="pro") == set(USERS)
+    assert taking_part(ROLLOUT, email="ann@shop.example.org", plan="pro") == share("10%")
+    assert set() < taking_part(ROLLOUT, email=7) == share("1%") < share("10%")
+
+
+def test_without_a_user_only_a_rule_with_all_the_traffic_decides():
+    experiment = Experiment("e", parse_definition(ROLLOUT))
+    reasons = [
+        experiment.assign(None, each).reason for each in ({"email": "a@shop.example"}, {"plan": "pro"})
+    ]
+    assert reasons == ["match", "no_user"]
+
+
+def test_the_new_fields_are_read_back_and_need_level_3():
+    definition, form = parse_definition(ROLLOUT), stored.normalize(ROLLOUT)
+    assert parse_definition(document_of(definition)) == definition == stored.read(form)
+    assert stored.normalize(form) == form
+    assert stored.levels_needed(form) == {"target.traffic": 3, "ends_with": 3, "enabled": 2, "target[1]": 2}
+
+
+def test_an_attribute_may_still_be_called_traffic():
+    document = {"variants": {"a": 1}, "target": {"traffic": {"ge": 5}}}
+    assert (taking_part(document, traffic=5), taking_part(document, traffic=4)) == (set(USERS), set())
+    assert stored.levels_needed(stored.normalize(document)) == {}
+
+
+@pytest.mark.parametrize(
+    ("target", "field"),
+    [
+        ([PRO, STAFF | {"traffic": 7}], "target[1].traffic"),
+        ([PRO, STAFF | {"traffic": "1%"}], "target[1].traffic"),
+        (PRO | {"traffic": None}, "target.traffic"),
+        (PRO | {"traffic": True}, "target.traffic"),
+        ({"email": {"ends_with": 7}}, "target.email.ends_with"),
+        ({"email": {"ends_with": "a", "ge": 7}}, "target.email"),
+    ],
+)
+def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
+    with pytest.raises(InvalidArgument) as caught:
+        stored.normalize({"variants": {"a": 1, "b": 1}, "hash": "fnv1a-mod100", "target": target})
+    assert caught.value.fields["field"] == field
+
+
+@pytest.mark.parametrize(
+    ("conditions", "count"),
+    [
+        *(({"ge": text}, 1) for text in ("1,200", "1 200", "1e3", "$100", "10%", "1.200,50")),
+        *(({"ge": text}, 1) for text in ("31/01/2027", "31.01.2027", "31 Jan 2027", "Jan 31, 2027")),
+        *(({"ge": text}, 0) for text in (1200, "01067", "2027-01-31", "12:30", "m")),
+        ({"ne": "1,200", "ends_with": ""}, 2),
+        ({"eq": "1.2.3"}, 0),
+    ],
+)
+def test_text_that_looks_like_a_number_or_a_date_is_a_likely_mistake(conditions, count):
+    definition = parse_definition({"enabled": True, "target": {"a": conditions}})
+    assert len(list(likely_mistakes(definition))) == count
