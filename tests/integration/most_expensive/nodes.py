@@ -15,7 +15,7 @@ from kvstore.base.config.settings import GIB, MIB, Config
 from tests.support.local_cluster import served_cluster
 
 CAP_BYTES = GIB
-"""What `docs/guides/production.md` asks for."""
+"""What `docs/operations/production.md` asks for."""
 RUNAWAY_BYTES = 4 * GIB
 """An allocation beyond this fails, so that a faulty node cannot take the machine's memory."""
 WAIT_S = 600
