@@ -20,7 +20,15 @@ from kvstore.core.raft.messages import (
     VoteRequest,
 )
 from kvstore.core.wire import peer
-from kvstore.core.wire.boot_messages import PROPOSED, Ballot, BootState, Directory, Proposal, ShardPlan
+from kvstore.core.wire.boot_messages import (
+    MEMBER,
+    PROPOSED,
+    Ballot,
+    BootState,
+    Directory,
+    Proposal,
+    ShardPlan,
+)
 from kvstore.core.wire.cache_messages import (
     CacheCounts,
     CachedDelete,
@@ -37,6 +45,7 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
+from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 
 A, B = ReplicaId("n1/1"), ReplicaId("n2/3")
@@ -177,3 +186,6 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.NodeRemoved], revision=9),
     peer.DiskNearlyFull(is_over=True),
 ]
+
+
+IDENTITY = DirectoryIdentity(1, "demo", N1, ID, MEMBER, BALLOT, PROPOSAL, (ADDRESS,))

@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from kvstore.core.wire.peer import decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
-from tests.compat.peer_samples import GROWN, PROPOSAL
-from tests.compat.test_peer_bytes import IDENTITY
+from tests.compat.peer_samples import GROWN, IDENTITY, PROPOSAL
 
 GOLDEN = Path(__file__).with_name("grown_frames.txt")
 WITH_MIN_LEVEL = replace(

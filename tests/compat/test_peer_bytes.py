@@ -9,13 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.wire.boot_messages import MEMBER
 from kvstore.core.wire.peer import decode, encode
-from kvstore.node.boot.identity import DirectoryIdentity, decode_identity, encode_identity
-from tests.compat.peer_samples import ADDRESS, BALLOT, GROWN, ID, N1, PROPOSAL, SAMPLES
+from kvstore.node.boot.identity import decode_identity, encode_identity
+from tests.compat.peer_samples import GROWN, IDENTITY, SAMPLES
 
 GOLDEN = Path(__file__).with_name("peer_frames.txt")
-IDENTITY = DirectoryIdentity(1, "demo", N1, ID, MEMBER, BALLOT, PROPOSAL, (ADDRESS,))
 SHORTER = {type(sample).__name__ for sample in GROWN} | {"Identity"}
 
 

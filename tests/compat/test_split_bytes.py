@@ -13,7 +13,7 @@ from kvstore.store.format import keys
 from kvstore.store.leases.ops import Attach, GrantTo, Revoke
 from kvstore.store.locks.ops import Enter
 from kvstore.store.splits.halves import NEITHER, RULES
-from tests.compat.test_op_bytes import OPS, STANDBY_OPS
+from tests.compat.op_samples import OPS, STANDBY_OPS
 from tests.support.split_tablets import new_tablet, split
 
 GOLDEN = Path(__file__).with_name("split_records.txt")

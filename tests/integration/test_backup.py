@@ -15,8 +15,8 @@ import pytest
 from kvstore.client import Client, op
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
-from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
+from tests.support.releases import SECOND_RELEASE, released
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
 ACCOUNTS = 100

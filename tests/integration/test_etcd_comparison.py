@@ -16,11 +16,11 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.etcd import kv
 from kvstore.ports.etcd.messages import pb
 from kvstore.ports.etcd.service import checks
-from kvstore.ports.etcd.status import Status
 from kvstore.store import StoreLimits
 from kvstore.store.etcd import evaluation, pages, selection
+from tests.integration.etcd_answers import answer_of, comparable
 from tests.support.etcd_calls import EtcdNode
-from tests.support.etcd_requests import KEYS, TTL_S, Requests
+from tests.support.etcd_requests import KEYS, Requests
 from tests.support.etcd_watches import WatchComparison
 from tests.support.local_cluster import served_cluster
 from tests.support.real_etcd import GrpcPeer, real_etcd
@@ -87,24 +87,6 @@ class StreamComparison(Comparison):
         assert self.watches.event_count
         self.watches.close()
         self.keepalives[1].cancel()
-
-
-def answer_of(server, name, request):
-    try:
-        return comparable(server.call(name, request))
-    except Status as status:
-        return status.code, status.text
-
-
-def comparable(response):
-    for field in ("cluster_id", "member_id", "raft_term"):
-        response.header.ClearField(field)
-    if isinstance(response, pb.LeaseTimeToLiveResponse):
-        response.keys.sort()
-        response.TTL = TTL_S if 0 < response.TTL <= TTL_S else response.TTL
-    elif isinstance(response, pb.LeaseLeasesResponse):
-        response.leases.sort(key=lambda lease: lease.ID)
-    return response
 
 
 def passes_etcds_check(request):

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.integration.test_pages import Demo, environment, follow  # noqa: F401 - a fixture
-from tests.integration.test_upgrade import SECOND_RELEASE, released
+from tests.integration.page_runs import Demo, environment, follow  # noqa: F401 - a fixture
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.real_etcd import real_etcd
+from tests.support.releases import SECOND_RELEASE, released
 
 pytestmark = pytest.mark.slow
 

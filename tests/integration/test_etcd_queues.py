@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.ports.etcd.methods import METHODS
 from kvstore.ports.etcd.status import Status
-from tests.integration.test_etcd_comparison import answer_of
+from tests.integration.etcd_answers import answer_of
 from tests.support.etcd_calls import EtcdNode
 from tests.support.local_cluster import served_cluster
 from tests.support.real_etcd import GrpcPeer, real_etcd

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.integration.test_upgrade import FIRST_RELEASE, PROJECT, SECOND_RELEASE, released
 from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.releases import FIRST_RELEASE, PROJECT, SECOND_RELEASE, released
 
 PROGRAM = PROJECT / "tests" / "support" / "released_program.py"
 

@@ -28,10 +28,8 @@ from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
+from tests.support.releases import FIRST_RELEASE, PROJECT, SECOND_RELEASE, released
 
-PROJECT = Path(__file__).resolve().parents[2]
-FIRST_RELEASE = "2f8004d"
-SECOND_RELEASE = "e2f4ddf"
 THIRD_RELEASE = "097fbee5"
 WRITES_BETWEEN = 200
 WAIT_S_MAX = 5.0
@@ -43,17 +41,6 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return released(FIRST_RELEASE, tmp_path_factory.mktemp("release"))
-
-
-def released(revision: str, place: Path) -> Path:
-    """The first release, checked out from the git history."""
-    archive = ["git", "-C", str(PROJECT), "archive", revision, "kvstore"]
-    try:
-        packed = subprocess.run(archive, check=True, capture_output=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and a history that reaches back to {revision}")
-    subprocess.run(["tar", "x", "-C", str(place)], input=packed, check=True)
-    return place
 
 
 class Releases:

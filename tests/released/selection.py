@@ -58,7 +58,7 @@ class TestFile:
 def select(root: Path, later: Sequence[Path]) -> list[str]:
     """Remove from the files of the release at `root` all tests but the chosen ones, and return the arguments
     that make pytest run those. `later` has the trees of the later releases, and last today's."""
-    known = {text for tree in later for path in _test_files(tree) for text in _texts_of(path.read_text())}
+    known = {text for tree in later for path in _test_code(tree) for text in _texts_of(path.read_text())}
     arguments = []
     for path in _test_files(root):
         file, name, kept = TestFile(path.read_text()), str(path.relative_to(root)), set()
@@ -92,7 +92,17 @@ def pages_of(root: Path) -> list[str]:
 @cache
 def _texts_of(source: str) -> list[str]:
     file = TestFile(source)
-    return [file.text_of(each) for each in file.statements]
+    return [_unmarked(file.text_of(each)) for each in file.statements]
+
+
+def _unmarked(text: str) -> str:
+    """A test that was only moved to the slow set is unchanged: CI still runs it."""
+    return re.sub(r"(?m)^ *@pytest\.mark\.slow\n", "", text)
+
+
+def _test_code(root: Path) -> list[Path]:
+    """With the helpers, to which a statement may have moved."""
+    return [path for folder in FOLDERS for path in (root / folder).glob("*.py")]
 
 
 def _test_files(root: Path) -> list[Path]:

@@ -10,6 +10,7 @@ import pytest
 PROJECT = Path(__file__).resolve().parents[2]
 RELEASES = {"0.1": "2f8004d", "0.2": "e2f4ddf", "0.3": "097fbee5"}
 """The commit of each release, oldest first."""
+FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]
 
 
 def check_out(revision: str, place: Path, *paths: str) -> Path:
@@ -21,3 +22,8 @@ def check_out(revision: str, place: Path, *paths: str) -> Path:
         pytest.skip(f"needs git and a history that reaches back to {revision}")
     subprocess.run(["tar", "x", "-C", str(place)], input=packed, check=True)
     return place
+
+
+def released(revision: str, place: Path) -> Path:
+    """Write the package of a release into the directory `place`."""
+    return check_out(revision, place, "kvstore")

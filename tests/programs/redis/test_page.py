@@ -12,7 +12,7 @@ import redis
 from django.core.cache.backends.redis import RedisCache
 
 from chaos.targets.local import free_ports
-from tests.integration.test_pages import Demo, environment, follow  # noqa: F401 - a fixture
+from tests.integration.page_runs import Demo, environment, follow  # noqa: F401 - a fixture
 from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes
 from tests.programs.running import WAIT_S, Program, eventually, output_of

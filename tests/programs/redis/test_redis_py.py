@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from chaos.targets.local import PROJECT
-from tests.integration.test_pages import private_network
+from tests.integration.page_runs import private_network
 from tests.programs import installed
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(1200)]

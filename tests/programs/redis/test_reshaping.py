@@ -13,12 +13,12 @@ from kvstore.cli.backup.requests import redis_records, restore_step
 from kvstore.client.blocking.driver import Driver
 from kvstore.ports.redis.engine import layout
 from kvstore.store.redis.space import prefix_of
-from tests.integration.test_upgrade import SECOND_RELEASE, released
 from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes, url_of
 from tests.programs.running import WAIT_S, eventually
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.redis_nodes import redis_cluster
+from tests.support.releases import SECOND_RELEASE, released
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,6 @@
 """A copy of documents that outlives its process in a file."""
 
 import json
-import threading
 
 import pytest
 
@@ -9,6 +8,7 @@ from kvstore.apps.document_copy import DocumentCopy
 from kvstore.client.changes import Delete, Put, Resynced
 from kvstore.client.item import Item
 from kvstore.errors import InvalidArgument
+from tests.unit.apps.file_writes import wait_for_files
 
 
 def copy_in(file, prefix=b"_d/"):
@@ -20,12 +20,6 @@ def saved(file, *changes):
     for change in (Resynced((Item(b"_d/a", b"1", 1, 1, 1),), ""), *changes):
         copy.apply(change)
     wait_for_files()
-
-
-def wait_for_files():
-    for thread in threading.enumerate():
-        if thread.name == "kvstore-file":
-            thread.join()
 
 
 def test_the_next_process_begins_with_the_last_readable_documents(tmp_path):

@@ -13,7 +13,7 @@ from kvstore.apps import AsyncExperiments, Experiments
 from kvstore.client import AsyncClient, Client, Denied, InvalidArgument, Unavailable
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
-from tests.unit.apps.test_document_file import wait_for_files
+from tests.unit.apps.file_writes import wait_for_files
 
 ALL_NEW = {"variants": {"old": 0, "new": {"weight": 1, "value": 7}}, "target": {"country": {"eq": "de"}}}
 

@@ -10,7 +10,7 @@ from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, Unsupported
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
-from tests.unit.apps.test_document_file import wait_for_files
+from tests.unit.apps.file_writes import wait_for_files
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from kvstore.base.config import Config, parse_config
 from kvstore.node.settings_of import host_settings, raft_settings
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 
 def with_timeouts(timeouts: str) -> Config:

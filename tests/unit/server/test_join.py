@@ -21,7 +21,7 @@ from kvstore.server import join
 from kvstore.server import main as command
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
-from tests.unit.server.test_process import WAIT_S, Process, free_ports
+from tests.unit.server.node_process import WAIT_S, Process, free_ports
 
 N2 = NodeId("n2")
 

@@ -12,13 +12,10 @@ from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NotReady
 from kvstore.node.watch import Watches
 from kvstore.service.document_copy import Document, DocumentCopy
-from kvstore.service.document_kind import DocumentKind
 from kvstore.store import StoreLimits, commands
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, HostGroup
-
-PREFIX = b"_limits/"
-KIND = DocumentKind(PREFIX, "limit", "number", "numbers", int, lambda _, n, __: b"%d" % n, loads_at_once=True)
+from tests.unit.service.number_documents import KIND, PREFIX
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from kvstore.base.runtime.promises import spawn
 from kvstore.service.document_copy import DocumentCopy
 from kvstore.store import StoreLimits, commands
 from tests.support.api_node import ApiNode
-from tests.unit.service.test_document_copy import KIND, PREFIX
+from tests.unit.service.number_documents import KIND, PREFIX
 
 NAMES = [f"d{number:02}" for number in range(12)]
 

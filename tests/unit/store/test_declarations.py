@@ -24,7 +24,7 @@ from kvstore.store.results import LOCKED, OK, Result, RevisionResult
 from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.ops import Get, Prepare
 from kvstore.store.write_batch import WriteBatch
-from tests.compat.test_op_bytes import golden
+from tests.compat.op_samples import golden
 from tests.support.tablets import Tablet
 
 

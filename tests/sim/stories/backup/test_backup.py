@@ -18,7 +18,7 @@ from kvstore.types import NodeId
 from tests.sim.clients.access_clients import bearer
 from tests.sim.stages.bank import JSON, OPENING, Bank, put
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stories.service.test_access import ANN, secured
+from tests.sim.stages.secured import ANN, secured
 from tests.support.shares import few
 
 _decode = msgspec.msgpack.Decoder().decode

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from random import Random
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +12,7 @@ from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.features import SUPPORTED
 from kvstore.node.meta import balancer
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
-from tests.sim.faults.rot import rot_place
+from tests.sim.stages.damaged_log import damage
 from tests.sim.stages.script import N1, N2, N3, Script
 
 N4, N5 = NodeId("n4"), NodeId("n5")
@@ -100,17 +99,6 @@ def test_a_node_that_only_the_leader_does_not_reach_keeps_what_it_has() -> None:
     assert replicas(script)[N4] == 3
     script.part(N4)
     script.run_until(lambda: replicas(script) == {N1: 5, N2: 5, N3: 5}, 60.0, "now nobody does")
-
-
-def damage(script: Script, name: NodeId) -> None:
-    """Restart a node with a flipped bit in its log."""
-    script.kill(name)
-    files = script.cluster.machines[name].files
-    place = rot_place(files, Random(1))
-    assert place is not None
-    files.flip(*place)
-    script.restart(name)
-    script.run_until(lambda: bool(script.process(name).node.host.damaged), 5.0, "it has noticed")
 
 
 def test_a_damaged_replica_is_rebuilt_if_no_operator_repairs_it() -> None:

@@ -6,53 +6,24 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
-from kvstore.base.config.settings import PlacementSettings
-from kvstore.base.runtime.promises import spawn
 from kvstore.core.placement import auto
 from kvstore.core.placement.splits import Splits
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta import balancer
 from kvstore.node.meta.cluster_map import decode_splits, encode
 from kvstore.node.meta.follower import FILE
-from kvstore.node.meta.resizing import Progress
 from kvstore.node.txn.resolver import TxnResolver
 from kvstore.store import commands
 from kvstore.store.restore.ops import PinHistory
 from kvstore.store.txn.ops import Decide, Prepare
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.checks.at_rest import unrest
+from tests.sim.stages.damaged_log import damage
+from tests.sim.stages.resizing import begin, progress, result_of
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
-from tests.sim.stories.membership.test_balancer import damage
 
 N4, N5 = NodeId("n4"), NodeId("n5")
-
-
-def begin(*, moves_max: int = 4, replace_s: float = 600.0, is_auto: bool = False, **shape: Any) -> Script:
-    placement = PlacementSettings(moves_max=moves_max, down_s=2.0, replace_s=replace_s, transfer_s=2.0)
-    script = Script(
-        edit=lambda config: replace(config, placement=placement, has_auto_shards=is_auto), **shape
-    )
-    script.cluster.on_process = lambda process: script.invariants.membership.watch(process, script.violations)
-    script.start()
-    script.run(1.0)
-    return script
-
-
-def result_of(script: Script, work: Any) -> Any:
-    done = spawn(work)
-    script.run_until(lambda: done.is_done, 7.0, "the call ends")
-    return done.result()
-
-
-def progress(script: Script, name: NodeId = N1) -> Progress:
-    node = script.process(name).node
-
-    async def ask() -> Progress:
-        return node.resizing.progress(await node.status.ask_all())
-
-    return result_of(script, ask())
 
 
 def wait_for(script: Script, is_reached: Callable[[], bool], limit_s: float = 60.0) -> None:

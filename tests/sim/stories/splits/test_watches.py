@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stories.pitfalls.test_watch import Stream
+from tests.sim.stages.watch_stream import Stream
 
 N4 = NodeId("n4")
 JSON = {"Content-Type": "application/json"}

@@ -1,5 +1,5 @@
 from kvstore.base.config import Config, agreed_facts, config_hash, parse_config
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 
 def changed(old: str, new: str) -> Config:

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.base.config import ConfigError, as_tree, config_hash, parse_config, shards_for
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 AUTO = TEXT.replace("shards: 16", "shards: auto")
 

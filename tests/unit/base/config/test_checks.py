@@ -3,7 +3,7 @@ import pytest
 
 from kvstore.base.config import Config, ConfigError, parse_config
 from kvstore.base.config.checks import contradictions
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 
 def problem_of(old: str, new: str) -> str:

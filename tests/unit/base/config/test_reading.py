@@ -4,17 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.base.config import Config, ConfigError, Tls, parse_config
-
-TEXT = """
-cluster: demo
-replication: 3
-shards: 16
-virtual_nodes: 64
-nodes:
-  - {id: n1, client: "127.0.0.1:7401", peer: "127.0.0.1:7501", host: h1, zone: a, weight: 1}
-  - {id: n2, client: "127.0.0.1:7402", peer: "127.0.0.1:7502", host: h2, zone: b}
-  - {id: n3, client: "127.0.0.1:7403", peer: "127.0.0.1:7503"}
-"""
+from tests.unit.base.config.sample import TEXT
 
 
 def parse(text: str = TEXT, **environment: str) -> Config:

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.config import SECTIONS, ConfigError, describe_settings, parse_config
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 UNITS = {
     "bytes": "byte",

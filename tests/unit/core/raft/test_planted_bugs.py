@@ -10,7 +10,7 @@ from kvstore.core.raft.messages import AppendRequest, HardState, VoteRequest
 from kvstore.errors import Fatal
 from kvstore.types import LogIndex, Term
 from tests.support.checks import is_check
-from tests.unit.core.raft.test_random_network import SETTINGS, Chaos
+from tests.unit.core.raft.random_network import SETTINGS, Chaos
 
 
 def vote_for_any_log(patch: pytest.MonkeyPatch) -> None:

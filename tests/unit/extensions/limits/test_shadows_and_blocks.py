@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode
-from tests.unit.extensions.limits.test_http import apart, check, entries, policy
+from tests.unit.extensions.limits.calls import apart, check, entries, policy
 
 
 @pytest.fixture

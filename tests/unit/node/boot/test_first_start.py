@@ -17,7 +17,7 @@ from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
 from tests.support.fake_runtime import FakeRuntime
 from tests.support.sim_files import SimFiles
-from tests.unit.node.boot.test_founding import PROPOSAL, TEXT
+from tests.unit.node.boot.sample import PROPOSAL, TEXT
 
 N1 = NodeId("n1")
 

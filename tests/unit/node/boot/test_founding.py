@@ -6,31 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, agreed_facts, as_text, config_hash, parse_config
-from kvstore.core.wire.boot_messages import EMPTY, MEMBER, Ballot, Directory, Proposal, ShardPlan
+from kvstore.core.wire.boot_messages import EMPTY, MEMBER
 from kvstore.core.wire.peer import NodeAddress
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity, DirectoryRefused
-from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
+from tests.unit.node.boot.sample import MEMBERS, PROPOSAL, TEXT
 
-TEXT = """
-cluster: demo
-replication: 3
-shards: 2
-virtual_nodes: 64
-nodes:
-  - {id: n1, client: "n1:1", peer: "n1:2", host: h1, zone: a}
-  - {id: n2, client: "n2:1", peer: "n2:2", host: h2, weight: 2}
-  - {id: n3, client: "n3:1", peer: "n3:2", host: h3}
-"""
-MEMBERS = tuple(NodeId(name) for name in ("n1", "n2", "n3"))
-VOTERS = tuple(ReplicaId(f"{name}/1") for name in MEMBERS)
-PROPOSAL = Proposal(
-    Ballot(1, b"n" * 16),
-    b"c" * 16,
-    b"hash",
-    tuple(ShardPlan(shard, VOTERS) for shard in (ShardId(0), ShardId(1), META_SHARD)),
-    tuple(Directory(name, b"d" * 16) for name in MEMBERS),
-)
 IDENTITY = DirectoryIdentity(
     VERSION,
     "demo",

@@ -9,8 +9,8 @@ import pytest
 from kvstore.core.placement.splits import Splits
 from kvstore.errors import InvalidArgument, KvError, NodeRefused, Unsupported
 from kvstore.types import META_SHARD
+from tests.sim.stages.resizing import begin, progress, result_of
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stories.splits.test_balancer import begin, progress, result_of
 
 
 def change(script: Script, **numbers: Any) -> None:

@@ -7,7 +7,7 @@ import pytest
 from kvstore.base.config import Config, agreed_facts, as_text, config_hash, parse_config
 from kvstore.node.peers.settings import PeerSettings
 from kvstore.types import NodeId
-from tests.unit.base.config.test_reading import TEXT
+from tests.unit.base.config.sample import TEXT
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 

@@ -10,7 +10,8 @@ from kvstore.base.tls.certificates import Certificate, PemFiles
 from kvstore.node.peers.links import LinkTls
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
-from tests.unit.node.peers.test_links import N1, N2, Node, running, until
+from tests.support.http_socket import until
+from tests.unit.node.peers.linked_nodes import N1, N2, Node, running
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from kvstore.node.watch import Interest
 from kvstore.node.watch.hub import BUCKETS, FLUSHED_AT_ONCE, PROGRESS_S
 from kvstore.store import commands
 from tests.support.host_group import N1, HostGroup
-from tests.unit.node.watch.test_feed import Watching, put_all
+from tests.unit.node.watch.watching import Watching, put_all
 
 
 @pytest.fixture

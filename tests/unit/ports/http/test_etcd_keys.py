@@ -6,7 +6,7 @@ import pytest
 from kvstore.base.config import Limits
 from tests.support.etcd_calls import EtcdNode
 from tests.support.users import add_user, as_user, set_mode
-from tests.unit.ports.http.test_restore import REVISION, done, step
+from tests.unit.ports.http.restore_calls import REVISION, done, step
 
 STORED = "_etcd/{etcd}/app/1"
 PATH = "/v1/kv/_etcd/%7Betcd%7D/app/1"

@@ -8,7 +8,7 @@ from kvstore.base.encoding import api
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode, Reply
-from tests.unit.ports.http.test_leases import grant, keep
+from tests.unit.ports.http.lease_calls import grant, keep
 
 IDS = [f"w{number:02}" for number in range(30)]
 KEYS = [f"k{number}" for number in range(24)]

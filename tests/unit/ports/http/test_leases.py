@@ -14,6 +14,7 @@ from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from tests.support.api_node import ApiNode, Reply
+from tests.unit.ports.http.lease_calls import grant, keep
 
 
 @pytest.fixture
@@ -21,18 +22,6 @@ def node() -> ApiNode:
     made = ApiNode(4)
     made.router.clock_ms = 50_000
     return made
-
-
-def grant(node: ApiNode, ttl: Any = "10s", **fields: Any) -> Reply:
-    return node.ask("POST", "/v1/leases", json.dumps({"ttl": ttl, **fields}).encode())
-
-
-def keep(node: ApiNode, *ids: str) -> list[dict[str, Any]]:
-    reply = node.ask("POST", "/v1/leases/keepalive", json.dumps({"leases": ids}).encode())
-    node.runtime.turn()
-    assert reply.status == 200, reply.body
-    results: list[dict[str, Any]] = reply.content["results"]
-    return results
 
 
 def keep_one(node: ApiNode, lease: str) -> Reply:

@@ -16,6 +16,7 @@ from kvstore.reserved import prefix_end
 from kvstore.service import ranges, scans
 from kvstore.service.scans import Cursor, KeyRange
 from tests.support.api_node import ApiNode
+from tests.unit.ports.http.watch_calls import keys_of
 
 
 def filled(count: int = 100, **sections: Any) -> ApiNode:
@@ -23,10 +24,6 @@ def filled(count: int = 100, **sections: Any) -> ApiNode:
     for number in range(count):
         node.put(f"k{number:03}", f"v{number}")
     return node
-
-
-def keys_of(content: Any) -> list[str]:
-    return [item["key"] for item in content["items"]]
 
 
 def pages(node: ApiNode, target: str) -> list[Any]:

@@ -5,7 +5,7 @@ import pytest
 
 from kvstore.ports.redis.engine import layout
 from tests.support.api_node import ApiNode
-from tests.unit.ports.http.test_restore import REVISION, done, step
+from tests.unit.ports.http.restore_calls import REVISION, done, step
 
 DB3 = b"_redis/{db3}/"
 HEADER = bytes([layout.Kind.HASH]) + (7).to_bytes(layout.ID_BYTES)

@@ -10,9 +10,9 @@ from kvstore.errors import NoLeader
 from kvstore.node.watch.positions import behind, seal_some
 from kvstore.rules.access import directory
 from kvstore.rules.access.directory import ON, Directory, User
-from tests.support.api_node import ApiNode, Reply
+from tests.support.api_node import ApiNode
+from tests.unit.ports.http.restore_calls import REVISION, done, step
 
-REVISION = 1 << 50
 ROWS = [
     [b"plain", b"1", None, None, None],
     [b"typed", b"\xff", "a/b", None, 60_000],
@@ -20,19 +20,6 @@ ROWS = [
 ]
 SECURED = Directory(ON, {"root": User(("admin",), {"root.1": "0" * 64})}, {"admin": ("admin",)})
 RECORDS = [[b"access", directory.encode(SECURED)]]
-
-
-def step(node: ApiNode, name: str, restore_id: bytes = b"backup", **fields: Any) -> Reply:
-    reply = node.ask_msgpack("POST", "/v1/restore", {"step": name, "id": restore_id, **fields})
-    if not reply.is_there:
-        node.runtime.run(1.0)
-    return reply
-
-
-def done(node: ApiNode, name: str, restore_id: bytes = b"backup", **fields: Any) -> Any:
-    reply = step(node, name, restore_id, **fields)
-    assert reply.status == 200, reply.response
-    return reply.content
 
 
 def filled(node: ApiNode) -> bytes:

@@ -11,9 +11,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.service import ranges, scans
 from kvstore.store import commands
 from tests.support.api_node import ApiNode
-from tests.unit.ports.http.test_ranges import keys_of
-from tests.unit.ports.http.test_watch import events_of, watch
-from tests.unit.ports.http.test_watch_splits import forget_splits
+from tests.unit.ports.http.watch_calls import events_of, forget_splits, keys_of, watch
 
 # The keys with a tag make one shard run out of its share in the middle of a page.
 KEYS = sorted([f"k{number:02}" for number in range(30)] + [f"k15{{t}}{number:02}" for number in range(30)])

@@ -14,7 +14,8 @@ from kvstore.base.config import Limits
 from kvstore.errors import NoLeader, OutcomeUnknown, Overloaded
 from kvstore.store import commands
 from kvstore.store.txn import ops as txn_commands
-from tests.support.api_node import ApiNode, Reply
+from tests.support.api_node import ApiNode
+from tests.unit.ports.http.txn_calls import get, incr, is_clean, put, txn
 
 
 @pytest.fixture
@@ -22,34 +23,9 @@ def node() -> ApiNode:
     return ApiNode()
 
 
-def txn(node: ApiNode, compares: Any = (), then: Any = (), otherwise: Any = (), **more: str) -> Reply:
-    body = {"if": list(compares), "then": list(then), "else": list(otherwise)}
-    reply = node.ask_json("POST", "/v1/txn", body, **more)
-    node.runtime.run(6.0)
-    return reply
-
-
-def put(key: str, value: str = "v", **more: Any) -> dict[str, Any]:
-    return {"op": "put", "key": key, "value": value, **more}
-
-
-def get(key: str) -> dict[str, Any]:
-    return {"op": "get", "key": key}
-
-
 def beside(key: str, name: str) -> str:
     """Another key of the same shard."""
     return "{" + key + "}" + name
-
-
-def incr(key: str, by: int = 1, **more: Any) -> dict[str, Any]:
-    return {"op": "incr", "key": key, "by": by, **more}
-
-
-def is_clean(node: ApiNode) -> bool:
-    """Whether no key is held and no transaction is unfinished."""
-    intents = [machine.intents for machine in node.router.machines.values()]
-    return not any(each.locks or each.pending for each in intents)
 
 
 def spread(node: ApiNode, count: int, name: str = "k") -> list[str]:

@@ -9,7 +9,7 @@ import pytest
 from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode
-from tests.unit.ports.http.test_txn import get, incr, is_clean, put, txn
+from tests.unit.ports.http.txn_calls import get, incr, is_clean, put, txn
 
 IDENTITY = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
 KEYS = [f"k{number}" for number in range(12)]

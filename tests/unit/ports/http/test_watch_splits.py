@@ -15,7 +15,14 @@ from kvstore.node.watch.hub import PROGRESS_S
 from kvstore.node.watch.source import FRESH_S
 from kvstore.store import StoreLimits
 from tests.support.api_node import ApiNode
-from tests.unit.ports.http.test_watch import by_key, events_of, last_position, pass_time, watch
+from tests.unit.ports.http.watch_calls import (
+    by_key,
+    events_of,
+    forget_splits,
+    last_position,
+    pass_time,
+    watch,
+)
 
 KEYS = [f"k{number}" for number in range(12)] + ["{t}a", "{t}b"]
 QUERIES = {
@@ -37,12 +44,6 @@ def key_in(shard, founding=2):
 def split(node, shard_count):
     node.router.split(shard_count)
     node.runtime.turn()
-
-
-def forget_splits(node):
-    """Make the node one that has heard of no split."""
-    assert not node.watches.feeds
-    node.router.shard_map = ShardMap(node.router.shard_map.founding)
 
 
 def closed(node, reply):

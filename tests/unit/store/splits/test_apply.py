@@ -17,7 +17,7 @@ from kvstore.store.restore.ops import BeginRestore, EndRestore, PinHistory
 from kvstore.store.results import OK, SEALED
 from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal
 from kvstore.store.txn.ops import Decide, Pause, Prepare
-from tests.compat.test_op_bytes import OPS
+from tests.compat.op_samples import OPS
 from tests.support.split_tablets import SEAL, Load, new_tablet, seal
 from tests.support.tablets import VOTERS
 

@@ -1,0 +1,8 @@
+"""A kind of document that holds a number."""
+
+from __future__ import annotations
+
+from kvstore.service.document_kind import DocumentKind
+
+PREFIX = b"_limits/"
+KIND = DocumentKind(PREFIX, "limit", "number", "numbers", int, lambda _, n, __: b"%d" % n, loads_at_once=True)
