@@ -1,4 +1,4 @@
-# Opens the Redis port of the three nodes (docs/reference/redis_connections.md):
+# Opens the Redis port of the three nodes (docs/reference/redis.md):
 #   docker compose -f docker-compose.yml -f deploy/redis.compose.yml up -d
 x-cluster: &cluster ["./deploy/cluster.redis.compose.yaml:/etc/kvstore/cluster.yaml:ro"]
 

@@ -14,7 +14,7 @@ store:
   replication: 3             # copies of each shard at the founding; odd, at most `founders`
   shards: auto               # or a power of two. Later, `kvctl cluster set` changes shards and replication
   etcd: false                # open port 2379 for etcd's clients (docs/guides/etcd.md)
-  redis: false               # open port 6379 for Redis' clients (docs/reference/redis_connections.md)
+  redis: false               # open port 6379 for Redis' clients (docs/reference/redis.md)
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
   environment: []            # such as KVCTL_TOKEN from a Secret, which joining pods need if authentication is on

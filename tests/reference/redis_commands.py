@@ -1,4 +1,4 @@
-"""The list of commands in the guide "Coming from Redis". The rest of that page is written by hand."""
+"""The list of commands in the reference of the Redis port. The rest of that page is written by hand."""
 
 import re
 from itertools import groupby
@@ -8,7 +8,7 @@ from kvstore.ports.redis.engine.table import COMMANDS
 from tests.reference.markdown import COMMAND, bullets, codes
 from tests.support.pages import ROOT
 
-PAGE = "docs/guides/redis.md"
+PAGE = "docs/reference/redis.md"
 LIST = re.compile(rf"(?<=<!-- {COMMAND} -->\n).*?\n\n", re.DOTALL)
 
 
