@@ -10,7 +10,7 @@ import redis
 
 from kvstore.base.config import split_address
 from kvstore.client import Client
-from kvstore.ports.redis.engine import window
+from kvstore.ports.redis.engine import native
 from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison import families  # noqa: F401 - fills GENERATORS
 from tests.integration.redis_comparison.draws import GENERATORS, Draw
@@ -208,7 +208,7 @@ def test_random_commands_answer_as_redis_does(cluster):
     if not shutil.which("redis-server"):
         pytest.skip("needs redis-server")
     draw = Draw(1)
-    names = sorted(name for name in GENERATORS if window.runs_in_a_shard(COMMANDS[name.encode()]))
+    names = sorted(name for name in GENERATORS if native.runs_in_a_shard(COMMANDS[name.encode()]))
     drawn = []
     for name in draw.choices(names, k=1500):
         words = as_words([name, *GENERATORS[name].arguments(draw, name)])

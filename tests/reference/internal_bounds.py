@@ -73,7 +73,7 @@ base.http.single_request: BODY_BYTES_MAX
 base.http.upload: WAITING_BYTES_MAX
 rules.limits.algorithms: AFTER_MAX
 rules.limits.allowance: GROWTH_MAX
-ports.redis.lua.process: _HOLD_S_MAX _FRAME_BYTES_MAX
+ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
 ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
@@ -114,7 +114,7 @@ ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
 ports.redis.engine.commands.keys: _DROPPED_KEYS_MAX
 ports.redis.engine.commands.streams: _SEQUENCE_MAX _ID_MAX _ID_TEXT_BYTES_MAX
 ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
-ports.redis.engine.cursors: _STRETCHES_MAX _SMALL_SIZE_MAX
+ports.redis.engine.cursors: _SEGMENTS_MAX _SMALL_SIZE_MAX
 ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX
 ports.redis.engine.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
 ports.redis.engine.replies: _PARTS_IN_A_PIECE_MAX

@@ -1,2 +1,1 @@
-"""Stores the effects of Redis commands. The commands themselves run at the leader
-(`ports/redis/service/`)."""
+"""Stores the effects of Redis commands, which run at the shard's leader (`ports/redis/service/`)."""

@@ -17,7 +17,7 @@ from kvstore.store.write_batch import WriteBatch
 @applies(WriteShrink)
 @applies(Write)
 def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
-    # An op's nested structs are still lists.
+    # Decoding leaves an op's nested structs as lists, so the identities are rebuilt here.
     replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
     is_void = yield from _is_void(batch, op)
     if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
@@ -37,7 +37,7 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
         elif old is not None:
             mvcc.remove(batch, key, CHANGE_DELETE, old)
         elif is_named_key(key):
-            # It came and went within one group, and WATCH must see that.
+            # The key was created and deleted within this op. Log the deletion, so that WATCH notices.
             mvcc.log_deletion(batch, key)
         if batch.spend():
             yield
@@ -61,7 +61,7 @@ def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
 
 
 def note_dropped(batch: WriteBatch, key: bytes, head: bytes) -> None:
-    """Call this when `key` has expired. If `head` was a collection's, its members are left to the sweep."""
+    """Call this when `key` expires. If it held a collection, its members are queued for deletion."""
     dropped = dropped_key(key, records.value_and_attributes(head)[0])
     if dropped is not None and dropped not in batch.intents.locks:
         mvcc.write_head(batch, dropped, batch.head(keys.HEAD + dropped), b"", NO_ATTRIBUTES)

@@ -17,31 +17,32 @@ Record = tuple[bytes, Count | None]
 
 class WriteResult(RevisionResult):
     is_void: bool
-    """The op has changed nothing, and its commands must run again."""
+    """True if the op changed nothing because of a conflict, so that its commands must run again."""
 
 
 class KeptReplies(Ok):
-    """What a session holds for an identity in `Write.replies`."""
+    """The replies that a session stores for one request, so that a retry gets the same answer."""
 
     packed: bytes
 
 
 class Write(BaseOp, frozen=True, tag=WRITE):
-    """Puts and deletes keys at one revision. It is void in another term, if a guarded key has changed, if a
-    transaction has locked one of its keys, or if one of its identities has been used."""
+    """Puts and deletes keys at one revision. It has no effect if the Raft term or a key in `guards` has
+    changed, if a transaction has locked one of its keys, or if one of its requests was already applied."""
 
     SPEC = Spec(level=2, result=WriteResult)
     term: Count
     revision: Count
-    """The shard's revision at which the guards were read. While that stays, they need no check."""
+    """The shard's revision when `guards` were read. If it is unchanged, they need not be checked."""
     guards: dict[Key, Count]
-    """The revision that each key must have; 0 if it must be absent."""
+    """For each key that the commands read, the revision that it must still have, or 0 if it must be
+    absent."""
     writes: dict[Key, Record | None]
-    """None deletes the key. Being a map, this cannot name a key twice."""
+    """The new record of each key, or None to delete the key."""
     replies: list[tuple[RequestIdentity, bytes]]
-    """Each is stored whole, whatever the limits of sessions: it may hold a value that the op deletes."""
+    """Each request's replies. They are stored whatever their size, as they may hold a value just popped."""
     keeps: list[Key] = []
-    """The written keys that keep their lease and content type. Only ordinary keys have those."""
+    """These written keys keep their lease and content type, which only the native database's keys have."""
 
     def problem(self) -> str | None:
         requests = {(identity.session, identity.sequence) for identity, _ in self.replies}
@@ -49,6 +50,6 @@ class Write(BaseOp, frozen=True, tag=WRITE):
 
 
 class WriteShrink(Write, frozen=True, tag=WRITE_SHRINK):
-    """A `Write` that lets go of more data than it adds, which a full disk accepts."""
+    """A `Write` that deletes more data than it adds. It is accepted even when the disk is full."""
 
     SPEC = Spec(level=2, result=WriteResult, runs=Runs.ON_FULL_DISK)

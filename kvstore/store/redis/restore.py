@@ -21,7 +21,7 @@ REDIS_RESTORE: Final = 59
 
 class RedisRow(NamedTuple):
     key: Key
-    """With the prefix of its database."""
+    """The full key, including the prefix of its database."""
     value: bytes
     ttl_ms: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None
 

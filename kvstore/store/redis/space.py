@@ -1,4 +1,4 @@
-"""Where Redis' databases lie in the store, and the little that the store knows of their records.
+"""Defines the key prefixes of the Redis databases, and the few parts of their layout that the store needs.
 
 All records of a database have one hash tag, so they are in one shard, however often shards split.
 `kvstore/ports/redis/engine/layout.py` describes them all. It is not imported here, because a node without the
@@ -16,9 +16,9 @@ PREFIXES: Final = tuple(b"%b{db%d}/" % (REDIS, database) for database in range(1
 
 KEYS: Final = b"k"
 MEMBERS: Final = (b"m", b"s")
-"""Followed by the id of their collection."""
+"""The prefixes of a collection's member records. The collection's id follows them."""
 DROPPED: Final = b"g"
-"""Followed by the id of a collection that is gone, and whose members are still to be deleted."""
+"""This prefix and an id mark a deleted collection whose members are still to be deleted."""
 FLUSHING: Final = b"f"
 """While this record exists, the database's keys are being deleted and its commands wait."""
 
@@ -29,17 +29,17 @@ _KEY: Final = re.compile(b"(%b)%b" % (b"|".join(map(re.escape, PREFIXES)), KEYS)
 
 
 def prefix_of(database: int) -> bytes:
-    """Precedes each record of the database in the store. Pass it to the router as the key of a call."""
+    """Returns the prefix of all the database's records. Routing by it finds the database's shard."""
     return PREFIXES[database]
 
 
 def database_of(key: bytes) -> int | None:
-    """The database that a stored key belongs to, if any."""
+    """Returns the number of the Redis database that a stored key belongs to, or None."""
     return _DATABASES.get(key[: key.find(b"/", len(REDIS)) + 1])
 
 
 def is_named_key(key: bytes) -> bool:
-    """Whether this record is one of a database's keys, as its clients see them."""
+    """Whether this record is a key that Redis clients see, rather than a member or bookkeeping."""
     return _KEY.match(key) is not None
 
 
@@ -49,7 +49,7 @@ def is_member(key: bytes) -> bool:
 
 
 def dropped_key(key: bytes, value: bytes) -> bytes | None:
-    """The key to write, empty, when `key` is deleted. None unless it holds the header of a collection."""
+    """Returns the key that marks a deleted collection's members for cleanup, or None for other keys."""
     found = _KEY.match(key)
     if found is None or len(value) < _ID.stop or value[0] == _STRING:
         return None

@@ -1,1 +1,1 @@
-"""What Redis' commands mean, over one database's records. Pure: time and dice come from `Records`."""
+"""Implements the Redis commands on one database. It is pure: time and random numbers come from `Records`."""

@@ -1,4 +1,4 @@
-"""Numbers and options in arguments, read by Redis' rules."""
+"""Parses numbers and options in a command's arguments by the same rules as Redis."""
 
 import math
 import re
@@ -24,12 +24,12 @@ FLOAT: Final = re.compile(
     rb"|(?P<decimal>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e(?P<tens>[+-]?[0-9]+))?)",
     re.IGNORECASE,
 )
-"""What C's `strtod` reads, without NaN."""
+"""Matches the numbers that C's `strtod` accepts, except NaN."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
 
 def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
-    """A signed number of 64 bits, without a plus, spaces or leading zeros."""
+    """Parses a signed 64-bit integer. A plus sign, spaces and leading zeros are errors."""
     if _INTEGER.fullmatch(word) and INTEGER_MIN <= (number := int(word)) <= INTEGER_MAX:
         return number
     raise CommandError(error)
@@ -43,12 +43,12 @@ def integer_between(word: bytes, least: int, most: int = INTEGER_MAX, error: str
 
 
 def count(word: bytes, error: str = NOT_POSITIVE) -> int:
-    """An integer that is not negative."""
+    """Parses an integer that must not be negative."""
     return integer_between(word, 0, error=error)
 
 
 def double(word: bytes, error: str = NOT_A_FLOAT) -> float:
-    """Infinity may be spelled out. NaN, and numbers that overflow or round to zero, are refused."""
+    """Parses a float. Accepts `inf`, but refuses NaN and numbers that overflow or underflow to zero."""
     match = FLOAT.fullmatch(word) if len(word) <= FLOAT_BYTES_MAX else None
     if match is None:
         raise CommandError(error)
@@ -63,7 +63,7 @@ def double(word: bytes, error: str = NOT_A_FLOAT) -> float:
 
 
 def check_option_count(words: Sequence[bytes]) -> None:
-    """Options may be repeated, and are read without a pause."""
+    """Limits the number of options, because parsing them does not yield to the event loop."""
     if len(words) > OPTION_WORDS_MAX:
         raise TooLarge(f"ERR the options have {len(words)} words, and the limit is {OPTION_WORDS_MAX}")
 

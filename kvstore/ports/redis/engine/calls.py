@@ -16,16 +16,16 @@ from kvstore.ports.redis.engine.replies import (
 )
 from kvstore.ports.redis.engine.table import Arguments, lookup
 
-_IN_ONE_PIECE: Final = frozenset({bytes, int, Status, Encoded, NoneType})
+_SCALAR_TYPES: Final = frozenset({bytes, int, Status, Encoded, NoneType})
 
 
 def call(database: Database, words: Arguments) -> Work[Outcome]:
-    """An error is returned as a reply, and the command's writes are undone. Only `TooLarge` is raised.
+    """Runs a command's handler. If it fails, undoes its writes and returns the error as the reply.
 
-    While `database.is_atomic`, the outcome is always a reply.
-    """
+    Only `TooLarge` is raised. Inside a MULTI or a script a command never blocks, so the outcome is a
+    reply."""
     mark = database.records.mark()
-    database.reply_bytes, overdue_count = 0, len(database.overdue)
+    database.reply_bytes, expired_count = 0, len(database.expired)
     try:
         command = lookup(words)
         if command.handler is None:
@@ -38,8 +38,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
         raise
     except CommandError as error:
         database.records.undo(mark)
-        # The error may tell that a key is gone, so no later read may find it.
-        for name in database.overdue[overdue_count:]:
+        # The undo brought back expired keys that the command had deleted. Delete them again.
+        for name in database.expired[expired_count:]:
             database.find(name)
             yield from database.pace()
         return error.reply
@@ -50,8 +50,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
 
 
 def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
-    """`size_bytes` of the limit are taken already."""
-    if type(reply) in _IN_ONE_PIECE:
+    """Encodes a reply, pausing if it is large. `size_bytes` of the reply size limit are already used."""
+    if type(reply) in _SCALAR_TYPES:
         encoded = encode(reply, database.protocol)
         database.check_reply(size_bytes + len(encoded))
         return encoded

@@ -1,10 +1,8 @@
-"""Walks over records that lie in the order of their names' hashes, and the cursors of SCAN and its kin.
+"""Scans keys or members in the order of their names' hashes, and implements the cursors of SCAN and HSCAN.
 
-A cursor is the next hash, so every node understands it, and it stays right whatever is written meanwhile.
-
-Storage steps over removed records one by one, within a single scan. So a walk divides the hashes into equal
-stretches, over which the removed records spread evenly, and no scan goes beyond its stretch.
-"""
+A cursor is the next hash to read, so it is valid on every node, whatever is written meanwhile. The storage
+engine skips deleted records one by one and cannot pause while it does. So the range of hashes is divided into
+equal segments, over which deleted records spread evenly, and each read stays within one segment."""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -22,17 +20,17 @@ from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError, Reply
 
 Render: TypeAlias = Callable[[bytes, bytes], Sequence[bytes]]
-"""From a member and its record's value to its part of the reply."""
+"""Turns a member and the value of its record into the strings that the reply has for it."""
 
-KEY_STRETCHES: Final = 128
-"""Removed keys are not counted. With this many, a scan passes less than 10,000 of a million."""
-_REMOVED_IN_A_STRETCH: Final = 5000
-_STRETCHES_MAX: Final = 256
-"""The count of removed members only grows, while storage forgets them in time."""
-_STRETCH_WORK: Final = SLICE_WORK_MAX // 4
+KEY_SEGMENTS: Final = 128
+"""A key scan always has this many segments. After a million deletions, each read skips under 10,000."""
+_REMOVED_PER_SEGMENT: Final = 5000
+_SEGMENTS_MAX: Final = 256
+"""Caps the segments of a member scan: `removed` only grows, although compaction clears deleted records."""
+_SEGMENT_WORK: Final = SLICE_WORK_MAX // 4
 _SMALL_SIZE_MAX: Final = 128
-"""A collection up to this size comes in one page, as it does from Redis."""
-_MATCH_STEPS_IN_A_UNIT: Final = 4096
+"""A collection with up to this many members is returned in one page, as in Redis."""
+_MATCH_STEPS_PER_UNIT: Final = 4096
 _CURSOR: Final = re.compile(rb"([+-]?[0-9]{1,40})?")
 
 
@@ -43,43 +41,42 @@ class ScanOptions(Struct):
 
 
 class Walk(Struct, frozen=True):
-    """The records whose keys are `prefix`, a hash and a name."""
+    """A scan over the records whose keys consist of `prefix`, the hash of a name, and that name."""
 
     database: Database
     prefix: bytes
-    stretches: int
+    segments: int
 
     @classmethod
     def of_keys(cls, database: Database) -> "Walk":
-        return cls(database, layout.KEYS, KEY_STRETCHES)
+        return cls(database, layout.KEYS, KEY_SEGMENTS)
 
     @classmethod
     def of_members(cls, database: Database, header: Collection) -> "Walk":
-        return cls(database, header.members, min(1 + header.removed // _REMOVED_IN_A_STRETCH, _STRETCHES_MAX))
+        return cls(database, header.members, min(1 + header.removed // _REMOVED_PER_SEGMENT, _SEGMENTS_MAX))
 
     def pages(self, start: int = 0, end: int = HASHES, rows_max: int = PAGE_ROWS_MAX) -> Iterator[list[Row]]:
-        """The rows with hashes from `start` to before `end`. The caller paces itself after each page.
+        """Yields pages of the rows with `start <= hash < end`. A page may be empty.
 
-        Pages may be empty.
-        """
-        width = -(-HASHES // self.stretches)
+        The caller must call `Database.pace` after each page."""
+        width = -(-HASHES // self.segments)
         for low in range(start, end, width):
             key, end_key = self._key_at(low), self._key_at(min(low + width, end))
             while rows := self.database.scan(key, end_key, rows_max):
                 key = rows[-1][0] + b"\0"
                 yield rows
-            if self.stretches > 1:
-                self.database.work += _STRETCH_WORK
+            if self.segments > 1:
+                self.database.work += _SEGMENT_WORK
                 yield []
 
     def pages_from_anywhere(self, rows_max: int) -> Iterator[list[Row]]:
-        """All rows, once round from a random hash."""
+        """Yields all rows in pages, starting at a random hash and wrapping around."""
         start = self.database.records.random(HASHES)
         yield from self.pages(start, HASHES, rows_max)
         yield from self.pages(0, start, rows_max)
 
     def page(self, cursor: int, count: int, take: Callable[[Row], None]) -> Work[int]:
-        """Gives about `count` rows to `take`, and returns the next cursor. It never stops inside a hash."""
+        """Passes about `count` rows to `take` and returns the next cursor. Equal hashes share a page."""
         last = -1
         for rows in self.pages(cursor, HASHES, min(count + 1, PAGE_ROWS_MAX)):
             for row in rows:
@@ -103,7 +100,7 @@ class Walk(Struct, frozen=True):
 
 
 def scan_members(database: Database, arguments: Sequence[bytes], kind: Kind, render: Render) -> Work[Reply]:
-    """HSCAN and ZSCAN, for members that lie at `header.members + hashed(member)`."""
+    """Runs HSCAN on a collection whose members are stored at `header.members + hashed(member)`."""
     cursor = parse_cursor(arguments[1])
     header = database.collection(arguments[0], kind)
     if header is None:
@@ -128,14 +125,14 @@ def page_size(size: int, options: ScanOptions) -> int:
 
 
 def is_page_full(database: Database) -> bool:
-    """COUNT is only a hint, so a page ends before its reply would be refused."""
+    """COUNT is only a hint, so a SCAN page ends well before it reaches the limit on a reply's size."""
     return database.reply_bytes > database.limits.reply_bytes_max // 8
 
 
 def matches(database: Database, pattern: bytes, name: bytes) -> bool:
     if pattern == b"*":
         return True
-    database.work += len(pattern) * len(name) // _MATCH_STEPS_IN_A_UNIT
+    database.work += len(pattern) * len(name) // _MATCH_STEPS_PER_UNIT
     return bool(matcher(pattern)(name))
 
 

@@ -1,4 +1,4 @@
-"""Typed keys and the headers of collections, over one database's records; and the bounds of a command."""
+"""Gives commands typed keys and collections on top of raw records, and enforces their size limits."""
 
 import struct
 from collections.abc import Iterator, Sequence
@@ -16,20 +16,21 @@ WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of
 READ_ONLY: Final = "READONLY You can't write against a read only replica: this cluster is a standby"
 
 MEMBER_BYTES_MAX: Final = 16 * 1024
-"""Of a hash's field, and of a member of a set: they are part of a record's key."""
+"""The longest hash field or set member. It is limited because it becomes part of a record's key."""
 WRITTEN_RECORDS_MAX: Final = 50_000
-"""Of one command, MULTI or script. Replicas write them to the tablet without a pause, and that must
-stay well below an election timeout."""
+"""One command, MULTI or script may write this many records. Replicas store them without yielding to the event
+loop, which must take much less than an election timeout."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
-"""Between two pauses. A unit of work is one record, or `UNIT_BYTES` of its value: about 10 microseconds."""
+"""A command yields to the event loop after this many units of work. A unit takes about 10 microseconds, and
+is one record or `UNIT_BYTES` of a value."""
 UNIT_BYTES: Final = 4096
 _WRITE_OVERHEAD_BYTES: Final = 24
-"""What a write takes in the log beside its key and value."""
+"""The bytes that a write needs in the log in addition to its key and value."""
 _RESTORE_OVERHEAD_BYTES: Final = 128
-"""What the request that restores a record takes beside it. `limits.batch_bytes_max` must allow both."""
+"""A restore request needs this many bytes on top of a record, and both must fit `limits.batch_bytes_max`."""
 _REPLY_OVERHEAD_BYTES: Final = 6
-"""The least that RESP adds to a string."""
+"""RESP adds at least this many bytes of framing to each string."""
 _HEADER: Final = struct.Struct(">B8sQQqq")
 _STRING: Final = bytes([Kind.STRING])
 
@@ -41,7 +42,7 @@ class Limits(Struct, frozen=True):
 
 
 class Collection(Struct):
-    """A header. Whoever changes it, or a member, calls `Database.save`."""
+    """A collection's header. After changing it or a member, call `Database.save`."""
 
     name: bytes
     kind: Kind
@@ -49,53 +50,53 @@ class Collection(Struct):
     deadline_ms: int | None = None
     size: int = 0
     removed: int = 0
-    """How many members were ever removed. Their records still slow a scan."""
+    """Counts all members ever removed, because deleted records still slow down a scan."""
     first: int = 0
     last: int = 0
     extra: bytes = b""
-    """`first`, `last` (both signed, 64 bits) and `extra` mean what the kind's commands make of them."""
+    """Each type of collection has its own use for `first`, `last` (signed, 64 bits) and `extra`."""
 
     @property
     def members(self) -> bytes:
-        """The prefix of its members' records."""
+        """The key prefix of the records that hold this collection's members."""
         return layout.MEMBERS + self.id
 
     @property
     def order(self) -> bytes:
-        """The prefix of the records of its second order."""
+        """The key prefix of this collection's index: a set's members by position, or a tree's pages."""
         return layout.ORDER + self.id
 
 
 class Database:
-    """Commands reach `records` only through this, which counts their work and bytes."""
+    """Commands read and write `records` through this class, which counts their work and bytes."""
 
     def __init__(self, records: Records, limits: Limits, protocol: int = 2) -> None:
         self.records = records
         self.limits = limits
         self.protocol = protocol
         self.is_atomic = False
-        """Inside a MULTI or a script."""
+        """True while a MULTI or a script is running."""
         self.is_in_script = False
         self.has_run_script = False
-        """In this MULTI."""
+        """True once the current MULTI has run a script."""
         self.is_standby = False
-        """Commands that write are refused, and overdue keys are hidden but not deleted."""
+        """On a standby cluster, writes are refused, and expired keys are hidden but not deleted."""
         self.keeps_scripts = True
-        """Only database 0 has the loaded scripts."""
-        self.overdue: list[bytes] = []
-        """The names of the keys that this step has deleted as overdue."""
+        """True only for database 0, which stores the loaded scripts."""
+        self.expired: list[bytes] = []
+        """The names of the expired keys that the current command or MULTI has deleted."""
         self.work = 0
         self.freed_work = 0
-        """What was spent on the garbage of trees. The steps of one log entry share a bound on it."""
+        """The work spent on deleting unlinked tree pages. It is limited for each log entry."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
-        """What each record has added to `written_bytes`."""
+        """For each written key, the bytes that it has added to `written_bytes`."""
         self.reply_bytes = 0
 
     # Keys
 
     def find(self, name: bytes) -> Record | None:
-        """A key of any kind, with the byte of its kind. An overdue key is deleted."""
+        """Returns a key's record, whose value starts with its `Kind`. Deletes the key if it has expired."""
         key = layout.key_of(name)
         record = self.records.get(key)
         if record is None:
@@ -103,12 +104,12 @@ class Database:
             return None
         self.work += 1 + len(record[0]) // UNIT_BYTES
         if record[1] is not None and record[1] <= self.records.now_ms:
-            self.drop_overdue(name, record[0])
+            self.drop_expired(name, record[0])
             return None
         return record
 
     def store(self, name: bytes, value: bytes, deadline_ms: int | None) -> None:
-        """Writes a key. If that replaces a collection by something else, the caller calls `replace`."""
+        """Writes a key. If it may hold a collection that is being overwritten, call `replace` first."""
         if len(name) > self.limits.key_bytes_max:
             raise TooLarge(
                 f"ERR the key has {len(name)} bytes, and key_bytes_max is {self.limits.key_bytes_max}"
@@ -116,7 +117,7 @@ class Database:
         self.put(layout.key_of(name), value, deadline_ms)
 
     def remove(self, name: bytes) -> bool:
-        """Deletes a key of any kind, and says whether it was there."""
+        """Deletes a key of any type, and returns whether it existed."""
         record = self.find(name)
         if record is not None:
             self.drop(layout.key_of(name), record[0])
@@ -126,17 +127,17 @@ class Database:
         self.delete(key)
         self.abandon(value)
 
-    def drop_overdue(self, name: bytes, value: bytes) -> None:
+    def drop_expired(self, name: bytes, value: bytes) -> None:
         if not self.is_standby:
             self.drop(layout.key_of(name), value)
-            self.overdue.append(name)
+            self.expired.append(name)
 
     def replace(self, name: bytes, old_value: bytes) -> None:
-        """Call this before a key gets a value that owes nothing to its old one."""
+        """Call this before overwriting a key. It queues the key's old members for deletion."""
         self.abandon(old_value)
 
     def abandon(self, value: bytes) -> None:
-        """Leaves the members of the key that had this value to the sweep."""
+        """If `value` is a collection's header, queues its members for deletion in the background."""
         if dropped := layout.dropped_key(value):
             self.put(dropped, b"")
 
@@ -164,7 +165,7 @@ class Database:
         return Collection(name, kind, id_, deadline_ms, size, removed, first, last, value[_HEADER.size :])
 
     def create(self, name: bytes, kind: Kind) -> Collection:
-        """An empty collection for a free name. Its id is new, so no removed record lies in its way."""
+        """Creates an empty collection. It gets a new id, so it never sees an earlier one's records."""
         id_ = (int.from_bytes(self.get(layout.LAST_ID) or b"") + 1).to_bytes(layout.ID_BYTES)
         self.put(layout.LAST_ID, id_)
         return Collection(name, kind, id_)
@@ -173,7 +174,7 @@ class Database:
         return self.collection(name, kind) or self.create(name, kind)
 
     def save(self, header: Collection) -> None:
-        """Writes the header, or deletes it if the caller has deleted all members. An empty stream stays."""
+        """Writes the header, or deletes it if the collection is empty. Only streams may exist empty."""
         if header.size == 0 and header.kind != Kind.STREAM:
             self.delete(layout.key_of(header.name))
             return
@@ -203,7 +204,7 @@ class Database:
         self.records.delete(key)
 
     def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False) -> list[Row]:
-        """See `Records.scan`: only an empty answer means that there is no more."""
+        """Reads up to `limit` rows. It may return fewer, so only an empty list means the range is done."""
         rows = self.records.scan(start, end, limit, reverse)
         self.work += 2 + len(rows) + sum(len(key) + len(value) for key, value, _ in rows) // UNIT_BYTES
         return rows
@@ -211,7 +212,7 @@ class Database:
     def pages(
         self, start: bytes, end: bytes, limit: int | None = None, reverse: bool = False
     ) -> Iterator[list[Row]]:
-        """The rows of a range, `limit` at most. The caller paces itself after each page."""
+        """Yields up to `limit` rows of a range in pages. The caller must call `pace` after each page."""
         while limit is None or limit > 0:
             rows = self.scan(
                 start, end, PAGE_ROWS_MAX if limit is None else min(limit, PAGE_ROWS_MAX), reverse
@@ -223,10 +224,11 @@ class Database:
                 limit -= len(rows)
             yield rows
 
-    # Bounds
+    # Limits
 
     def pace(self, work: int = 0) -> Sequence[None]:
-        """`yield from` this in every loop whose length the user decides. `work` was done without records."""
+        """Yields to the event loop if enough work has accumulated. Every loop whose length depends on the
+        user must `yield from` this. `work` adds units for computation; reads and writes count themselves."""
         self.work += work
         if self.work < SLICE_WORK_MAX:
             return ()
@@ -234,7 +236,7 @@ class Database:
         return (PAUSE,)
 
     def count_reply(self, size_bytes: int, count: int = 1) -> None:
-        """Notes `count` strings of `size_bytes` in all for the reply, to refuse a large one early."""
+        """Adds `count` strings totalling `size_bytes` to the reply's size, to refuse a large one early."""
         self.reply_bytes += size_bytes + count * _REPLY_OVERHEAD_BYTES
         self.check_reply(self.reply_bytes)
 
@@ -246,7 +248,7 @@ class Database:
             )
 
     def count_write(self, size_bytes: int, key: bytes | None = None) -> None:
-        """A record reaches the log once however often it is written, so it counts with its largest size."""
+        """Counts a write against the limits. A key written repeatedly counts once, at its largest size."""
         self.work += 1 + size_bytes // UNIT_BYTES
         size_bytes += _WRITE_OVERHEAD_BYTES
         if not self.written_bytes:

@@ -1,4 +1,4 @@
-"""Converts between the times that users give and the deadlines of records, which are on the shard clock."""
+"""Converts between the expiry times in commands and the stored deadlines, which use the shard's clock."""
 
 from typing import Final
 
@@ -14,7 +14,7 @@ class TimeForm(Struct, frozen=True):
     is_absolute: bool
 
     def deadline_ms(self, records: Records, word: bytes, command: str, least: int = 1) -> int:
-        """It may have passed already."""
+        """Converts a command's time argument to a deadline, which may be in the past."""
         number = integer(word)
         wall_ms = number * self.unit_ms + (0 if self.is_absolute else records.wall_ms)
         if number < least or number * self.unit_ms < INTEGER_MIN or wall_ms > INTEGER_MAX:

@@ -17,7 +17,7 @@ _UNDONE: Final = b"nothing was written"
 def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | Unfinished]:
     """Returns the encoded reply. A command that fails leaves no writes."""
     database.written_bytes, database.is_atomic = 0, False
-    database.overdue.clear()
+    database.expired.clear()
     mark = database.records.mark()
     try:
         outcome = yield from call(database, words)
@@ -29,14 +29,14 @@ def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | 
 
 
 def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work[bytes]:
-    """Returns the encoded reply of EXEC. The caller has checked the watches.
+    """Runs the commands of a MULTI and returns EXEC's encoded reply. The caller has checked the WATCHed keys.
 
-    In place of a command there may be its encoded reply, if the connection has answered it. A command that
-    fails does not undo the others, unless it passes a limit: then nothing is written, and that is the reply.
-    """
+    An item of type `bytes` is the reply to a command that the connection answered itself. A failing command
+    does not undo the others, unless it exceeds a limit: then nothing is written, and EXEC returns that
+    error."""
     database.written_bytes, database.is_atomic = 0, True
     database.has_run_script = False
-    database.overdue.clear()
+    database.expired.clear()
     mark = database.records.mark()
     parts = [b"*%d\r\n" % len(commands)]
     size_bytes = len(parts[0])

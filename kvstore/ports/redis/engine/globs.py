@@ -12,13 +12,13 @@ PATTERN_BYTES_MAX: Final = 1024
 
 @lru_cache(maxsize=256)
 def matcher(pattern: bytes) -> Callable[[bytes], object]:
-    """A test that takes `len(pattern) * len(name)` steps at most. A long pattern raises `TooLarge`."""
+    """Compiles a glob that matches in `len(pattern) * len(name)` steps. Raises `TooLarge` if it is long."""
     if len(pattern) > PATTERN_BYTES_MAX:
         raise TooLarge(f"ERR the pattern has {len(pattern)} bytes, and the limit is {PATTERN_BYTES_MAX}")
     first, *others = _between_stars(pattern)
     if not others:
         return re.compile(first, re.DOTALL).fullmatch
-    # The earliest place of a middle part is as good as any, so atomic groups lose no match.
+    # The earliest match of a part between two stars is always good enough, so no backtracking is needed.
     middle = b"".join(b"(?>.*?%b)" % part for part in others[:-1] if part)
     # As in Redis, only the single star matches the empty name.
     not_empty = b"" if pattern == b"*" else b"(?=.)"
@@ -26,7 +26,7 @@ def matcher(pattern: bytes) -> Callable[[bytes], object]:
 
 
 def _between_stars(pattern: bytes) -> list[bytes]:
-    """Regular expressions, each of a fixed length."""
+    """Splits a glob at its stars, and translates each part into a regular expression of fixed length."""
     parts = [b""]
     at = 0
     while at < len(pattern):
@@ -48,7 +48,7 @@ def _between_stars(pattern: bytes) -> list[bytes]:
 
 
 def _class(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """The class whose bracket stands before `at`, and where it ends. The pattern's end closes it too."""
+    """Translates the `[...]` class that starts at `at`, and returns where it ends. The `]` is optional."""
     is_negated = pattern[at : at + 1] == b"^"
     at += is_negated
     ranges = b""

@@ -1,6 +1,6 @@
-"""The keys and values of a database's records, below its prefix.
+"""Defines how a database is stored. Below the database's prefix there are these records:
 
-    k, hash, name           a key: its kind, then the string or a collection's header. It has the deadline.
+    k, hash, name           a key: its type, then the string or collection header; carries the deadline
     m, id, ...              a member of the collection with that id
     s, id, ...              a set's members by position, or the pages of a tree (`tree.py`)
     n                       the last id given to a collection
@@ -29,7 +29,7 @@ ID_BYTES: Final = 8
 
 
 class Kind(IntEnum):
-    """The first byte of a key's value. In lower case, the names are those that TYPE gives."""
+    """A key's type, stored as the first byte of its value. TYPE returns these names in lower case."""
 
     STRING = 0
     HASH = 1
@@ -48,16 +48,16 @@ def name_of(key: bytes) -> bytes:
 
 
 def hashed(name: bytes) -> bytes:
-    """The name behind its hash. Records in this order can be paged by a cursor that is a small number."""
+    """Prefixes a name with its hash. Records sort by that hash, so a SCAN cursor can be a small number."""
     return blake2b(name, digest_size=HASH_BYTES).digest() + name
 
 
 def dropped_key(value: bytes) -> bytes | None:
-    """The record to write, empty, when a key with this value goes. None for a string."""
+    """Returns the key that marks a deleted collection's members for cleanup, or None for a string."""
     return None if value[0] == Kind.STRING else DROPPED + value[1 : 1 + ID_BYTES]
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The first key after all that begin with `prefix`."""
+    """Returns the smallest key that is greater than every key with this prefix."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1])

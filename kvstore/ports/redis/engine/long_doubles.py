@@ -11,25 +11,25 @@ from kvstore.ports.redis.engine.arguments import FLOAT, FLOAT_BYTES_MAX, NOT_A_F
 from kvstore.ports.redis.engine.replies import CommandError
 
 WORK: Final = 100
-"""To count for one sum. Numbers with thousands of digits take milliseconds."""
+"""One addition counts as this many units of work: numbers with thousands of digits take milliseconds."""
 _DIGITS: Final = 64
 _EXPONENT_MIN: Final = -16445
-"""Of the least number above zero."""
+"""The binary exponent of the smallest positive `long double`."""
 _TOO_LARGE: Final = 1 << 16384
 _DECIMALS: Final = 17
 _WRITTEN_EXPONENT_MAX: Final = 40_000
-"""Beyond this no digits can bring a number back into range."""
+"""A number whose exponent exceeds this is out of range, whatever its digits."""
 
 
 def parse(word: bytes, error: str = NOT_A_FLOAT) -> Fraction | None:
-    """None is infinity, of either sign."""
+    """Parses a `long double`. Returns None for positive or negative infinity."""
     match = FLOAT.fullmatch(word) if len(word) <= FLOAT_BYTES_MAX else None
     if match is None:
         raise CommandError(error)
     if match["infinity"]:
         return None
     whole, _, fraction = (match["hex"] or match["decimal"]).partition(b".")
-    # `int` refuses long decimal strings, which `Decimal` reads.
+    # `int` refuses very long decimal strings, so they go through `Decimal`.
     digits = int(whole + fraction, 16) if match["hex"] else int(Decimal((whole + fraction).decode()))
     exponent = int(Decimal((match["twos"] or match["tens"] or b"0").decode()))
     if digits == 0:
@@ -44,7 +44,7 @@ def parse(word: bytes, error: str = NOT_A_FLOAT) -> Fraction | None:
 
 
 def add(first: Fraction | None, second: Fraction | None) -> bytes:
-    """The sum as Redis prints it: rounded to 17 decimals, without an exponent or trailing zeros."""
+    """Returns the sum as Redis prints it: rounded to 17 decimals, without an exponent or trailing zeros."""
     if first is None or second is None or abs(total := _rounded(first + second)) >= _TOO_LARGE:
         raise CommandError("ERR increment would produce NaN or Infinity")
     scaled = round(total * 10**_DECIMALS)
@@ -53,7 +53,7 @@ def add(first: Fraction | None, second: Fraction | None) -> bytes:
 
 
 def _rounded(number: Fraction) -> Fraction:
-    """To the nearest `long double`, and at a tie to the even one."""
+    """Rounds to the nearest `long double`, with ties to even."""
     exponent = number.numerator.bit_length() - number.denominator.bit_length()
     exponent += abs(number) >= Fraction(2) ** exponent
     unit = Fraction(2) ** max(exponent - _DIGITS, _EXPONENT_MIN)

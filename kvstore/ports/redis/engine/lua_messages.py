@@ -1,4 +1,4 @@
-"""What the commands ask of a Lua interpreter, and what it answers. Each request has exactly one answer."""
+"""The requests that commands send to the Lua interpreter, and its answers. Each request has one answer."""
 
 from collections.abc import Sequence
 from typing import TypeAlias
@@ -11,11 +11,11 @@ class _Message(Struct, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Compile(_Message, frozen=True):
-    """Checks a script. The answer is `Finished` with an empty reply, or `Invalid`."""
+    """Checks a script's syntax. The answer is `Finished` with an empty reply, or `Invalid`."""
 
     source: bytes
     shares_time: bool = False
-    """The time limit began with an earlier script of the same MULTI."""
+    """True if the script shares its time limit with an earlier script of the same MULTI."""
 
 
 class Run(_Message, frozen=True):
@@ -23,27 +23,27 @@ class Run(_Message, frozen=True):
     keys: Sequence[bytes]
     arguments: Sequence[bytes]
     protocol: int
-    """The client's, in which the result is encoded."""
+    """The client's RESP version, in which the script's result is encoded."""
     seed: int
-    """For `math.random`."""
+    """The seed for the script's `math.random`."""
     shares_time: bool = False
 
 
 class Resume(_Message, frozen=True):
-    """Continues a script with the encoded reply to its `Call`."""
+    """Continues a script by giving it the encoded reply to its `redis.call`."""
 
     reply: bytes
 
 
-class Call(_Message, frozen=True):
-    """A `redis.call`."""
+class RedisCall(_Message, frozen=True):
+    """The script has called `redis.call`, and waits for the reply."""
 
     protocol: int
     words: Sequence[bytes]
 
 
 class Finished(_Message, frozen=True):
-    """The script's writes stay, also if the encoded `reply` is an error."""
+    """The script has ended. Its writes are kept, even if the encoded `reply` is an error."""
 
     reply: bytes
 
@@ -55,10 +55,10 @@ class Invalid(_Message, frozen=True):
 
 
 class Killed(_Message, frozen=True):
-    """The script passed a limit, or its interpreter is gone. Its writes must be undone."""
+    """The script exceeded a limit, or its interpreter died. Its writes must be undone."""
 
     reason: str
 
 
 LuaRequest: TypeAlias = Compile | Run | Resume
-LuaAnswer: TypeAlias = Call | Finished | Invalid | Killed
+LuaAnswer: TypeAlias = RedisCall | Finished | Invalid | Killed

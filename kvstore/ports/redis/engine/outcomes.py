@@ -10,35 +10,35 @@ from kvstore.ports.redis.engine.replies import NULL_ARRAY, Reply
 T = TypeVar("T")
 
 Work: TypeAlias = Generator[Any, Any, T]
-"""Yields `PAUSE`, or a request to the Lua process, whose answer is sent in."""
+"""A running command. It yields `PAUSE`, or a request to the Lua process, whose answer is sent back in."""
 
 PAUSE: Final = None
-"""The runner lets the loop do other things, and then goes on with the same view of the records."""
+"""A command yields this to let the event loop run. It then continues with the same view of the records."""
 
 
 class Blocked(Struct, frozen=True):
-    """The command found nothing. The runner runs it again when one of `keys` was written."""
+    """A blocking command found nothing to return. It is run again when one of `keys` is written."""
 
     keys: Sequence[bytes]
     timeout_ms: int
-    """0 is for ever."""
+    """A timeout of 0 waits for ever."""
     reply: Reply = NULL_ARRAY
-    """At the timeout."""
+    """The client gets this reply when the timeout expires."""
     reply_at_once: Reply = NULL_ARRAY
-    """Inside a MULTI or a script, where nothing waits."""
+    """The reply inside a MULTI or a script, where commands do not block."""
     command: Sequence[bytes] | None = None
-    """What to run from now on, if not the same command."""
+    """If set, retries run this command instead of the original one."""
 
 
 class Unfinished(Struct, frozen=True):
-    """FLUSHDB has deleted only the first keys. The runner leaves the others to the leader's sweep."""
+    """FLUSHDB has deleted only some of the keys. The shard's leader deletes the rest in the background."""
 
 
 Outcome: TypeAlias = "Reply | Blocked | Unfinished"
 
 
 def finish(work: Work[T]) -> T:
-    """Runs work that yields nothing but `PAUSE` to its end, without pausing."""
+    """Runs a command to its end without pausing. The command must not need the Lua process."""
     try:
         while True:
             request = next(work)

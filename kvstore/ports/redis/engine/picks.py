@@ -1,4 +1,4 @@
-"""Random choices of SRANDMEMBER and HRANDFIELD."""
+"""Picks random members for SRANDMEMBER and HRANDFIELD."""
 
 from collections.abc import Iterator
 
@@ -11,13 +11,13 @@ def parse_count(word: bytes) -> int:
 
 
 def positions(database: Database, size: int, count: int) -> Iterator[int]:
-    """Up to `count` different numbers below `size`; or, if it is negative, `-count` that may repeat."""
+    """Yields up to `count` distinct random numbers below `size`. A negative count allows repeats."""
     random = database.records.random
     if count < 0:
         database.check_reply(-count)
         yield from (random(size) for _ in range(-count))
         return
-    # The first steps of a Fisher-Yates shuffle, which keeps only the places that it has changed.
+    # This is a partial Fisher-Yates shuffle that stores only the positions it has swapped.
     moved: dict[int, int] = {}
     for last in range(size - 1, max(size - count, 0) - 1, -1):
         place = random(last + 1)

@@ -1,4 +1,4 @@
-"""The arguments that the popping commands of lists and sorted sets share."""
+"""Parses the arguments that the pop commands of lists and sorted sets have in common."""
 
 import math
 from typing import Final, NamedTuple
@@ -33,7 +33,7 @@ def multi_pop(arguments: Arguments, ends: tuple[bytes, bytes]) -> MultiPop:
 
 
 def is_back(word: bytes, ends: tuple[bytes, bytes]) -> bool:
-    """`ends` are the words for the front and the back, in lower case."""
+    """Returns whether `word` names the back end. `ends` is a pair such as `(b"left", b"right")`."""
     if word.lower() not in ends:
         raise CommandError(SYNTAX_ERROR)
     return word.lower() == ends[1]
@@ -41,13 +41,13 @@ def is_back(word: bytes, ends: tuple[bytes, bytes]) -> bool:
 
 def timeout_ms(seconds: bytes) -> int:
     exact_ms = double(seconds, "ERR timeout is not a float or out of range") * 1000
-    # Redis calls a timeout that overflows negative.
+    # Redis also reports a timeout that overflows as negative.
     if not -1 < exact_ms <= INTEGER_MAX:
         raise CommandError(NEGATIVE_TIMEOUT)
     return math.ceil(exact_ms)
 
 
 def counted_keys(position: int, words: Arguments) -> Arguments:
-    """The keys of a command that has their number at `position`, and then the keys."""
+    """Returns the keys of a command that has `numkeys` at `position`, followed by that many keys."""
     count = words[position]
     return words[position + 1 : position + 1 + int(count)] if count.isdigit() and len(count) < 19 else ()

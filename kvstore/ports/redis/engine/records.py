@@ -10,19 +10,18 @@ Row: TypeAlias = tuple[bytes, bytes, int | None]
 
 
 class Records(Protocol):
-    """Keys are without the database's prefix. Reads see earlier writes, and also records that are overdue.
+    """The storage of one database. Keys omit its prefix. Reads see earlier writes, and expired records too.
 
-    Where nothing may be written, `put`, `delete` and `publish` raise an exception of the runner's own.
-    It passes through the commands, which catch only `CommandError`.
-    """
+    In a read-only context, `put`, `delete` and `publish` raise an exception that the caller of the command
+    handles. Commands let it pass, because they catch only `CommandError`."""
 
     @property
     def now_ms(self) -> int:
-        """The shard clock. It stands still during a command, a MULTI or a script."""
+        """The time on the shard's clock. It does not advance during a command, a MULTI or a script."""
 
     @property
     def wall_ms(self) -> int:
-        """Unix time at `now_ms`."""
+        """The Unix time that corresponds to `now_ms`."""
 
     def get(self, key: bytes, /) -> Record | None: ...
 
@@ -40,14 +39,13 @@ class Records(Protocol):
         """Sends the message once the writes are committed. Returns the number of its receivers."""
 
     def random(self, below: int, /) -> int:
-        """A number from 0 to `below - 1`."""
+        """Returns a random number from 0 to `below - 1`."""
 
     def mark(self) -> int:
-        """A point to which `undo` can return. Taken before every command, so it must be cheap. Marks nest."""
+        """Returns a savepoint for `undo`. Savepoints nest. Every command takes one, so it must be cheap."""
 
     def undo(self, mark: int, /) -> None:
-        """Takes back the writes and messages since `mark`."""
+        """Discards the writes and published messages since the savepoint `mark`."""
 
     def merge(self) -> None:
-        """From now on the writes so far are undone only with their whole MULTI or script. So the values that
-        a record had in between can be freed."""
+        """Frees the savepoints inside the current MULTI or script, which can now be undone only whole."""

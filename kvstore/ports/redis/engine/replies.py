@@ -1,4 +1,4 @@
-"""Replies, and their bytes in RESP2 and RESP3."""
+"""The types of replies, and their encoding in RESP2 and RESP3."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
@@ -13,7 +13,7 @@ class Status(Struct, frozen=True):
 
 
 class Error(Struct, frozen=True):
-    """`text` begins with the code, such as `ERR`."""
+    """An error reply. `text` begins with the error code, such as `ERR`."""
 
     text: bytes
 
@@ -27,23 +27,23 @@ class Verbatim(Struct, frozen=True):
 
 
 class Encoded(Struct, frozen=True):
-    """A reply that is in the connection's protocol already: the result of a script."""
+    """A reply that is already encoded in the connection's protocol, such as the result of a script."""
 
     text: bytes
 
 
 class NullArray(Struct, frozen=True):
-    """Differs from `None` only in RESP2."""
+    """The null array `*-1` of RESP2. In RESP3 it is encoded like `None`."""
 
 
 class Map(Struct, frozen=True):
-    """`items` is flat: key, value, key, value."""
+    """A map reply. `items` alternates keys and values."""
 
     items: Sequence["Reply"]
 
 
 class Pairs(Struct, frozen=True):
-    """`items` is flat, and stays so in RESP2. In RESP3 it is an array of arrays of two."""
+    """A list of pairs, given flat. RESP2 sends it flat, and RESP3 as an array of two-element arrays."""
 
     items: Sequence["Reply"]
 
@@ -72,7 +72,7 @@ class CommandError(Exception):
 
 
 class TooLarge(CommandError):
-    """The command has passed one of our limits. Programs that were written for Redis do not expect that, so
+    """The command exceeded a limit that Redis does not have. Clients do not expect such an error halfway, so
     the whole MULTI or script around the command is undone."""
 
 
@@ -87,7 +87,7 @@ def encode(reply: Reply, protocol: int) -> bytes:
 
 
 def encode_in_pieces(reply: Reply, protocol: int) -> Iterator[bytes]:
-    """Each piece takes about a millisecond at most, so that the caller can pause between them."""
+    """Encodes a reply in pieces of at most about a millisecond each, so that the caller can pause."""
     parts: list[bytes] = []
     unfinished: list[Iterator[Reply]] = [iter((reply,))]
     while unfinished:
@@ -113,7 +113,7 @@ def format_double(value: float) -> bytes:
 
 
 def _open(reply: Reply, is_resp3: bool) -> tuple[bytes, Iterator[Reply] | None]:
-    """The bytes with which a reply begins, and the replies inside it."""
+    """Returns a reply's first bytes, and an iterator over its nested replies if it has any."""
     match reply:
         case None:
             return b"_\r\n" if is_resp3 else b"$-1\r\n", None

@@ -10,43 +10,43 @@ import re
 from typing import Final, NamedTuple
 
 LINE_BYTES_MAX: Final = 65_536
-"""Of an inline command, and of a line that announces a length."""
+"""The longest inline command, and the longest line that announces a length."""
 ARGUMENTS_MAX: Final = (1 << 31) - 1
 BULK_BYTES_MAX: Final = 512 << 20
-"""Above these two, a number is a protocol error, as in Redis. The parser's `bytes_max` is far lower."""
+"""As in Redis, a larger argument count or length is a protocol error. `Parser`'s own limit is far lower."""
 UNTRUSTED_ARGUMENTS_MAX: Final = 10
 UNTRUSTED_BULK_BYTES_MAX: Final = 16_384
 ARGUMENT_BYTES: Final = 16
-"""What each argument counts beside its length, so that a limit in bytes also bounds their number."""
+"""Each argument counts this many extra bytes, so that a limit in bytes also limits their number."""
 
 _STAR: Final = ord("*")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENTS_MAX + 1)}
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
-"""The usual lines, which need no further check."""
+"""Lookup tables for the most common count and length lines, which saves parsing them."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _EMPTY_REQUESTS: Final = re.compile(rb"(?:[^\S\n]{0,1024}+\n|\*(?:0|-[1-9][0-9]{0,17})\r\n)*+")
-"""Skipped in one step, because `take` gives its caller no chance to pause between them."""
+"""Matches a run of empty requests. They are skipped at once, because `take` cannot pause between them."""
 _WORD: Final = re.compile(
     rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""",
     re.DOTALL,
 )
-"""A word of an inline command. It may end with a part in quotes."""
+"""Matches one word of an inline command, which may end with a quoted part."""
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9A-Fa-f]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 class ProtocolError(Exception):
-    """The rest of the input cannot be read. The argument is Redis' text for the reason."""
+    """The input is malformed and cannot be read further. The argument is Redis' message for the fault."""
 
 
 class Oversized(NamedTuple):
-    """A command above the limit. It was read to its end and dropped, so the connection can go on."""
+    """A command that exceeded the size limit. It was read and discarded, so the connection stays usable."""
 
     byte_count: int
 
 
 class Parser:
-    """After each `feed`, call `take` until it returns None or `is_inside_command` is false."""
+    """An incremental parser. After each `feed`, call `take` until it returns None or no input is left."""
 
     __slots__ = (
         "_arguments",
@@ -66,22 +66,22 @@ class Parser:
         self._at = 0
         self._arguments: list[bytes] = []
         self._missing_count = 0
-        """Arguments that the present command still lacks."""
+        """The number of arguments of the current command that have not arrived yet."""
         self._length = 0
         self._missing_bytes = 0
         self._pieces = bytearray()
-        """The length, the missing bytes and the start of an argument that spans several pieces."""
+        """For an argument that arrives in several reads: its length, the bytes missing, the bytes so far."""
         self.command_bytes = 0
         """The size of the command that `take` has returned or is reading."""
 
     @property
     def is_inside_command(self) -> bool:
-        """Whether input is left after a `take`."""
+        """Whether part of a command remains buffered after `take`."""
         return self._missing_count > 0 or self._at < len(self._buffer)
 
     @property
     def held_bytes(self) -> int:
-        """The memory of the input that has arrived and has not been returned."""
+        """The bytes of input that are buffered and that `take` has not returned yet."""
         unread = len(self._buffer) - self._at
         if not self._missing_count or self.command_bytes > self._bytes_max:
             return unread
@@ -96,14 +96,14 @@ class Parser:
         if self.command_bytes <= self._bytes_max:
             self._pieces += memoryview(piece)[: self._at]
         if not self._missing_bytes:
-            # An empty argument stands for a dropped one, so that `take` sees that a command has begun.
+            # An oversized argument is stored empty, so that `take` still sees that a command has begun.
             self._arguments.append(bytes(memoryview(self._pieces)[: self._length]))
             self._pieces = bytearray()
             self._missing_count -= 1
 
     def take(self, is_trusted: bool = True) -> list[bytes] | Oversized | None:
-        """Return the next command, or None if it has not arrived whole. A client that must still
-        authenticate is not trusted, and has tighter limits. Raises: ProtocolError."""
+        """Returns the next command, or None if it is incomplete. A client that has not authenticated is not
+        trusted, and has tighter limits. Raises `ProtocolError`."""
         buffer, at = self._buffer, self._at
         arguments, missing, size = self._arguments, self._missing_count, self.command_bytes
         end, bytes_max = len(buffer), self._bytes_max
@@ -168,7 +168,7 @@ def _count_of(line: bytes, is_trusted: bool) -> int:
 
 
 def _length_of(line: bytes, is_trusted: bool) -> int:
-    """`line` ends with its carriage return."""
+    """Parses a `$length` line. `line` includes its carriage return."""
     if line[:1] != b"$":
         shown = chr(line[0]) if 32 <= line[0] < 127 else " "
         raise ProtocolError(f"expected '$', got '{shown}'")

@@ -1,9 +1,8 @@
-"""A sorted set: a record for each member with its score, and a `Tree` of the members in their order.
+"""Stores a sorted set: one record for each member with its score, and a `Tree` of the members by score.
 
-An item of the tree is the score in 8 bytes that sort like the numbers, then the member. When a large range is
-removed, the records of its members stay until the tree deletes that garbage. So while there is garbage, a
-record counts only if the tree has its item.
-"""
+A tree item is the score, in 8 bytes that sort like the number, followed by the member. Removing a large range
+only unlinks tree pages, and the members' records stay until those pages are deleted. So while the tree has
+such garbage, a member exists only if it is also in the tree."""
 
 import struct
 from hashlib import blake2b
@@ -16,15 +15,15 @@ from kvstore.ports.redis.engine.tree import Tree
 
 SCORE_BYTES: Final = 8
 NAMED_BYTES_MAX: Final = 256
-"""The key of a longer member's record has its start and a digest, and the value has all of it after the
-score. Celery stores whole results as members."""
+"""A longer member is keyed by its first bytes and a digest, and stored whole after the score in the value.
+Long members do occur: Celery stores whole task results as members."""
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 
 
 class SortedSet:
-    """Serves one command. Whoever changes it calls `save`."""
+    """One sorted set, open for the duration of one command. Call `save` after changing it."""
 
     def __init__(self, database: Database, header: Collection) -> None:
         self.database = database
@@ -36,7 +35,7 @@ class SortedSet:
         return unpack_score(value) if value is not None and self.is_live(member, value) else None
 
     def is_live(self, member: bytes, value: bytes) -> bool:
-        """Whether the member's record, which has this value, counts."""
+        """Returns False if the member was removed from the tree and its record is not yet deleted."""
         return not self.tree.has_garbage or self._has(value[:SCORE_BYTES] + member)
 
     def rank(self, member: bytes, score: float) -> int:
@@ -46,7 +45,7 @@ class SortedSet:
         return self.tree.rank((int.from_bytes(pack_score(score)) + or_equal).to_bytes(SCORE_BYTES))
 
     def ranks_by_name(self, low: bytes, high: bytes | None) -> Work[list[range]]:
-        """Of the members from `low` to before `high`. If the scores differ, these may lie anywhere."""
+        """Returns the ranks of the members in `[low, high)`. They are contiguous if all scores are equal."""
         tree = self.tree
         lowest = tree.item(0)[:SCORE_BYTES]
         if tree.item(tree.size - 1).startswith(lowest):
@@ -70,7 +69,7 @@ class SortedSet:
         self.database.put(self._key(member), packed + member if len(member) > NAMED_BYTES_MAX else packed)
 
     def remove(self, start: int, stop: int) -> None:
-        """Removes the members with these ranks."""
+        """Removes the members with `start <= rank < stop`."""
         for item in self.tree.replace(start, stop):
             self._delete(item[SCORE_BYTES:])
 
@@ -78,7 +77,7 @@ class SortedSet:
         return self.tree.save(self._release)
 
     def _release(self, item: bytes) -> None:
-        """The member may have been added again since the item became garbage."""
+        """Deletes the record of a member that was removed from the tree, unless it was added again."""
         member = item[SCORE_BYTES:]
         value = self.database.get(self._key(member)) or b""
         if value[:SCORE_BYTES] == item[:SCORE_BYTES] and not self._has(item):
@@ -100,7 +99,7 @@ class SortedSet:
 
 
 def pack_score(score: float) -> bytes:
-    """Minus zero becomes zero."""
+    """Encodes a score in 8 bytes that sort like the number. Minus zero becomes zero."""
     bits = int.from_bytes(_DOUBLE.pack(score or 0.0))
     return (bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)).to_bytes(SCORE_BYTES)
 

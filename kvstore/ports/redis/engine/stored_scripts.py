@@ -1,4 +1,4 @@
-"""The loaded scripts, in the records of a database.
+"""Stores the loaded scripts in a database. They are numbered, so that the oldest can be evicted.
 
 x, SHA-1 in hex        the source
 y, number              the SHA-1 of the script that was stored as this number
@@ -30,7 +30,7 @@ def find(database: Database, sha: bytes) -> bytes | None:
 
 
 def keep(database: Database, source: bytes) -> None:
-    """Stores a script unless it is there. The oldest one makes room."""
+    """Stores a script unless it is already stored. Beyond `SCRIPTS_MAX` scripts, the oldest is deleted."""
     sha = sha_of(source)
     if find(database, sha) is None:
         number = _last_number(database) + 1

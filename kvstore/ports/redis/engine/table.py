@@ -11,9 +11,9 @@ from kvstore.ports.redis.engine.replies import CommandError
 
 Arguments: TypeAlias = Sequence[bytes]
 Handler: TypeAlias = Callable[[Database, Arguments], "Outcome | Work[Outcome]"]
-"""Gets the words after the command's name, and after its subcommand."""
+"""A handler receives the arguments that follow the command's name and subcommand."""
 KeyPositions: TypeAlias = tuple[int, int, int] | Callable[[Arguments], Arguments]
-"""First, last and step among all words, as COMMAND gives them; or a function from all words to the keys."""
+"""Locates a command's keys: (first, last, step) as COMMAND reports them, or a function that finds them."""
 H = TypeVar("H", bound=Handler)
 
 NO_KEYS: Final = (0, 0, 0)
@@ -37,13 +37,13 @@ _QUOTED_BYTES_MAX: Final = 128
 
 class Command(Struct, frozen=True):
     name: str
-    """In lower case; `script|load` for a subcommand."""
+    """The name in lower case. A subcommand is written like `script|load`."""
     arity: int
-    """The number of words with the name, or the least number negated."""
+    """The number of words including the name. As in Redis, -N means at least N."""
     flags: frozenset[str]
     key_positions: KeyPositions
     handler: Handler | None
-    """None if the connection answers it."""
+    """None for commands such as AUTH, which the connection answers itself."""
     family: str
     name_words: int
 
@@ -59,13 +59,13 @@ _CONTAINERS: Final[set[bytes]] = set()
 
 
 def command(name: str, arity: int, flags: str, keys: KeyPositions = ONE_KEY) -> Callable[[H], H]:
-    """Enters a handler in the table. `flags` are words of `FLAGS`, with spaces between them."""
+    """Registers the decorated function as a command. `flags` are keys of `FLAGS`, separated by spaces."""
 
-    def enter(handler: H) -> H:
+    def register(handler: H) -> H:
         declare(name, arity, flags, keys, handler)
         return handler
 
-    return enter
+    return register
 
 
 def declare(
@@ -111,7 +111,7 @@ def wrong_arity(name: str) -> CommandError:
 
 
 def quoted(word: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> bytes:
-    """As much of a user's word as an error repeats."""
+    """Shortens a user's argument to the part that an error message quotes."""
     return word[:bytes_max].partition(b"\0")[0]
 
 

@@ -22,22 +22,22 @@ from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 
 PAGE_BYTES_MAX: Final = 2048
-"""A larger item has a page to itself."""
+"""A page is split when it exceeds this size. A single larger item gets a page of its own."""
 FREED_WORK_MAX: Final = 500
-"""About this many records of garbage are deleted in one log entry, and as many more as its commands add."""
+"""One log entry deletes about this many unlinked records, plus as many as its commands add."""
 INSERTED_ITEMS_MAX: Final = 500
-"""Between two pauses."""
+"""An insertion checks after this many items whether it should yield to the event loop."""
 _CACHED_BYTES_MAX: Final = 4 << 20
-"""Of the pages that one command has read. Beyond it they are written, if they have changed, and forgotten."""
+"""A command caches this many bytes of pages. Beyond that, changed pages are written and the cache cleared."""
 _ENTRY_BYTES: Final = 16
-"""What an entry counts beside its own bytes. This bounds the number of entries in a page."""
+"""Each entry counts this many extra bytes towards a page's size, which limits the number of entries."""
 _KEY_BYTES: Final = {Kind.LIST: 0, Kind.ZSET: 32, Kind.STREAM: 16}
-"""How much of each child's first item an inner page repeats."""
+"""An inner page stores this many bytes of each child's first item as the search key."""
 
 
 class Page(Struct, array_like=True, gc=False):
     entries: list[bytes] = []
-    """In a leaf the items; in an inner page the start of each child's first item."""
+    """A leaf holds the items themselves. An inner page holds a prefix of each child's first item."""
     children: list[int] = []
     counts: list[int] = []
 
@@ -49,7 +49,7 @@ class Page(Struct, array_like=True, gc=False):
 
 
 class _Top(Struct, array_like=True, gc=False):
-    """The header's `extra`."""
+    """The part of a tree that is stored in the `extra` field of the collection's header."""
 
     root: Page
     last_number: int = 0
@@ -57,7 +57,7 @@ class _Top(Struct, array_like=True, gc=False):
 
 
 class _Place(Enum):
-    """Where in the whole sequence items are inserted. Growth at an end leaves full pages behind."""
+    """Where in the sequence items are inserted. At either end, pages are split so that they stay full."""
 
     FRONT = auto()
     MIDDLE = auto()
@@ -70,7 +70,7 @@ _decode_top: Final = msgpack.Decoder(_Top).decode
 
 
 class Tree:
-    """Serves one command. Changes reach the records with `save`. Positions count from 0."""
+    """A tree, open for one command. Positions count from 0. Call `save` to write the changes."""
 
     def __init__(self, database: Database, header: Collection) -> None:
         self.database = database
@@ -103,9 +103,9 @@ class Tree:
         return page.entries[position]
 
     def runs(self, start: int, stop: int, reverse: bool = False) -> Iterator[tuple[int, list[bytes]]]:
-        """The items from `start` to before `stop`, a leaf at a time, each run behind its first position.
+        """Yields (position of the first item, items) for each leaf, covering `start <= position < stop`.
 
-        `reverse` reverses the runs, but not the items in them. The caller paces itself after each run."""
+        `reverse` reverses the order of the leaves, but not of their items. Call `pace` after each leaf."""
         return self._runs(self._top.root, 0, start, stop, reverse)
 
     def _runs(
@@ -125,7 +125,7 @@ class Tree:
             yield from self._runs(child, bases[at], start, stop, reverse)
 
     def read(self, start: int, stop: int, reverse: bool = False) -> Work[list[bytes]]:
-        """Items for the reply, which counts against its limit."""
+        """Returns a range of items, and counts them against the limit on the reply's size."""
         items: list[bytes] = []
         for _, run in self.runs(start, stop, reverse):
             self.database.count_reply(sum(map(len, run)), len(run))
@@ -134,7 +134,7 @@ class Tree:
         return items
 
     def rank(self, key: bytes) -> int:
-        """The number of items below `key`. The items must be sorted."""
+        """Returns the number of items that are less than `key`. The items must be sorted."""
         self._make_room()
         page, rank, short = self._top.root, 0, key[: self._key_bytes]
         while page.children:
@@ -147,7 +147,7 @@ class Tree:
         return rank + bisect_left(page.entries, key)
 
     def find(self, start: bytes) -> int | None:
-        """The position of the first item that begins with `start`. The items must be sorted."""
+        """Returns the position of the first item with the prefix `start`. The items must be sorted."""
         rank = self.rank(start)
         return rank if rank < self.size and self.item(rank).startswith(start) else None
 
@@ -168,7 +168,7 @@ class Tree:
         return page
 
     def _make_room(self) -> None:
-        """Never call this while pages are being changed."""
+        """Flushes and clears the page cache if it is full. Never call this in the middle of a change."""
         if self._cached_bytes > _CACHED_BYTES_MAX:
             for number, page in self._changed.items():
                 self._write(number, page)
@@ -186,7 +186,7 @@ class Tree:
             yield from self.database.pace(len(run) // 8)
 
     def replace(self, start: int, stop: int, items: Sequence[bytes] = ()) -> list[bytes]:
-        """Puts a few items in the place of any number. Returns the removed items that are not in garbage."""
+        """Replaces a range by a few `items`. Returns the removed items, except those of unlinked pages."""
         removed: list[bytes] = []
         if start == stop and not items:
             return removed
@@ -207,7 +207,7 @@ class Tree:
     def _replace(
         self, page: Page, start: int, stop: int, items: Sequence[bytes], place: _Place, removed: list[bytes]
     ) -> None:
-        """Leaves it to the caller to split `page`."""
+        """Replaces a range in the subtree of `page`. The caller splits `page` if it has become too large."""
         if not page.children:
             removed += page.entries[start:stop]
             page.entries[start:stop] = items
@@ -225,7 +225,7 @@ class Tree:
             child = self._page(number)
             self._replace(child, low, high, new, place, removed)
             parts = _split(child, place) if child.is_too_large() else [child]
-            # The part with the old items keeps the number, so that it is not written if it has not changed.
+            # The part with the old items keeps the page number, so it is not rewritten if it is unchanged.
             numbers = [self._new_number() for _ in parts[1:]]
             numbers.insert(len(numbers) if place is _Place.FRONT else 0, number)
             self._link(page, slice(at, at + 1), parts, numbers)
@@ -250,7 +250,7 @@ class Tree:
         return self._top.last_number
 
     def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
-        """Writes the changes and the header. `release` gets each item of the garbage that is deleted."""
+        """Writes the changes, and deletes some unlinked pages, calling `release` for each item in them."""
         database, header, garbage = self.database, self.header, self._top.garbage
         while garbage and database.freed_work < FREED_WORK_MAX:
             work_before = database.work
@@ -281,7 +281,7 @@ def tree_of(database: Database, name: bytes, kind: Kind) -> Tree | None:
 
 
 def positions(first: int, last: int, size: int) -> tuple[int, int]:
-    """Start and stop of a range as commands give it: with both ends, and negative from the back."""
+    """Converts Redis' inclusive indexes, where -1 is the last item, to a start and an exclusive stop."""
     start = max(first + size, 0) if first < 0 else min(first, size)
     stop = min((last + size if last < 0 else last) + 1, size)
     return start, max(start, stop)

@@ -7,7 +7,7 @@ local bit = {}
 
 local function signed(word) return word >= WORD / 2 and word - WORD or word end
 
--- Declares a function of at least `count_min` arguments, which `operate` gets as unsigned words.
+-- Defines a function with at least `count_min` arguments. `operate` gets them as unsigned 32-bit numbers.
 local function declare(name, count_min, operate)
   bit[name] = function(...)
     local words, count = {...}, select("#", ...)

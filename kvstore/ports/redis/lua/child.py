@@ -15,13 +15,13 @@ from typing import NoReturn
 
 from msgspec import DecodeError, Struct, msgpack
 
-from kvstore.ports.redis.engine.lua_messages import Call, Killed, LuaRequest, Resume
+from kvstore.ports.redis.engine.lua_messages import Killed, LuaRequest, RedisCall, Resume
 from kvstore.ports.redis.lua.frames import LENGTH_BYTES, LOG_LINES_MAX, Log, Ready, frame
 from kvstore.ports.redis.lua.sandbox import Sandbox
 
 
 class _Node:
-    """The sandbox's `Host`."""
+    """The sandbox's `Host`: it exchanges messages with the node over the socket."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=sys.stdout.fileno())
@@ -42,7 +42,7 @@ class _Node:
             os._exit(0)
         return request
 
-    def call(self, call: Call) -> bytes:
+    def call(self, call: RedisCall) -> bytes:
         self.send(call)
         request = self.receive()
         if not isinstance(request, Resume):
@@ -60,11 +60,11 @@ class _Node:
 
 
 def main(bytes_max: int) -> None:
-    # Lua runs without the GIL, so this thread also ends a script that loops.
+    # Lua runs without the GIL, so this thread can end the process even while a script loops for ever.
     threading.Thread(target=_end_with_node, daemon=True).start()
     node = _Node()
     sandbox = Sandbox(node, bytes_max)
-    # A second fence, behind the sandbox: no new files, sockets or processes.
+    # In case a script escapes the sandbox, forbid new files, sockets and processes.
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
     node.send(Ready())

@@ -1,5 +1,4 @@
--- The library `cjson`, with the settings that Redis gives it. They cannot be changed, since the next script
--- would see that.
+-- The library `cjson`, with Redis' settings. They are fixed, because a change would affect later scripts.
 
 local char, find, format, gsub, match, sub =
   string.char, string.find, string.format, string.gsub, string.match, string.sub
@@ -30,7 +29,7 @@ local function digits(number)
   return format("%.14g", number)
 end
 
--- The highest index of a table that has only indexes, and else 0.
+-- Returns a table's highest index if all its keys are positive integers, and otherwise 0.
 local function array_length(value)
   local highest, count = 0, 0
   for key in next, value do
@@ -78,7 +77,7 @@ local function unicode_escape(text, at)
   if code < 0xDC00 and second then return utf8(0x10000 + code % 0x400 * 0x400 + second % 0x400), at + 12 end
 end
 
--- The readers of tokens return its kind, where it begins, where the next begins, and its value.
+-- Each tokenizer returns the token's kind, its start, the start of the next token, and its value.
 local function string_token(text, start)
   local pieces, at = {}, start + 1
   while true do
@@ -100,7 +99,7 @@ local MARKS = {
   ["{"] = "T_OBJ_BEGIN", ["}"] = "T_OBJ_END", ["["] = "T_ARR_BEGIN", ["]"] = "T_ARR_END",
   [","] = "T_COMMA", [":"] = "T_COLON", [""] = "T_END", ["\0"] = "T_END",
 }
--- cjson takes whatever C's strtod takes.
+-- cjson accepts every number that C's strtod accepts.
 local NUMBERS = {
   "^[+-]?0[xX]%x+", "^[+-]?%d*%.?%d*[eE][+-]?%d+", "^[+-]?%d*%.?%d*", "^[+-]?[iI][nN][fF]inity",
   "^[+-]?[iI][nN][fF]", "^[+-]?[nN][aA][nN]",

@@ -1,4 +1,4 @@
-"""The frames between a node and its child: four bytes of length, and a message in msgpack."""
+"""Frames the messages between a node and its Lua process: a 4-byte length, then MessagePack."""
 
 from typing import Final
 
@@ -6,16 +6,16 @@ from msgspec import Struct, msgpack
 
 LENGTH_BYTES: Final = 4
 LOG_LINES_MAX: Final = 100
-"""Of one script. Further lines are dropped."""
+"""One script may log this many lines. Further lines are dropped."""
 _encode: Final = msgpack.Encoder().encode
 
 
 class Ready(Struct, frozen=True, array_like=True, tag=True):
-    """The child's first message."""
+    """The Lua process sends this once it has started."""
 
 
 class Log(Struct, frozen=True, array_like=True, tag=True):
-    """A `redis.log`. It has no answer."""
+    """A line that a script wrote with `redis.log`. The node does not answer it."""
 
     level: int
     text: bytes

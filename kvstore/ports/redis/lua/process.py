@@ -1,4 +1,4 @@
-"""A Lua interpreter in a child process, seen from the node's event loop."""
+"""Starts a Lua interpreter in a child process, and talks to it from the node's event loop."""
 
 from __future__ import annotations
 
@@ -18,25 +18,33 @@ from msgspec import DecodeError, msgpack
 import kvstore
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.ports.redis.engine.lua_messages import Call, Finished, Invalid, Killed, LuaAnswer, LuaRequest
+from kvstore.ports.redis.engine.lua_messages import (
+    Finished,
+    Invalid,
+    Killed,
+    LuaAnswer,
+    LuaRequest,
+    RedisCall,
+)
 from kvstore.ports.redis.lua.frames import LENGTH_BYTES, Log, Ready, frame
 
 log = logging.getLogger("kvstore.lua.process")
 
 _QUICK_ANSWER_MS: Final = 1
-"""A script's next call mostly comes within microseconds. To wait costs less than a turn of the loop."""
-_HOLD_S_MAX: Final = 0.004
-"""After so long without a turn of the loop, answers come through the loop."""
+"""The node blocks this long for the Lua process, which usually answers faster than an event loop
+iteration."""
+_BLOCKING_S_MAX: Final = 0.004
+"""After blocking the event loop for this long, the node waits for the Lua process asynchronously."""
 _FRAME_BYTES_MAX: Final = 9 << 20
 _READ_BYTES: Final = 64 << 10
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 _INHERITED: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
-"""Python may need these variables to start. Others may hold secrets."""
+"""The child inherits only these variables, which Python may need to start. Others may hold secrets."""
 _PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; "
     "from kvstore.ports.redis.lua.child import main; main(int(sys.argv[1]))"
 )
-_decode: Final = msgpack.Decoder(Ready | Log | Call | Finished | Invalid | Killed).decode
+_decode: Final = msgpack.Decoder(Ready | Log | RedisCall | Finished | Invalid | Killed).decode
 
 
 class LuaProcess:
@@ -50,7 +58,7 @@ class LuaProcess:
         self._answer: Promise[LuaAnswer] = Promise()
         self._received = bytearray()
         self._unsent = memoryview(b"")
-        self._held_since_s: float | None = None
+        self._blocking_since_s: float | None = None
         self._child: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._poll = select.poll()
@@ -63,7 +71,7 @@ class LuaProcess:
             self._send()
             if self._unsent and self._socket is not None:
                 self._loop.add_writer(self._socket, self._send_rest)
-            elif self._socket is not None and self._may_hold() and self._poll.poll(_QUICK_ANSWER_MS):
+            elif self._socket is not None and self._may_block() and self._poll.poll(_QUICK_ANSWER_MS):
                 self._receive()
         return self._answer
 
@@ -99,15 +107,15 @@ class LuaProcess:
             self._runtime.in_thread(self._child.communicate, lambda result, error: None, lane="lua")
             self._child = self._socket = None
 
-    def _may_hold(self) -> bool:
+    def _may_block(self) -> bool:
         now_s = self._runtime.now()
-        if self._held_since_s is None:
-            self._held_since_s = now_s
+        if self._blocking_since_s is None:
+            self._blocking_since_s = now_s
             self._runtime.call_soon(self._on_turn)
-        return now_s - self._held_since_s < _HOLD_S_MAX
+        return now_s - self._blocking_since_s < _BLOCKING_S_MAX
 
     def _on_turn(self) -> None:
-        self._held_since_s = None
+        self._blocking_since_s = None
 
     def _send(self) -> None:
         assert self._socket is not None, "asked before it was ready"
@@ -166,7 +174,7 @@ class LuaProcess:
 
 
 def _start(bytes_max: int) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """The child gets none of the node's files but its standard error, and no signals from its terminal."""
+    """Starts the child in its own session, so that terminal signals miss it. It inherits only stderr."""
     paths = [*map(os.path.abspath, sys.path), str(Path(kvstore.__file__).parent.parent)]
     ours, theirs = socket.socketpair()
     with theirs:

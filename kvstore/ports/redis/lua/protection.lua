@@ -1,35 +1,35 @@
--- The globals that a script sees. Nothing that it can reach from them outlasts its run.
+-- Builds the globals that a script sees. No change that a script makes to them survives its run.
 --
--- Lua 5.1 has no read-only tables. So a script gets empty stand-ins, whose metatables read from the real
--- tables and refuse to write. `table.insert` ignores metatables, so the stand-ins are emptied after each run.
+-- Lua 5.1 has no read-only tables. So a script gets empty proxies, whose metatables read from the real tables
+-- and refuse writes. `table.insert` ignores metatables, so the proxies are emptied after each run.
 
 local host = ...
 local READ_ONLY = "Attempt to modify a readonly table"
 local INDEX_MAX, RESULTS_MAX = 2 ^ 30, 8000
-local stand_ins = {}
+local proxies = {}
 
 local function refuse_write() error(READ_ONLY, 2) end
 
 local function protect(real)
-  local stand_in = setmetatable({}, {__index = real, __newindex = refuse_write, __metatable = false})
-  stand_ins[stand_in] = true
-  return stand_in
+  local proxy = setmetatable({}, {__index = real, __newindex = refuse_write, __metatable = false})
+  proxies[proxy] = true
+  return proxy
 end
 
-local function refusing_stand_ins(write)
+local function refusing_proxies(write)
   return function(target, ...)
-    if stand_ins[target] then error(READ_ONLY, 0) end
+    if proxies[target] then error(READ_ONLY, 0) end
     return write(target, ...)
   end
 end
 
--- A script must not survive its memory limit by catching the error. Lua adds no place to that error's text.
+-- A script must not survive its memory limit by catching the error. Lua adds no line number to that error.
 local function unless_out_of_memory(is_ok, ...)
   if not is_ok and (...) == "not enough memory" then host.out_of_memory() end
   return is_ok, ...
 end
 
--- As in Redis, `pcall` gives the text of an error reply, and not its table.
+-- As in Redis, `pcall` returns the text of an error reply instead of its table.
 local function with_error_text(is_ok, ...)
   if not is_ok and type((...)) == "table" and type((...).err) == "string" then return false, (...).err end
   return is_ok, ...
@@ -43,8 +43,8 @@ for name in string.gmatch(
 end
 local environment = protect(globals)
 globals._G = environment
-globals.rawset = refusing_stand_ins(rawset)
-globals.setmetatable = refusing_stand_ins(setmetatable)
+globals.rawset = refusing_proxies(rawset)
+globals.setmetatable = refusing_proxies(setmetatable)
 
 function globals.pcall(...) return with_error_text(unless_out_of_memory(pcall(...))) end
 
@@ -101,13 +101,13 @@ local function results_or_error(is_ok, ...)
   return ...
 end
 
--- Lua's own `wrap` would add a place to the error of the memory limit.
+-- Lua's own `wrap` would prefix the out-of-memory error with a line number, and we would not recognize it.
 function coroutine.wrap(body)
   local thread = coroutine.create(body)
   return function(...) return select(1, results_or_error(coroutine.resume(thread, ...))) end
 end
 
--- `sandbox.py` puts this around some tail calls.
+-- `sandbox.py` wraps tail calls such as `return redis.call(...)` in this, so that errors keep their line.
 function globals.__results(...) return ... end
 
 string.dump = nil
@@ -115,8 +115,8 @@ for _, name in ipairs({"coroutine", "math", "string", "table"}) do globals[name]
 getmetatable("").__metatable = protect({__index = globals.string})
 
 local function clean()
-  for stand_in in next, stand_ins do
-    for key in next, stand_in do rawset(stand_in, key, nil) end
+  for proxy in next, proxies do
+    for key in next, proxy do rawset(proxy, key, nil) end
   end
 end
 

@@ -1,4 +1,4 @@
--- The library `redis`, and the run of one script.
+-- The library `redis` that scripts use, and the functions that compile and run a script.
 
 local host, protection, resp, random, cjson, bit = ...
 local globals, call_node = protection.globals, host.call
@@ -90,7 +90,7 @@ globals.redis = protection.protect(redis)
 globals.cjson = protection.protect(cjson)
 globals.bit = protection.protect(bit)
 
--- Returns the function, or nil and what is wrong with the source.
+-- Returns the compiled function, or nil and the syntax error.
 local function compile(source)
   local compiled, problem = globals.loadstring(source, SCRIPT_NAME)
   return compiled, problem
@@ -107,12 +107,12 @@ local function note_line(problem)
       break
     end
   end
-  -- In a table, so that no text is taken for the error of the memory limit, which does not come here.
+  -- Wrap the text in a table, so that a script's own error is never mistaken for running out of memory.
   if type(problem) ~= "table" then return {"ERR " .. tostring(problem)} end
   return {as_text(rawget(problem, "err")) or "ERR unknown error"}
 end
 
--- Returns the encoded reply.
+-- Runs a compiled script and returns its result, encoded in RESP.
 local function run(compiled, sha, keys, arguments, protocol, seed)
   globals.KEYS, globals.ARGV, script_protocol, failed_line = keys, arguments, 2, nil
   random.seed(seed)

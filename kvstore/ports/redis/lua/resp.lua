@@ -1,4 +1,4 @@
--- Redis' conversions between replies and Lua's values.
+-- Converts between RESP replies and Lua values, by the same rules as Redis.
 
 local find, format, gsub, match, sub = string.find, string.format, string.gsub, string.match, string.sub
 local rawget, tonumber, type = rawget, tonumber, type
@@ -80,7 +80,7 @@ local function encode(result, protocol, script_protocol)
     end
   end
 
-  -- Adds the members of a map, a set or an array, and returns the line that goes before them.
+  -- Encodes the members of a map, set or array, and returns the RESP header line that precedes them.
   local function add_members(value, depth)
     local map, count = field(value, "map", "table"), 0
     local keyed = map or field(value, "set", "table")

@@ -9,12 +9,12 @@ from typing import Any, Final, NoReturn, Protocol
 
 from lupa.lua51 import LuaMemoryError, LuaRuntime
 
-from kvstore.ports.redis.engine.lua_messages import Call, Compile, Finished, Invalid, Run
+from kvstore.ports.redis.engine.lua_messages import Compile, Finished, Invalid, RedisCall, Run
 
 CALL_BYTES_MAX: Final = 8 << 20
-"""Of a call's words, and of a result. No setting allows more."""
+"""A script's command or result can never be larger than this, whatever the settings."""
 _COMPILED_BYTES_MAX: Final = 4 << 20
-"""Of the sources whose compiled form is kept."""
+"""The cache of compiled scripts is cleared when their sources exceed this size."""
 _COMPILED_OVERHEAD_BYTES: Final = 1024
 _GARBAGE_BYTES_MAX: Final = 1 << 20
 _PROBLEM_BYTES_MAX: Final = 1024
@@ -24,16 +24,16 @@ _TOKEN: Final = re.compile(
     | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\()) | [()]""",
     re.DOTALL | re.VERBOSE,
 )
-"""Strings, comments, tail calls of our libraries, and parentheses. A string that is never closed matches too.
-Else the search would take quadratic time, during which it holds the GIL, so that the child could not end with
-its node."""
+"""Matches Lua strings, comments, parentheses, and tail calls of our libraries. An unclosed string matches
+too: otherwise the search would take quadratic time and hold the GIL, so the process could not exit with its
+node."""
 
 
 class Host(Protocol):
-    """The methods must not raise: a script could catch the exception."""
+    """Connects the sandbox to the node. Its methods must not raise: a script could catch the exception."""
 
-    def call(self, call: Call) -> bytes:
-        """Returns the encoded reply."""
+    def call(self, call: RedisCall) -> bytes:
+        """Runs a command that the script called, and returns the encoded reply."""
 
     def log(self, level: int, text: bytes) -> None: ...
 
@@ -92,7 +92,7 @@ class Sandbox:
         return Finished(reply)
 
     def _make_room(self) -> None:
-        """What earlier scripts left behind does not count against the next one."""
+        """Resets the memory limit, so that garbage of earlier scripts does not count against the next."""
         lua = self._lua
         lua.set_max_memory(0)
         if self._compiled_bytes > _COMPILED_BYTES_MAX:
@@ -104,7 +104,7 @@ class Sandbox:
         lua.set_max_memory(lua.get_memory_used() + self._bytes_max)
 
     def _call(self, protocol: int, *words: bytes) -> bytes:
-        reply = self._host.call(Call(protocol, words))
+        reply = self._host.call(RedisCall(protocol, words))
         if self._lua.get_memory_used() + 2 * len(reply) > self._lua.get_max_memory():
             self._out_of_memory()
         return reply
@@ -121,9 +121,9 @@ class Sandbox:
 
 
 def _prepared(source: bytes) -> bytes:
-    """Makes a comment of the shebang, and an ordinary call of `return redis.call(...)`.
+    """Comments out the shebang, and rewrites `return redis.call(...)` so that it is not a tail call.
 
-    Our libraries are Lua functions, and a tail call of one would lose the line that an error has to name."""
+    Our libraries are Lua functions, and a tail call would lose the line number that their errors report."""
     if source.startswith(b"#!"):
         source = b"--" + source
     depth, call_depths = 0, []

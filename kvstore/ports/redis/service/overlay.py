@@ -7,9 +7,9 @@ from typing import Final
 
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.native import CROSS_SLOT
 from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
-from kvstore.ports.redis.engine.window import CROSS_SLOT
 from kvstore.ports.redis.service import messages
 from kvstore.ports.redis.service.batch import WINDOW, Batch
 from kvstore.ports.redis.service.parcel import NotRun

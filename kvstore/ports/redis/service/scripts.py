@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.ports.redis.engine.lua_messages import Call, Killed, LuaAnswer, LuaRequest, Resume
+from kvstore.ports.redis.engine.lua_messages import Killed, LuaAnswer, LuaRequest, RedisCall, Resume
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class _Timed:
         return answer
 
     def _on_answer(self, answer: Promise[LuaAnswer]) -> None:
-        self.is_in_script = isinstance(answer.result(), Call)
+        self.is_in_script = isinstance(answer.result(), RedisCall)
 
     def overrun(self) -> str | None:
         is_late = self._deadline_s is not None and self._runtime.now() >= self._deadline_s

@@ -13,11 +13,11 @@ from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
-from kvstore.ports.redis.engine.lua_messages import Call
+from kvstore.ports.redis.engine.lua_messages import RedisCall
+from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, Error, TooLarge, encode
 from kvstore.ports.redis.engine.table import lookup
-from kvstore.ports.redis.engine.window import WindowDatabase
 from kvstore.ports.redis.service.batch import WINDOW, Batch, Multi, Step
 from kvstore.ports.redis.service.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.parcel import NotRun, Replies
@@ -122,7 +122,7 @@ class Steps:
                 else:
                     assert self._scripts is not None, "a script in a batch that only reads"
                     answer = await self._scripts.ask(snapshot.replica.shard, request)
-                    self._is_in_script = isinstance(answer, Call)
+                    self._is_in_script = isinstance(answer, RedisCall)
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -198,7 +198,7 @@ class Steps:
         database: Database
         if batch.database == WINDOW:
             read_only = tuple(self._backend.guard.protected())
-            database = WindowDatabase(overlay, self._limits, batch.protocol, self._check_put, read_only)
+            database = NativeDatabase(overlay, self._limits, batch.protocol, self._check_put, read_only)
         else:
             database = Database(overlay, self._limits, batch.protocol)
             database.keeps_scripts = batch.database == 0

@@ -14,7 +14,7 @@ import msgspec
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import Denied, KvError, OutcomeUnknown, TooLarge, Unavailable
-from kvstore.ports.redis.engine import window
+from kvstore.ports.redis.engine import native
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import Arguments, lookup
 from kvstore.ports.redis.service.batch import STEPS_MAX, Batch, Multi, Step
@@ -26,7 +26,7 @@ from kvstore.service.context import Context
 from kvstore.types import ShardId
 
 _BY_KEY: Final = {"mget": b"get", "del": b"del", "unlink": b"del", "exists": b"exists", "touch": b"exists"}
-_CROSS_SLOT: Final = error_reply(window.CROSS_SLOT)
+_CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
 
 
 class _Part(msgspec.Struct):
@@ -129,7 +129,7 @@ class Window:
             if isinstance(words, bytes):
                 continue
             command = lookup(words)
-            if not window.runs_in_a_shard(command):
+            if not native.runs_in_a_shard(command):
                 raise CommandError(
                     f"ERR '{command.name}' is not allowed in {'a MULTI of ' * is_multi}database "
                     "16, which holds the store's ordinary keys"
@@ -139,7 +139,7 @@ class Window:
             self._guard.check_count(
                 "the MULTI" if is_multi else "the command", "batch_ops_max", len(keys), "keys"
             )
-            writes, reads = "write" in command.flags, window.reveals(command, words)
+            writes, reads = "write" in command.flags, native.reveals(command, words)
             for at, key in enumerate(own):
                 self._check_key(context, key, writes and (command.name, at) != ("copy", 0), reads)
         return keys

@@ -1,5 +1,4 @@
-"""The commands, a module for each family. Importing a module enters its commands in
-`kvstore.ports.redis.engine.table`."""
+"""The commands, one module for each family. Importing a module registers its commands in `table.py`."""
 
 from kvstore.ports.redis.engine.commands import (
     connection,

@@ -66,6 +66,6 @@ declare("pubsub|numsub", -2, "noscript pubsub")
 declare("pubsub|numpat", 2, "noscript pubsub")
 
 WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script")
-"""The commands with subcommands. The error for an unknown one points to HELP."""
+"""These commands have a HELP subcommand, to which the error for an unknown subcommand refers."""
 for _name in WITH_HELP:
     declare(f"{_name}|help", 2, "noscript")

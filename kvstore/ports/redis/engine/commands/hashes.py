@@ -1,8 +1,7 @@
 """Commands on hashes.
 
-A field's record lies at its hashed name, and holds a running number before the value, so that a small hash is
-read in the order of insertion. The header's `last` is the last such number.
-"""
+Each field is one record, keyed by the hash of the field's name. Its value starts with a sequence number, so
+that a small hash can be returned in insertion order. The header's `last` is the latest sequence number."""
 
 from typing import Final
 
@@ -17,7 +16,7 @@ from kvstore.ports.redis.engine.table import Arguments, command, wrong_arity
 
 _NUMBER_BYTES: Final = 6
 _ORDERED_SIZE_MAX: Final = 1024
-"""Redis keeps the order up to 512 fields at most."""
+"""Hashes with up to this many fields are returned in insertion order. Redis does so up to 512."""
 _RANDOM_CANDIDATES: Final = 100
 
 
@@ -211,7 +210,7 @@ def _read_all(database: Database, name: bytes, render: Render) -> Work[list[byte
 
 
 def _some_fields(database: Database, header: Collection, count: int) -> Work[list[bytes]]:
-    """`count` fields or more, if there are that many: neighbours by their hashes, from a random place."""
+    """Returns at least `count` fields, or all if there are fewer, by scanning from a random position."""
     count = min(max(count, _RANDOM_CANDIDATES), header.size)
     walk = Walk.of_members(database, header)
     fields: list[bytes] = []

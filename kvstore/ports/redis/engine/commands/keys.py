@@ -1,4 +1,4 @@
-"""Commands on keys of any kind, on their deadlines, and on the whole database."""
+"""Commands on keys of any type, on their expiry, and on the whole database."""
 
 from typing import Final
 
@@ -15,9 +15,9 @@ from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Argume
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _DROPPED_KEYS_MAX: Final = 1000
-"""How many keys a walk over the database deletes by itself."""
+"""A command that scans the database deletes at most this many keys, and leaves the rest to the sweep."""
 _RANDOM_CANDIDATES: Final = 16
-"""The first key after a random hash alone would favour keys behind wide gaps."""
+"""RANDOMKEY picks among this many keys. Taking the first after a random hash would be biased by the gaps."""
 
 
 @command("del", -2, "write", ALL_KEYS)
@@ -63,7 +63,7 @@ def _rename(database: Database, source: bytes, target: bytes, *, may_replace: bo
         raise CommandError("ERR no such key")
     if source == target or not _overwrite(database, target, record, may_replace=may_replace):
         return False
-    # Members lie under the id, so they stay where they are.
+    # A collection's members are stored under its id, not its name, so they need not move.
     database.delete(layout.key_of(source))
     return True
 
@@ -94,10 +94,10 @@ def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: 
     return True
 
 
-# Deadlines
+# Expiry
 
 
-def _enter_deadline_commands(setter: str, getter: str, form: TimeForm) -> None:
+def _register_deadline_commands(setter: str, getter: str, form: TimeForm) -> None:
     @command(setter, -3, "write")
     def expire(database: Database, arguments: Arguments) -> Reply:
         conditions = _parse_conditions(arguments[2:])
@@ -119,10 +119,10 @@ def _enter_deadline_commands(setter: str, getter: str, form: TimeForm) -> None:
         return -1 if record[1] is None else form.number(database.records, record[1])
 
 
-_enter_deadline_commands("expire", "ttl", deadlines.SECONDS)
-_enter_deadline_commands("pexpire", "pttl", deadlines.MILLISECONDS)
-_enter_deadline_commands("expireat", "expiretime", deadlines.UNIX_SECONDS)
-_enter_deadline_commands("pexpireat", "pexpiretime", deadlines.UNIX_MILLISECONDS)
+_register_deadline_commands("expire", "ttl", deadlines.SECONDS)
+_register_deadline_commands("pexpire", "pttl", deadlines.MILLISECONDS)
+_register_deadline_commands("expireat", "expiretime", deadlines.UNIX_SECONDS)
+_register_deadline_commands("pexpireat", "pexpiretime", deadlines.UNIX_MILLISECONDS)
 
 
 @command("persist", 2, "write")
@@ -204,7 +204,7 @@ def randomkey(database: Database, arguments: Arguments) -> Work[Reply]:
 @command("flushdb", -1, "write sliced", NO_KEYS)
 @command("flushall", -1, "write sliced admin noscript no_multi", NO_KEYS)
 def flush(database: Database, arguments: Arguments) -> Work[Outcome]:
-    """Empties this database. For FLUSHALL the caller runs it in each."""
+    """Empties this database. For FLUSHALL, the caller runs this once in each database."""
     if len(arguments) > 1 or (arguments and arguments[0].lower() not in (b"sync", b"async")):
         raise CommandError(SYNTAX_ERROR)
     count = 0
@@ -226,12 +226,12 @@ def _collect(database: Database, row: Row, pattern: bytes, names: list[bytes]) -
 
 
 def _is_alive(database: Database, row: Row) -> bool:
-    """Overdue keys are deleted, but not so many that the command would be refused or its entry be large."""
+    """Returns False for an expired key, and deletes it unless the command has written too much already."""
     key, value, deadline_ms = row
     if deadline_ms is None or deadline_ms > database.records.now_ms:
         return True
-    if len(database.overdue) < _DROPPED_KEYS_MAX and _has_room(database):
-        database.drop_overdue(layout.name_of(key), value)
+    if len(database.expired) < _DROPPED_KEYS_MAX and _has_room(database):
+        database.drop_expired(layout.name_of(key), value)
     return False
 
 

@@ -1,4 +1,4 @@
-"""Lists. The elements are the items of a `Tree`."""
+"""Commands on lists. A list's elements are stored in a `Tree`."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -250,7 +250,7 @@ def lrem(database: Database, arguments: Arguments) -> Work[Reply]:
             if not (left := left - len(found)):
                 break
         yield from database.pace(len(found) // 16)
-    # From the back, so that the positions of the remaining edits stay right.
+    # Edit from the end of the list, so that the positions of the remaining edits stay valid.
     for edit in edits if reverse else reversed(edits):
         tree.replace(*edit)
         yield from database.pace()
@@ -266,7 +266,7 @@ def lpos(database: Database, arguments: Arguments) -> Work[Reply]:
     if tree := _find(database, arguments[0]):
         reverse, length = rank < 0, min(length_max or tree.size, tree.size)
         first = tree.size - length if reverse else 0
-        # Redis cannot negate the lowest integer, and takes it as -1.
+        # Redis cannot negate the lowest integer, and treats that rank as -1.
         to_skip = 0 if rank == INTEGER_MIN else abs(rank) - 1
         count_max = 1 if wanted is None else wanted or length
         for start, run in tree.runs(first, first + length, reverse):

@@ -1,7 +1,6 @@
-"""EVAL and SCRIPT. A handler yields requests to a Lua interpreter, and runs the commands that it calls.
+"""EVAL and SCRIPT. A handler yields requests to the Lua interpreter, and runs the commands a script calls.
 
-Those that need it have the flag `write`, because only a shard's leader has an interpreter.
-"""
+Even EVAL_RO has the flag `write`, because only a shard's leader has an interpreter."""
 
 from typing import Final, cast
 
@@ -10,12 +9,12 @@ from kvstore.ports.redis.engine.arguments import integer
 from kvstore.ports.redis.engine.calls import call, encode_paced
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.lua_messages import (
-    Call,
     Compile,
     Finished,
     Invalid,
     Killed,
     LuaAnswer,
+    RedisCall,
     Resume,
     Run,
 )
@@ -26,7 +25,7 @@ from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, lookup
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _NO_WRITES: Final = b"no-writes"
 _SHEBANG_FLAGS: Final = {_NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
-"""The others are about states that this server is never in."""
+"""Only `no-writes` has an effect. The other flags concern states that this server is never in."""
 _SHEBANG_BYTES_MAX: Final = 1024
 _SEEDS: Final = 1 << 31
 
@@ -61,24 +60,14 @@ def _declared_keys(words: Arguments) -> Arguments:
     return words[3 : 3 + int(words[2])] if has_valid_key_count(words) else ()
 
 
-@command("eval", -3, "write noscript", _declared_keys)
-def eval_source(database: Database, arguments: Arguments) -> Work[Reply]:
-    return evaluate(database, arguments, by_sha=False, is_read_only=False)
+def _register_eval(name: str, *, by_sha: bool) -> None:
+    @command(name, -3, "write noscript", _declared_keys)
+    def run(database: Database, arguments: Arguments) -> Work[Reply]:
+        return evaluate(database, arguments, by_sha=by_sha, is_read_only=name.endswith("_ro"))
 
 
-@command("evalsha", -3, "write noscript", _declared_keys)
-def eval_sha(database: Database, arguments: Arguments) -> Work[Reply]:
-    return evaluate(database, arguments, by_sha=True, is_read_only=False)
-
-
-@command("eval_ro", -3, "write noscript", _declared_keys)
-def eval_source_read_only(database: Database, arguments: Arguments) -> Work[Reply]:
-    return evaluate(database, arguments, by_sha=False, is_read_only=True)
-
-
-@command("evalsha_ro", -3, "write noscript", _declared_keys)
-def eval_sha_read_only(database: Database, arguments: Arguments) -> Work[Reply]:
-    return evaluate(database, arguments, by_sha=True, is_read_only=True)
+for _name in ("eval", "evalsha", "eval_ro", "evalsha_ro"):
+    _register_eval(_name, by_sha="sha" in _name)
 
 
 @command("script|load", 3, "write noscript", NO_KEYS)
@@ -111,7 +100,7 @@ def script_flush(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("function|flush", -2, "noscript", NO_KEYS)
 def function_flush(database: Database, arguments: Arguments) -> Reply:
-    """No function can be loaded, so there is nothing to delete."""
+    """Does nothing but check its arguments: FUNCTION LOAD is not supported, so no functions exist."""
     if len(arguments) > 1:
         raise CommandError(
             "ERR unknown subcommand or wrong number of arguments for 'flush'. Try FUNCTION HELP."
@@ -130,7 +119,7 @@ def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
     database.is_atomic = database.is_in_script = True
     try:
         answer: LuaAnswer = yield run
-        while isinstance(answer, Call):
+        while isinstance(answer, RedisCall):
             database.protocol = answer.protocol
             reply: Reply = _refusal(answer.words, is_read_only)
             if reply is None:
@@ -164,7 +153,7 @@ def _refusal(words: Arguments, is_read_only: bool) -> Error | None:
 
 
 def _shebang_flags(source: bytes) -> set[bytes] | None:
-    """The flags in a first line such as `#!lua flags=no-writes`. None without such a line."""
+    """Returns the flags of a first line such as `#!lua flags=no-writes`, or None if there is no such line."""
     if not source.startswith(b"#!"):
         return None
     line, newline, _ = source[:_SHEBANG_BYTES_MAX].partition(b"\n")
@@ -186,7 +175,7 @@ def _shebang_flags(source: bytes) -> set[bytes] | None:
 
 
 def _shares_time(database: Database) -> bool:
-    """The scripts of a MULTI have one time limit, since the shard waits for all of them."""
+    """Returns True for each script of a MULTI after the first: together they have one time limit."""
     has_run, database.has_run_script = database.has_run_script, True
     return has_run and database.is_atomic
 

@@ -1,9 +1,8 @@
 """Commands on sets.
 
-The members have the positions 0 to `size - 1`, without gaps: the last one takes the place of one that leaves.
-Each has two records, from member to position and back. So a random member is one read, and no scan meets a
-removed record.
-"""
+Members are numbered from 0 to `size - 1` without gaps: when one is removed, the last takes its position. Each
+member has two records, from member to position and back. So picking a random member takes one read, and a
+scan never has to skip deleted records."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -20,7 +19,7 @@ _POSITION_BYTES: Final = 6
 
 
 class Members:
-    """One set. A missing key is an empty set, which is created by the first `add`."""
+    """The members of one set. A missing key counts as an empty set, and the first `add` creates it."""
 
     def __init__(self, database: Database, name: bytes) -> None:
         self._database = database
@@ -183,7 +182,7 @@ def srandmember(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("sscan", -3, "readonly")
 def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
-    """The cursor is a position, and goes down. Members move only down, so none slips past it."""
+    """Scans from the last position to the first. Members only move to lower positions, so none is missed."""
     cursor = cursors.parse_cursor(arguments[1])
     members = Members(database, arguments[0])
     if not members.size:
@@ -202,11 +201,11 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
     return [b"%d" % cursor, found]
 
 
-# Several sets
+# Unions, intersections and differences
 
 _Take = Callable[[bytes], object]
 _Operation = Callable[[Database, list[Members], _Take], Work[None]]
-"""Gives each member of the result to the function, perhaps more than once."""
+"""A set operation passes each member of its result to the callback, possibly more than once."""
 
 
 def _union(database: Database, sets: list[Members], take: _Take) -> Work[None]:
@@ -228,7 +227,7 @@ def _difference(database: Database, sets: list[Members], take: _Take) -> Work[No
 def _select(
     database: Database, members: Members, others: list[Members], take: _Take, *, is_in_others: bool
 ) -> Work[None]:
-    """Takes the members that are in all of the others, or in none."""
+    """Calls `take` for each member that is in all of `others`, or in none if `is_in_others` is false."""
     for page in members.pages():
         for member in page:
             for other in others:
@@ -258,7 +257,7 @@ def _combine(
     return list(result)
 
 
-def _enter_operation(name: str, operation: _Operation) -> None:
+def _register_operation(name: str, operation: _Operation) -> None:
     @command(name, -2, "readonly", ALL_KEYS)
     def read(database: Database, arguments: Arguments) -> Work[Reply]:
         return Set((yield from _combine(database, arguments, operation, database.count_reply)))
@@ -267,12 +266,12 @@ def _enter_operation(name: str, operation: _Operation) -> None:
     def store(database: Database, arguments: Arguments) -> Work[Reply]:
         written_bytes = database.written_bytes
         result = yield from _combine(database, arguments[1:], operation, database.count_write)
-        # That count was only to stop early. The writes below count themselves.
+        # `_combine` counted bytes only to refuse a large result early. `sadd` counts the real writes.
         database.written_bytes = written_bytes
         database.remove(arguments[0])
         return (yield from sadd(database, [arguments[0], *result]))
 
 
-_enter_operation("sunion", _union)
-_enter_operation("sinter", _intersection)
-_enter_operation("sdiff", _difference)
+_register_operation("sunion", _union)
+_register_operation("sinter", _intersection)
+_register_operation("sdiff", _difference)

@@ -1,4 +1,4 @@
-"""Sorted sets."""
+"""Commands on sorted sets. `scores.py` describes how they are stored."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -20,10 +20,10 @@ from kvstore.ports.redis.engine.tree import positions
 _By: TypeAlias = Literal["rank", "score", "lex"]
 _Aggregate: TypeAlias = Callable[[float, float], float]
 _Span: TypeAlias = Callable[[SortedSet], Work[list[range]]]
-"""Gives the ranks of a range, in rising order. Only a range of names may have several parts."""
+"""Returns the ranks that a range covers, in ascending order. Only a BYLEX range can have several parts."""
 
-_HELD_OVERHEAD_BYTES: Final = 48
-"""Less than a member takes in the writes, beside its own bytes."""
+_MEMBER_OVERHEAD_BYTES: Final = 48
+"""A lower bound on a member's overhead in the log, to refuse a large result early."""
 _ENDS: Final = (b"min", b"max")
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda a, b: _zero_for_nan(a + b),
@@ -64,7 +64,7 @@ def zadd(database: Database, arguments: Arguments) -> Work[Reply]:
 
 
 def _add_options(words: Arguments) -> tuple[set[bytes], Arguments]:
-    """Also returns the scores and members."""
+    """Splits ZADD's arguments into its options and the score-member pairs that follow."""
     at = next((at for at, word in enumerate(words) if word.lower() not in _ADD_OPTIONS), len(words))
     options, rest = {word.lower() for word in words[:at]}, words[at:]
     if not rest or len(rest) % 2:
@@ -79,7 +79,7 @@ def _add_options(words: Arguments) -> tuple[set[bytes], Arguments]:
 
 
 def _new_score(old: float | None, given: float, options: set[bytes]) -> float | None:
-    """None if the options leave the member alone."""
+    """Returns the score that ZADD stores, or None if NX, XX, GT or LT leave the member unchanged."""
     if old is None:
         return None if b"xx" in options else given
     if b"nx" in options:
@@ -173,38 +173,22 @@ def zscan(database: Database, arguments: Arguments) -> Work[Reply]:
 # Ranges
 
 
-@command("zrange", -4, "readonly")
-def zrange(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, None, None)
+def _register_range(name: str, by: _By | None, reverse: bool | None) -> None:
+    @command(name, -4, "readonly")
+    def zrange(database: Database, arguments: Arguments) -> Work[Reply]:
+        return _range(database, arguments, by, reverse)
 
 
-@command("zrevrange", -4, "readonly")
-def zrevrange(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, "rank", reverse=True)
-
-
-@command("zrangebyscore", -4, "readonly")
-def zrangebyscore(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, "score", reverse=False)
-
-
-@command("zrevrangebyscore", -4, "readonly")
-def zrevrangebyscore(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, "score", reverse=True)
-
-
-@command("zrangebylex", -4, "readonly")
-def zrangebylex(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, "lex", reverse=False)
-
-
-@command("zrevrangebylex", -4, "readonly")
-def zrevrangebylex(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _range(database, arguments, "lex", reverse=True)
+_register_range("zrange", None, None)
+_register_range("zrevrange", "rank", reverse=True)
+_register_range("zrangebyscore", "score", reverse=False)
+_register_range("zrevrangebyscore", "score", reverse=True)
+_register_range("zrangebylex", "lex", reverse=False)
+_register_range("zrevrangebylex", "lex", reverse=True)
 
 
 def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bool | None) -> Work[Reply]:
-    """Options may choose what is None."""
+    """Runs ZRANGE or a variant. If `by` or `reverse` is None, the options BYSCORE, BYLEX and REV set it."""
     name, low, high = arguments[:3]
     has_scores, offset, count_max, at = False, 0, -1, 3
     while at < len(arguments):
@@ -244,12 +228,12 @@ def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bo
         if ranks:
             items += yield from zset.tree.read(ranks.start, ranks.stop, reverse)
         yield from database.pace(1)
-    flat = yield from _flat(database, items, has_scores)
+    flat = yield from _flatten(database, items, has_scores)
     return Pairs(flat) if has_scores else flat
 
 
 def _limited(spans: list[range], offset: int, count_max: int, reverse: bool) -> Iterator[range]:
-    """What LIMIT leaves of each span, in the order of the reply."""
+    """Applies LIMIT's offset and count to the ranges of ranks, and yields them in the order of the reply."""
     left = math.inf if count_max < 0 else count_max
     for ranks in reversed(spans) if reverse else spans:
         if offset < 0 or not left:
@@ -302,24 +286,24 @@ def _remove_range(database: Database, arguments: Arguments, by: _By) -> Work[Rep
 
 
 def _span(by: _By, low: bytes, high: bytes) -> _Span:
-    """Reads the bounds at once, because Redis reports their errors before it looks at the key."""
+    """Parses a range's bounds before the key is read, because Redis reports errors in that order."""
     if by == "rank":
         first, last = integer(low), integer(high)
-        return lambda zset: _known(range(*positions(first, last, zset.tree.size)))
+        return lambda zset: _single_span(range(*positions(first, last, zset.tree.size)))
     if by == "score":
         start, stop = _score_bound(low, is_high=False), _score_bound(high, is_high=True)
-        return lambda zset: _known(range(start(zset), stop(zset)))
+        return lambda zset: _single_span(range(start(zset), stop(zset)))
     lowest, beyond = _lex_bound(low, is_high=False), _lex_bound(high, is_high=True)
-    return lambda zset: _known(range(0)) if lowest is None else zset.ranks_by_name(lowest, beyond)
+    return lambda zset: _single_span(range(0)) if lowest is None else zset.ranks_by_name(lowest, beyond)
 
 
-def _known(ranks: range) -> Work[list[range]]:
+def _single_span(ranks: range) -> Work[list[range]]:
     yield from ()
     return [ranks]
 
 
 def _score_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
-    """Unlike a score, a bound may be empty, begin with spaces, overflow, and end at a zero byte."""
+    """Parses a score bound. As in Redis, it may be empty, start with spaces, overflow or end at a NUL."""
     text = word.removeprefix(b"(").partition(b"\0")[0] or b"0"
     match = FLOAT.fullmatch(text.lstrip())
     if match is None:
@@ -332,7 +316,7 @@ def _score_bound(word: bytes, is_high: bool) -> Callable[[SortedSet], int]:
 
 
 def _lex_bound(word: bytes, is_high: bool) -> bytes | None:
-    """The first name of a range, or the first behind it. None is behind all names."""
+    """Parses a BYLEX bound into an inclusive start or an exclusive end. None sorts after every member."""
     if word in (b"-", b"+"):
         return b"" if word == b"-" else None
     if not word.startswith((b"(", b"[")):
@@ -410,7 +394,7 @@ def _pop_first(database: Database, pop: pops.MultiPop) -> Work[tuple[bytes, list
             if items:
                 zset.remove(start, start + taken)
                 yield from zset.save()
-            return name, (yield from _flat(database, items, has_scores=True))
+            return name, (yield from _flatten(database, items, has_scores=True))
         yield from database.pace()
     return None
 
@@ -438,7 +422,7 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
     if source_count > len(arguments) - 2:
         raise CommandError(SYNTAX_ERROR)
-    # Only one source is open at a time, because each holds the root of its tree.
+    # Only one source set is open at a time, because each keeps the root of its tree in memory.
     names, sizes = arguments[2 : 2 + source_count], []
     for key in names:
         sizes.append(_source(database, key)[0])
@@ -446,7 +430,7 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
     weights, aggregate = _combine_options(arguments[2 + source_count :], source_count)
     scores: dict[bytes, float] = {}
     size_bytes = 0
-    # The smallest first, as in Redis: the order of a sum decides how it is rounded.
+    # Process the smallest set first, as Redis does: the order of a float sum affects its rounding.
     for turn, at in enumerate(sorted(range(source_count), key=sizes.__getitem__)):
         earlier, scores = scores, scores if is_union else {}
         may_add = is_union or turn == 0
@@ -456,7 +440,7 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
                 scores[member] = aggregate(earlier[member], weighted)
             elif may_add:
                 scores[member] = weighted
-                size_bytes += len(member) + _HELD_OVERHEAD_BYTES
+                size_bytes += len(member) + _MEMBER_OVERHEAD_BYTES
                 database.check_write(size_bytes)
             yield from database.pace(1)
         yield from database.pace()
@@ -471,7 +455,7 @@ def _combine(database: Database, arguments: Arguments, name: str, is_union: bool
 
 
 def _source(database: Database, name: bytes) -> tuple[int, Iterator[tuple[bytes, float]]]:
-    """The size of a sorted set, and its members with their scores. A plain set has the score 1."""
+    """Returns a set's size and its (member, score) pairs. The members of a plain set have the score 1."""
     record = database.find(name)
     if record is not None and record[0][0] == Kind.SET:
         members = Members(database, name)
@@ -502,10 +486,10 @@ def _zero_for_nan(score: float) -> float:
     return 0.0 if math.isnan(score) else score
 
 
-# Shared
+# Helpers for all commands of this file
 
 
-def _flat(database: Database, items: list[bytes], has_scores: bool) -> Work[list[Reply]]:
+def _flatten(database: Database, items: list[bytes], has_scores: bool) -> Work[list[Reply]]:
     flat: list[Reply] = []
     for at, item in enumerate(items):
         flat.append(item[SCORE_BYTES:])

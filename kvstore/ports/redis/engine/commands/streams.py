@@ -1,9 +1,8 @@
-"""Streams, without consumer groups.
+"""Commands on streams. Consumer groups are not supported.
 
-An entry is an item of a `Tree`: its id in 16 bytes, then its fields and values in MessagePack. Here an id is
-one number, with the milliseconds in its upper 64 bits and the sequence in the lower. The header's `first` and
-`last` are the halves of the last id that was added.
-"""
+Each entry is an item of a `Tree`: its id in 16 bytes, then its fields and values in MessagePack. In this file
+an id is one integer, with the milliseconds in the upper 64 bits and the sequence number in the lower. The
+header's `first` and `last` hold the two halves of the last id that was added."""
 
 import re
 import struct
@@ -21,9 +20,9 @@ from kvstore.ports.redis.engine.table import Arguments, command, wrong_arity
 from kvstore.ports.redis.engine.tree import Tree, tree_of
 
 APPROXIMATE_STEP: Final = 100
-"""Trimming with `~` removes a multiple of this many entries, or all. That is the size of Redis' nodes."""
+"""Trimming with `~` removes a multiple of this many entries, or all. Redis stores 100 entries per node."""
 APPROXIMATE_LIMIT: Final = 100 * APPROXIMATE_STEP
-"""The default of LIMIT."""
+"""Trimming with `~` removes at most this many entries if the command has no LIMIT."""
 _ID_BYTES: Final = 16
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_MAX: Final = (1 << 128) - 1
@@ -35,7 +34,7 @@ _decode_fields: Final = msgpack.Decoder(list[bytes]).decode
 
 
 class _Options(Struct):
-    """Those of XADD and XTRIM."""
+    """The options of XADD and XTRIM."""
 
     length_max: int | None = None
     id_min: int | None = None
@@ -111,7 +110,7 @@ def _trim(tree: Tree, options: _Options) -> int:
 
 
 def _options(words: Arguments, is_xadd: bool) -> tuple[_Options, Arguments]:
-    """Also returns the words after the options, which in XADD begin with the id."""
+    """Returns the options and the arguments after them. For XADD, those begin with the entry's id."""
     options, at = _Options(), 0
     while at < len(words):
         option, left = words[at].lower(), len(words) - at - 1
@@ -227,7 +226,7 @@ def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
     middle = (at + len(arguments)) // 2
     names, seen_ids = arguments[at:middle], []
     for name, word in zip(names, arguments[middle:], strict=True):
-        seen_ids.append(_seen_id(database.collection(name, Kind.STREAM), word))
+        seen_ids.append(_last_seen_id(database.collection(name, Kind.STREAM), word))
         yield from database.pace()
     found: list[Reply] = []
     for name, seen in zip(names, seen_ids, strict=True):
@@ -242,13 +241,13 @@ def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
         )
     if timeout_ms is None:
         return NULL_ARRAY
-    # `$` is replaced by the id that it stands for now, or no later run would find anything.
+    # Replace `$` by the current last id. Otherwise each retry would skip the entries that it waits for.
     ids = [_format_id(seen) for seen in seen_ids]
     return Blocked(names, timeout_ms, command=[b"xread", *arguments[:middle], *ids])
 
 
 def _xread_options(arguments: Arguments, is_in_script: bool) -> tuple[int | None, int | None, int]:
-    """COUNT, BLOCK, and the position of the first key."""
+    """Returns the values of COUNT and BLOCK, and the position of the first key."""
     count_max = timeout_ms = None
     for at in range(0, len(arguments), 2):
         option, left = arguments[at].lower(), len(arguments) - at - 1
@@ -277,7 +276,7 @@ def _xread_options(arguments: Arguments, is_in_script: bool) -> tuple[int | None
     raise CommandError(SYNTAX_ERROR)
 
 
-def _seen_id(header: Collection | None, word: bytes) -> int:
+def _last_seen_id(header: Collection | None, word: bytes) -> int:
     if word == b">":
         raise CommandError(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> "
@@ -300,11 +299,11 @@ def _entries(tree: Tree, low: int, high: int, count_max: int | None, reverse: bo
     return entries
 
 
-# Ids
+# Entry ids
 
 
 def _parse_id(word: bytes, sequence: int = 0, may_be_partial: bool = False) -> int:
-    """`sequence` stands in for one that is missing or `*`."""
+    """Parses `ms-sequence`. The argument `sequence` is used if that part is missing or `*`."""
     match = _ID.fullmatch(word) if len(word) <= _ID_TEXT_BYTES_MAX else None
     if match is None or (match[3] and not may_be_partial):
         raise CommandError(_INVALID_ID)

@@ -30,7 +30,7 @@ _KEYS_AND_VALUES: Final = (1, -1, 2)
 
 
 class _Options(Struct):
-    """Of SET and GETEX."""
+    """The options of SET and GETEX."""
 
     condition: bytes | None = None
     wants_old: bool = False
@@ -74,19 +74,17 @@ def setnx(database: Database, arguments: Arguments) -> Reply:
 
 
 @command("setex", 4, "write")
-def setex(database: Database, arguments: Arguments) -> Reply:
+def setex(database: Database, arguments: Arguments, in_ms: bool = False) -> Reply:
     name, time, value = arguments
-    deadline_ms = deadlines.SECONDS.deadline_ms(database.records, time, "setex")
+    form = deadlines.MILLISECONDS if in_ms else deadlines.SECONDS
+    deadline_ms = form.deadline_ms(database.records, time, "psetex" if in_ms else "setex")
     _replace(database, name, database.find(name), value, deadline_ms)
     return OK
 
 
 @command("psetex", 4, "write")
 def psetex(database: Database, arguments: Arguments) -> Reply:
-    name, time, value = arguments
-    deadline_ms = deadlines.MILLISECONDS.deadline_ms(database.records, time, "psetex")
-    _replace(database, name, database.find(name), value, deadline_ms)
-    return OK
+    return setex(database, arguments, in_ms=True)
 
 
 @command("getset", 3, "write")
@@ -232,7 +230,7 @@ def _add(database: Database, name: bytes, increment: int) -> int:
 def _replace(
     database: Database, name: bytes, old: Record | None, value: bytes, deadline_ms: int | None
 ) -> None:
-    """`old` is what `find` gave, or None if the key stays the string that it was."""
+    """Overwrites a key with a string. `old` is its record, or None if it is new or only its TTL changes."""
     if deadline_ms is not None and deadline_ms <= database.records.now_ms:
         database.remove(name)
         return
@@ -242,7 +240,8 @@ def _replace(
 
 
 def _parse_options(words: Arguments, allowed: tuple[bytes, ...]) -> _Options:
-    """Times are always allowed. An option may be repeated, but not stand beside its rival."""
+    """Parses EX, PX, EXAT, PXAT and `allowed`. Repeats are accepted, but conflicts like NX with XX are
+    not."""
     check_option_count(words)
     options = _Options()
     remaining = iter(words)

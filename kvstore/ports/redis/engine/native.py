@@ -1,4 +1,4 @@
-"""The window: the commands on strings and keys, run on the store's ordinary keys."""
+"""The native database: runs Redis' string and key commands on the keys that the HTTP API serves."""
 
 from collections.abc import Callable
 from typing import Final
@@ -11,31 +11,31 @@ from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, Command
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
-_BLIND: Final = frozenset(("set", "setex", "psetex", "mset", "del", "unlink"))
-"""These need no grant to read, like a put or a delete."""
+_WRITE_ONLY: Final = frozenset(("set", "setex", "psetex", "mset", "del", "unlink"))
+"""These commands only write, so like an HTTP put or delete they need no permission to read."""
 _REVEALING_OPTIONS: Final = frozenset((b"nx", b"xx", b"get", b"keepttl"))
 _STRING: Final = bytes([Kind.STRING])
 
 
 def runs_in_a_shard(command: Command) -> bool:
-    """Whether the window has this command, and it needs no other keys than those that it names."""
+    """Whether the native database supports the command and it touches only the keys that it names."""
     if command.family in ("strings", "keys"):
         return command.key_positions != NO_KEYS
     return command.name in ("ping", "echo", "time")
 
 
 def reveals(command: Command, words: Arguments) -> bool:
-    """Whether the reply or the effect depends on what the keys held."""
+    """Whether the reply or the effect depends on the keys' old values, which needs permission to read."""
     if command.name == "set":
         return any(word.lower() in _REVEALING_OPTIONS for word in words[3:])
-    return command.name not in _BLIND
+    return command.name not in _WRITE_ONLY
 
 
-class WindowDatabase(Database):
-    """A record's key is the bare name, and its value the bare string.
+class NativeDatabase(Database):
+    """The native database stores names and strings as they are, without a hash or a type byte.
 
-    A put keeps the key's lease and content type, unless the key was deleted before it. `check_put` gets the
-    size of a value and its time to live, and raises `TooLarge`."""
+    A put keeps the key's lease and content type, unless the key was deleted first. `check_put` is called with
+    a value's size and time to live, and may raise `TooLarge`."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class WindowDatabase(Database):
             and deadline_ms <= self.records.now_ms
             and not name.startswith(self._read_only)
         ):
-            self.drop_overdue(name, _STRING)
+            self.drop_expired(name, _STRING)
             return None
         return _STRING + value, deadline_ms
 
