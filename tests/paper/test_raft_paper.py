@@ -6,7 +6,6 @@ under faults, and `test_raft_thesis.py` has the claims of the thesis.
 
 import pytest
 
-from kvstore.core.raft import Role
 from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
@@ -15,6 +14,7 @@ from kvstore.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from kvstore.core.raft.role import Role
 from kvstore.types import LogIndex
 from tests.support.raft_core import (
     accept,

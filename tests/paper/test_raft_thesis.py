@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.core.raft import Change, NotLeader, Role
+from kvstore.core.raft import NotLeader
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
@@ -11,6 +12,7 @@ from kvstore.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from kvstore.core.raft.role import Role
 from kvstore.types import Term
 from tests.support.raft_core import (
     accept,

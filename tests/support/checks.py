@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.invariants import InvariantViolated
+from tests.support.raft_invariants import InvariantViolated
 
 TESTS = Path(__file__).parents[1]
 

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored, Role
-from kvstore.core.raft.invariants import ClusterHistory, View, check, check_cluster
+from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
 from kvstore.core.raft.membership import decode
 from kvstore.core.raft.messages import (
     CONFIGURATION,
@@ -24,7 +23,9 @@ from kvstore.core.raft.messages import (
     Ready,
     SnapshotMeta,
 )
+from kvstore.core.raft.role import Role
 from kvstore.types import LogIndex, ReplicaId, Term
+from tests.support.raft_invariants import ClusterHistory, View, check, check_cluster
 
 QUICK = RaftSettings(election_ticks_min=10, election_ticks_max=20, heartbeat_ticks=1)
 

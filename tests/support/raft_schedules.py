@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.core.raft import Change, Core, ProposalDropped
+from kvstore.core.raft import Core, ProposalDropped
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,

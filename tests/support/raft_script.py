@@ -27,8 +27,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from kvstore.core.raft import Change, RaftSettings
-from kvstore.core.raft.membership import decode
+from kvstore.core.raft import RaftSettings
+from kvstore.core.raft.membership import Change, decode
 from kvstore.core.raft.messages import (
     CONFIGURATION,
     AppendReply,

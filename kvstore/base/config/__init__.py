@@ -11,38 +11,19 @@ prefix are ignored, and so are the variables that Kubernetes sets for a Service.
 
 from kvstore.base.config.addresses import split_address
 from kvstore.base.config.agreement import agreed_facts, as_text, config_hash
-from kvstore.base.config.auto_shards import AUTO, shards_for
+from kvstore.base.config.auto_shards import AUTO
 from kvstore.base.config.errors import ConfigError
-from kvstore.base.config.reading import ENVIRONMENT_PREFIX, parse_config
-from kvstore.base.config.settings import (
-    SECTIONS,
-    Config,
-    History,
-    Limits,
-    NodeConfig,
-    Sessions,
-    Snapshot,
-    Storage,
-    Timeouts,
-    Tls,
-    describe_settings,
-)
+from kvstore.base.config.reading import parse_config
+from kvstore.base.config.settings import Config, Limits, NodeConfig, Snapshot, describe_settings
 from kvstore.base.config.writing import as_tree, as_yaml
 
 __all__ = [
     "AUTO",
-    "ENVIRONMENT_PREFIX",
-    "SECTIONS",
     "Config",
     "ConfigError",
-    "History",
     "Limits",
     "NodeConfig",
-    "Sessions",
     "Snapshot",
-    "Storage",
-    "Timeouts",
-    "Tls",
     "agreed_facts",
     "as_text",
     "as_tree",
@@ -50,6 +31,5 @@ __all__ = [
     "config_hash",
     "describe_settings",
     "parse_config",
-    "shards_for",
     "split_address",
 ]

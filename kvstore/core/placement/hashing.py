@@ -100,10 +100,6 @@ class ShardMap:
         low, high = self.children_of(shard)
         return self.descendants_of(low) + self.descendants_of(high)
 
-    def heir_of(self, shard: ShardId) -> ShardId:
-        """Return the first of `descendants_of`. It keeps the records that belong to no key."""
-        return self.shard_of_token(self.start_of(shard)) if self.is_sealed(shard) else shard
-
     def bits_of(self, shard: ShardId) -> int:
         """Return the number of leading bits that all of a data shard's hash tokens share."""
         assert shard != META_SHARD, "the meta shard owns no keys"

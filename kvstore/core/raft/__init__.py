@@ -15,7 +15,6 @@ that the core returns. Reading order:
     progress.py     the leader's view of a peer, and flow control
     quorum.py       majorities, also joint; membership.py: configuration changes
     restored.py     the state that a replica starts from; settings.py: timeouts and bounds
-    invariants.py   invariant checks, imported only by tests and the simulator
 
 A write: `leader.propose` appends the entry; `replication.flush` sends it while `output.take_ready` hands it
 to the disk; followers reply after their sync; `leader.on_append_reply` finds a quorum and commits.
@@ -31,19 +30,8 @@ Caveats, each explained in `docs/internals/raft.md`:
 """
 
 from kvstore.core.raft.core import Core
-from kvstore.core.raft.membership import Change
 from kvstore.core.raft.refusals import NotLeader, ProposalDropped
 from kvstore.core.raft.restored import NO_SNAPSHOT, Restored
-from kvstore.core.raft.role import Role
 from kvstore.core.raft.settings import RaftSettings
 
-__all__ = [
-    "NO_SNAPSHOT",
-    "Change",
-    "Core",
-    "NotLeader",
-    "ProposalDropped",
-    "RaftSettings",
-    "Restored",
-    "Role",
-]
+__all__ = ["NO_SNAPSHOT", "Core", "NotLeader", "ProposalDropped", "RaftSettings", "Restored"]

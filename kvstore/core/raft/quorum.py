@@ -2,9 +2,6 @@
 
 A joint configuration has two halves, the new `voters` and the `outgoing` ones, and needs a majority of each.
 In a configuration that is not joint the outgoing half is empty, and an empty half agrees to everything.
-
-`joint_agreed` is the simple reference for tests. The leader's hot path calls `agreed` directly, which avoids
-sorting for the usual group sizes.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -28,7 +25,9 @@ def majority(count: int) -> int:
 
 
 def agreed(values: Sequence[int]) -> int:
-    """Return the highest number that a majority of the voters has reached, one value per voter."""
+    """Return the highest number that a majority of the voters has reached, one value per voter.
+
+    This is the leader's hot path, so the usual group sizes are not sorted."""
     count = len(values)
     if count == 3:
         first, second, third = values
@@ -42,15 +41,6 @@ def agreed(values: Sequence[int]) -> int:
     if count == 0:
         return UNBOUNDED
     return sorted(values)[(count - 1) // 2]
-
-
-def joint_agreed(configuration: Configuration, reached: Mapping[ReplicaId, int]) -> int:
-    """Return the highest number that a majority of each half has reached. Voters not in `reached` are at
-    0."""
-    return min(
-        agreed([reached.get(voter, 0) for voter in configuration.voters]),
-        agreed([reached.get(voter, 0) for voter in configuration.outgoing]),
-    )
 
 
 def _half_outcome(voters: Collection[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteOutcome:

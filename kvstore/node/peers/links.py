@@ -83,12 +83,10 @@ class LinkTls(NamedTuple):
 
 
 class LinkCounters:
-    __slots__ = ("connects", "frames_dropped", "frames_received", "frames_sent", "refusals")
+    __slots__ = ("connects", "frames_dropped", "refusals")
 
     def __init__(self) -> None:
         self.connects = 0
-        self.frames_sent = 0
-        self.frames_received = 0
         self.frames_dropped = 0
         self.refusals = 0
 
@@ -143,7 +141,6 @@ class OutLink:
 
     def _write(self, frame: bytes) -> bool:
         assert self.socket is not None
-        self._counters.frames_sent += 1
         return self._step(self.socket.send_bytes(frame))
 
     def _step(self, sending: Coroutine[Any, Any, None]) -> bool:
@@ -510,7 +507,6 @@ class PeerLinks:
                 if not (in_link.is_link or self._in_links.make_link(in_link)):
                     return
                 in_link.heard_at = boottime()
-                self.counters.frames_received += 1
                 on_frame(node, lane, message.data)
         except PeerProtocolError as error:
             self._warn(node, f"link closed: {error}")

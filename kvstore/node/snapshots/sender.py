@@ -84,7 +84,6 @@ class SnapshotSender:
         self._is_reading = False
         self._is_sweeping = False
         self._is_closed = False
-        self.bytes_sent = 0
 
     # ---- called by SnapshotHost ------------------------------------------------------------------
 
@@ -217,7 +216,6 @@ class SnapshotSender:
         if error is not None:
             self._fail(offer, error)
         elif not offer.is_dropped:
-            self.bytes_sent += len(content)
             self._send(
                 node,
                 SnapshotChunk(request.shard, request.snapshot, request.file, request.chunk, content),

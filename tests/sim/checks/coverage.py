@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from kvstore.core.raft import Core, Role
+from kvstore.core.raft import Core
+from kvstore.core.raft.role import Role
 from kvstore.core.wal import Key
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.replica import Replica

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvstore.core.raft import Core
-from kvstore.core.raft.invariants import ClusterHistory, InvariantViolated, View, check, check_cluster
 from kvstore.node.replication.replica import Replica
 from kvstore.types import ReplicaId, ShardId
 from tests.sim.checks.membership import Membership
 from tests.sim.checks.pace import Pace
+from tests.support.raft_invariants import ClusterHistory, InvariantViolated, View, check, check_cluster
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process, SimCluster

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvstore.core.raft.invariants import InvariantViolated
 from kvstore.core.raft.messages import CONFIGURATION, Configuration
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wal import Key, Record, ShardCreated
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.replication.replica import Replica
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of, replica_id
+from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process, SimCluster

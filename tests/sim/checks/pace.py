@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.core.raft.invariants import InvariantViolated
 from kvstore.node.replication.replica import Replica
 from kvstore.types import LogIndex, ShardId, Term
+from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process, SimCluster

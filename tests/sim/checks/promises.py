@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvstore.core.raft.invariants import InvariantViolated
 from kvstore.core.raft.messages import AppendReply, Message, VoteReply, VoteRequest
 from kvstore.core.wal import HardStateRecord
 from kvstore.node.replication.replica import Replica
 from kvstore.types import ReplicaId, Term
+from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.base.config import History
+from kvstore.base.config.settings import History
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.errors import Compacted
 from kvstore.node.disk.maintenance import MaintenanceSettings

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.base.config import ConfigError, as_tree, config_hash, parse_config, shards_for
+from kvstore.base.config import ConfigError, as_tree, config_hash, parse_config
+from kvstore.base.config.auto_shards import shards_for
 from tests.unit.base.config.sample import TEXT
 
 AUTO = TEXT.replace("shards: 16", "shards: auto")

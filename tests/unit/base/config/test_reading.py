@@ -3,7 +3,8 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.base.config import Config, ConfigError, Tls, parse_config
+from kvstore.base.config import Config, ConfigError, parse_config
+from kvstore.base.config.settings import Tls
 from tests.unit.base.config.sample import TEXT
 
 

@@ -2,7 +2,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.base.config import SECTIONS, ConfigError, describe_settings, parse_config
+from kvstore.base.config import ConfigError, describe_settings, parse_config
+from kvstore.base.config.settings import SECTIONS
 from tests.unit.base.config.sample import TEXT
 
 UNITS = {

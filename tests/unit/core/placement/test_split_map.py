@@ -35,7 +35,6 @@ def test_descendants_share_out_the_range_of_a_sealed_shard(shard_map):
         first, last = bounds(shard_map, shard)
         inside = tuple(each for each in shard_map.shards if first <= shard_map.start_of(each) <= last)
         assert shard_map.descendants_of(shard) == inside
-        assert shard_map.heir_of(shard) == inside[0]
         assert {shard_map.parent_of(child) for child in shard_map.children_of(shard)} == {shard}
         founder = ShardMap(shard_map.founding).shard_of_token(first)
         assert {shard_map.founder_of(each) for each in inside} == {founder}

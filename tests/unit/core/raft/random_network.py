@@ -2,7 +2,9 @@
 
 from random import Random
 
-from kvstore.core.raft import Change, NotLeader, ProposalDropped, RaftSettings, Role
+from kvstore.core.raft import NotLeader, ProposalDropped, RaftSettings
+from kvstore.core.raft.membership import Change
+from kvstore.core.raft.role import Role
 from kvstore.errors import InvalidArgument
 from kvstore.types import ReplicaId
 from tests.support.raft_group import Group, Replica, rid, voters

@@ -1,7 +1,6 @@
 import pytest
 
-from kvstore.core.raft import Change
-from kvstore.core.raft.membership import encode
+from kvstore.core.raft.membership import Change, encode
 from kvstore.core.raft.messages import (
     CONFIGURATION,
     AppendRequest,

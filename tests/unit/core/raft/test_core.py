@@ -1,7 +1,8 @@
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft import NO_SNAPSHOT, Change, Core, Restored
+from kvstore.core.raft import NO_SNAPSHOT, Core, Restored
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import EMPTY, HardState, Heartbeat, SnapshotMeta, TimeoutNow
 from kvstore.core.raft.role import Role
 from kvstore.errors import Corrupt

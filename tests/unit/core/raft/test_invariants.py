@@ -5,12 +5,12 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.core.raft import Core
-from kvstore.core.raft.invariants import ClusterHistory, InvariantViolated, check, check_cluster
 from kvstore.core.raft.messages import NORMAL, Entry
 from kvstore.core.raft.role import Role
 from kvstore.types import LogIndex, Term
 from tests.support.raft_core import entries, make_core, make_leader, settled_leader, work
 from tests.support.raft_group import Group, rid, voters
+from tests.support.raft_invariants import ClusterHistory, InvariantViolated, check, check_cluster
 
 
 def _set(**values: object) -> Callable[[Core], None]:

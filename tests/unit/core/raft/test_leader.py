@@ -1,6 +1,7 @@
 import pytest
 
-from kvstore.core.raft import Change, NotLeader, ProposalDropped, RaftSettings
+from kvstore.core.raft import NotLeader, ProposalDropped, RaftSettings
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import AppendRequest, Configuration, Heartbeat, TimeoutNow, VoteReply
 from kvstore.core.raft.progress import ProgressState
 from kvstore.core.raft.role import Role

@@ -5,8 +5,9 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.core.raft import Change, Core, candidate, follower, leader, membership, output
+from kvstore.core.raft import Core, candidate, follower, leader, membership, output
 from kvstore.core.raft.log import Flight, RaftLog
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import (
     Configuration,
 )

@@ -5,12 +5,14 @@
 
 import pytest
 
-from kvstore.core.raft import Change, ProposalDropped, Role, membership
+from kvstore.core.raft import ProposalDropped, membership
+from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import (
     AppendRequest,
     Configuration,
     VoteRequest,
 )
+from kvstore.core.raft.role import Role
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.raft_core import make_core, meta, settled_leader, work
 from tests.support.raft_group import Group, between, rid, voters, without

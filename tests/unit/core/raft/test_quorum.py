@@ -10,7 +10,6 @@ from kvstore.core.raft.quorum import (
     VoteOutcome,
     agreed,
     has_quorum,
-    joint_agreed,
     majority,
     vote_outcome,
 )
@@ -42,16 +41,6 @@ def test_agreed_of_three_is_the_median_in_every_order() -> None:
 
 def test_half_without_voters_holds_nothing_back() -> None:
     assert agreed([]) == UNBOUNDED
-    assert joint_agreed(joint([1, 2, 3], []), {rid(1): 5, rid(2): 7}) == 5
-
-
-def test_joint_configuration_agrees_on_the_lower_half() -> None:
-    reached = {rid(1): 9, rid(2): 9, rid(3): 9, rid(4): 2, rid(5): 3}
-    assert joint_agreed(joint([1, 2, 3], [3, 4, 5]), reached) == 3
-
-
-def test_voter_that_was_never_heard_counts_as_zero() -> None:
-    assert joint_agreed(joint([1, 2, 3], []), {rid(1): 9}) == 0
 
 
 def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> VoteOutcome:

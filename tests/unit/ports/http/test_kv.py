@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from kvstore.base.config import Limits, Tls
-from kvstore.base.config.settings import TlsFiles
+from kvstore.base.config import Limits
+from kvstore.base.config.settings import Tls, TlsFiles
 from kvstore.errors import NoLeader, OutcomeUnknown, Overloaded, ReadTimeout
 from kvstore.types import NodeId
 from tests.support.api_node import ApiNode

@@ -4,7 +4,7 @@
 compares cores with each other and with the group's history: the leader of each term, the entry at each
 (index, term), and the committed entries. The cost of both is about proportional to the changes.
 
-Names follow figure 3 of the Raft paper where possible. A violation is always a bug in this package.
+Names follow figure 3 of the Raft paper where possible. A violation is always a bug in `kvstore.core.raft`.
 """
 
 from __future__ import annotations
