@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from kvstore.base.runtime.metrics import Family, Metrics, Number
 from kvstore.node.replication.calls import Shortcut
 from kvstore.ports.http.documents import document_routes
-from kvstore.ports.http.routes import Route
+from kvstore.ports.http.routes import Route, bound
 from kvstore.service.backend import Backend
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.documents import Documents
@@ -63,11 +63,7 @@ class Extension(NamedTuple, Generic[S]):
             add = metrics.counter if name.endswith("_total") else metrics.gauge
             metrics.on_scrape(partial(_fill, add(name, text, labels), partial(samples, service)))
         automatic = document_routes(self.documents, self.schema, self.route_name_prefix)
-        return list((_bound(automatic, documents) | _bound(self.routes, service)).values())
-
-
-def _bound(routes: Sequence[Route], first: Any) -> dict[str, Route]:
-    return {route.name: route._replace(handler=partial(route.handler, first)) for route in routes}
+        return list((bound(automatic, documents) | bound(self.routes, service)).values())
 
 
 def _fill(family: Family[Number], samples: Callable[[], Mapping[tuple[str, ...], float]]) -> None:

@@ -16,12 +16,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, split_address
-from kvstore.base.config.extras import has_redis_extra
 from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
 from kvstore.base.runtime.aio import AioRuntime
 from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
@@ -34,27 +32,19 @@ from kvstore.errors import Fatal
 from kvstore.files import OsFiles
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.watchdog import watch_log
-from kvstore.node.features import REDIS_LEVEL, Features
+from kvstore.node.features import Features
 from kvstore.node.node import Node, ProcessHooks
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.node.telemetry.raft_trace import Observe, open_trace
 from kvstore.server import certificates
-from kvstore.server.assembly import build_api
+from kvstore.server.assembly import install
 from kvstore.server.measures import measures_of
 from kvstore.server.scrape import scraper
-from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.node_view import NodeView
-from kvstore.service.service import Service
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.types import NodeId
-
-if TYPE_CHECKING:
-    from kvstore.ports.etcd.listener import EtcdListener
-    from kvstore.ports.redis.listener import RedisListener
-    from kvstore.ports.redis.service.scripts import Interpreter
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +54,6 @@ SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLDS = (50_000, 20, 50)
 PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 """These paths are served without TLS too, for the probes of supervisors and load balancers."""
-ETCD_PLAIN_PATHS = frozenset({"/health"})
 HAND_OVER_S = 0.5
 """The time that a clean stop waits for peers to take over the leaderships."""
 
@@ -112,16 +101,14 @@ class Server:
         self._engines = self._make_engines()
         self._node = self._make_node()
         node = self._node
-        view = NodeView(node, self._links)
-        control = ClusterControl(node, view)
-        api = build_api(node.router, view, control, config, self._runtime, node.watches, node.access)
-        api.service.backend.start_interpreter = self._start_interpreter
+        api, protocols = install(node, self._links, config)
         self._files_problem = ""
         self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())
         self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
-        self._etcd = None if self._mine.etcd is None else self._make_etcd_port(api.service)
-        self._redis = None if self._mine.resp is None else self._make_redis_port(api.service)
+        self._ports = {
+            each: each.listener(self._http) for each in protocols if getattr(self._mine, each.setting)
+        }
         node.cluster_map.on_change.append(self._share_again)
         self._share_again()
         node.status.measure = lambda: measures_of(api.metrics)
@@ -139,21 +126,6 @@ class Server:
         if certificate is None:
             return None
         return TlsPort(certificate.accepting, self._config.tls.allow_plain, plain_paths)
-
-    def _make_etcd_port(self, service: Service) -> EtcdListener:
-        from kvstore.ports.etcd.listener import EtcdListener
-
-        return EtcdListener(service, self._http)
-
-    def _start_interpreter(self) -> Interpreter | None:
-        from kvstore.ports.redis.lua.process import LuaProcess
-
-        return LuaProcess(self._runtime, self._config.redis.script_bytes_max) if has_redis_extra() else None
-
-    def _make_redis_port(self, service: Service) -> RedisListener:
-        from kvstore.ports.redis.listener import RedisListener
-
-        return RedisListener(service, self._http)
 
     def _make_engines(self) -> Engines:
         storage = self._config.storage
@@ -269,10 +241,10 @@ class Server:
         self._pauses.start()
         self._certificates.keep_fresh(self._runtime)
         log.info("node %s serves clients on %s, peers on %s", self._me, self._mine.client, self._mine.peer)
-        if self._etcd is not None:
-            log.info("node %s serves etcd's clients on %s", self._me, self._mine.etcd)
-        if self._redis is not None and self._redis.addresses:
-            log.info("node %s serves Redis' clients on %s", self._me, self._mine.resp)
+        for protocol, listener in self._ports.items():
+            if listener.addresses:
+                address = getattr(self._mine, protocol.setting)
+                log.info("node %s serves %s on %s", self._me, protocol.clients, address)
         async with asyncio.TaskGroup() as group:
             dialling = group.create_task(self._links.run())
             await self._stopping.wait()
@@ -293,30 +265,26 @@ class Server:
         self._links.set_addresses(self._addresses.peers(but=self._me))
 
     async def _listen(self) -> None:
-        tls = self._port_tls(self._certificates.client, PLAIN_PATHS)
-        ports: list[tuple[str, str, Callable[[str, int], Awaitable[object]]]] = [
-            ("client", self._mine.client, partial(self._http.start, tls=tls)),
-            ("peer", self._mine.peer, self._links.listen),
-        ]
-        if self._etcd is not None and self._mine.etcd is not None:
-            tls = self._port_tls(self._certificates.etcd, ETCD_PLAIN_PATHS)
-            ports.append(("etcd", self._mine.etcd, partial(self._etcd.start, tls=tls)))
-        if self._redis is not None and self._mine.resp is not None:
-            tls = self._port_tls(self._certificates.client, frozenset())
-            ports.append(("resp", self._mine.resp, partial(self._redis.start, tls=tls)))
-        for name, address, listen in ports:
-            host, port = split_address(address)
+        client = self._certificates.client
+        await self._bind("client", partial(self._http.start, tls=self._port_tls(client, PLAIN_PATHS)))
+        await self._bind("peer", self._links.listen)
+        for protocol, listener in self._ports.items():
+            certificate = self._certificates.by_port.get(protocol.setting, client)
+            tls, level = self._port_tls(certificate, protocol.plain_paths), protocol.required_from_level
             try:
-                await listen(self._mine.bind or host, port)
-            except OSError as error:
-                problem = f"cannot listen on {name} address {address}: {error.strerror or error}"
-                if name != "resp" or not self._predates_redis():
-                    raise Fatal(problem) from error
-                log.error("%s; from feature level %d on, this stops the start", problem, REDIS_LEVEL)
+                await self._bind(protocol.setting, partial(listener.start, tls=tls))
+            except Fatal as error:
+                if not self._node.boot.identity.cluster_id or self._features.level >= level:
+                    raise
+                log.error("%s; from feature level %d on, this stops the start", error, level)
 
-    def _predates_redis(self) -> bool:
-        """Earlier releases accept `resp` and listen nowhere. Their nodes must survive the upgrade."""
-        return bool(self._node.boot.identity.cluster_id) and self._features.level < REDIS_LEVEL
+    async def _bind(self, setting: str, listen: Callable[[str, int], Awaitable[object]]) -> None:
+        address = getattr(self._mine, setting)
+        host, port = split_address(address)
+        try:
+            await listen(self._mine.bind or host, port)
+        except OSError as error:
+            raise Fatal(f"cannot listen on {setting} address {address}: {error.strerror or error}") from error
 
     async def _shut_down(self) -> int:
         self._end_if_failed()
@@ -326,15 +294,13 @@ class Server:
         self._end_if_failed()
         self._node.hand_over()
         await asyncio.sleep(HAND_OVER_S if self._node.host.peers else 0)
-        if self._etcd is not None:
-            self._etcd.port.stop()
-        if self._redis is not None:
-            self._redis.port.stop()
+        for listener in self._ports.values():
+            listener.end_waits()
         self._node.watches.stop()
         self._node.router.end_waits()
         async with asyncio.TaskGroup() as group:
-            for server in filter(None, (self._http, self._etcd, self._redis)):
-                group.create_task(server.stop(self._config.timeouts.stop_s))
+            for listener in (self._http, *self._ports.values()):
+                group.create_task(listener.stop(self._config.timeouts.stop_s))
         self._end_if_failed()
         self._node.stop()
         await self._links.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore import __version__
 from kvstore.base.config import Config
@@ -28,9 +28,6 @@ from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import REFUSED, CommandResult, require_ok
 from kvstore.types import ShardId
-
-if TYPE_CHECKING:
-    from kvstore.ports.redis.service.scripts import Interpreter
 
 _BODY_HASH_INDEX: Final = 1 << 40
 """A session stores each op's result under the op's index. The hash of the request's body is stored under this
@@ -64,8 +61,6 @@ class Backend:
         self.guard = Guard(config.limits, access, view.feature_level)
         self.before_restore: list[Callable[[bytes, bytes], None]] = []
         """Further checks of each key and value of a backup."""
-        self.start_interpreter: Callable[[], Interpreter | None] = lambda: None
-        """Gives a Lua interpreter for Redis' scripts, or None if there can be none."""
         self.leases = Leases(router, runtime)
         self.lease_grants = LeaseGrants(router, access, view)
         self.turns = Turns(runtime)

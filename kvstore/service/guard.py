@@ -12,10 +12,9 @@ from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.audit import NO_CREDENTIALS
 from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, is_queue_key, prefix_end
-from kvstore.rules.access.caller import UNRESTRICTED, Caller
+from kvstore.rules.access.caller import Caller
 from kvstore.rules.access.grants import PLAIN, printable
 from kvstore.service.context import Context
-from kvstore.store.etcd.space import stored_range
 from kvstore.store.kv.ops import PutOptions
 
 LEASE_ID_CHARS_MAX: Final = 64
@@ -58,16 +57,6 @@ class Guard:
         if not self._access.is_known:
             raise NotReady("this node has not read the cluster's users yet: try again", retry_after=1)
         context.caller = self._access.authenticate_locally(context.credentials)
-
-    def read_etcd(self, caller: Caller, key: bytes, range_end: bytes = b"") -> None:
-        """Require a grant `etcd-read` that covers the key or range, as etcd's clients write it."""
-        if caller is not UNRESTRICTED:
-            caller.read_range(*stored_range(key, range_end))
-
-    def write_etcd(self, caller: Caller, key: bytes, range_end: bytes = b"") -> None:
-        """Like `read_etcd`, for the grant `etcd-write`."""
-        if caller is not UNRESTRICTED:
-            caller.write_range(*stored_range(key, range_end))
 
     # ---- sizes -----------------------------------------------------------------------------------
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from kvstore.core.wire import peer
-from kvstore.ports.etcd.service.service import Etcd
 from kvstore.service.activity import Activities
 from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
@@ -28,10 +25,6 @@ from kvstore.service.standby import Standbys
 from kvstore.service.txn import Txns
 from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
-
-if TYPE_CHECKING:
-    from kvstore.ports.redis.service.browsing import Browser
-    from kvstore.ports.redis.service.service import Redis
 
 
 class Service:
@@ -58,20 +51,5 @@ class Service:
         self.activities = Activities(backend)
         self.quotas = Quotas(backend)
         self.monitoring = Monitoring(backend)
-        self.etcd = Etcd(backend)
         self.extensions: dict[bytes, Any] = {}
         """The service of each extension, by the prefix of its documents."""
-        backend.router.on_unlogged(peer.ForwardRedis, lambda *request: self.redis.on_forwarded(*request))
-
-    @cached_property
-    def redis(self) -> Redis:
-        """Imported at its first use. That may be another node's batch, for a shard that this node leads."""
-        from kvstore.ports.redis.service.service import Redis
-
-        return Redis(self.backend)
-
-    @cached_property
-    def redis_browser(self) -> Browser:
-        from kvstore.ports.redis.service.browsing import Browser
-
-        return Browser(self.backend, self.redis)

@@ -108,7 +108,7 @@ async def main() -> None:
         watches = Watches(router, {}, runtime, 1)  # type: ignore[arg-type]
         access = access_on(router, runtime)
         cluster = StubCluster(router.shard_map)
-        api = build_api(router, cluster, cluster, config_of(), runtime, watches, access)  # type: ignore[arg-type]
+        api, _ = build_api(router, cluster, cluster, config_of(), runtime, watches, access)  # type: ignore[arg-type]
         server = HttpServer(api.handle, body_limit=api.body_limit)
         await server.start("127.0.0.1", 0)
         connection = Connection(server)

@@ -41,9 +41,13 @@ def write():
 
 
 def families():
-    service = ApiNode().api.service
-    metrics = service.backend.metrics
-    for name, port in (("etcd", EtcdPort), ("Redis", RedisPort)):
-        port(service)
+    node = ApiNode()
+    backend = node.api.service.backend
+    metrics = backend.metrics
+    for name, port in (
+        ("etcd", lambda: EtcdPort(node.etcd.service)),
+        ("Redis", lambda: RedisPort(backend, node.redis.service)),
+    ):
+        port()
         export_connections(None, metrics, name)
     return [*metrics.families, *GatewayMetrics().families, *WorkerMetrics().families]

@@ -690,7 +690,7 @@ class ApiNode:
             config.limits.watchers_max,
         )
         self.access = access_on(self.router, self.runtime)
-        self.api = build_api(
+        self.api, (self.etcd, self.redis) = build_api(
             self.router, self.view, self.view, config, self.runtime, self.watches, self.access
         )  # type: ignore[arg-type]
 

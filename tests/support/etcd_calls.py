@@ -103,7 +103,7 @@ class EtcdNode(ApiNode):
 
     def __init__(self, *arguments, **sections):
         super().__init__(*arguments, **sections)
-        self.port = EtcdPort(self.api.service)
+        self.port = EtcdPort(self.etcd.service)
 
     def call(self, name, request=None, /, *, token=None, **fields):
         """Return the response of a unary method, or raise its `Status`."""

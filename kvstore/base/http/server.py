@@ -202,6 +202,9 @@ class HttpServer:
 
         return ServerTransport(connection, tls.context(), on_plain, on_certificate=on_certificate)
 
+    def end_waits(self) -> None:
+        """Called before `stop`, to end the requests that would wait for ever."""
+
     async def stop(self, grace_s: float = 5.0) -> None:
         """Stop accepting, finish the requests in progress, and close. Abort what remains after `grace_s`.
 

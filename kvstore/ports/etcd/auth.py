@@ -11,11 +11,11 @@ handlers = Handlers()
 
 @handlers.add("Authenticate", is_public=True)
 async def authenticate(call: Call, request: Message) -> Message:
-    token = await call.service.etcd.logins.authenticate(call, request.name, request.password)
+    token = await call.service.logins.authenticate(call, request.name, request.password)
     return pb.AuthenticateResponse(header=call.header(0), token=token)
 
 
 @handlers.add("AuthStatus", is_public=True)
 async def auth_status(call: Call, request: Message) -> Message:
-    is_required = await call.service.etcd.logins.is_required()
+    is_required = await call.service.logins.is_required()
     return pb.AuthStatusResponse(header=call.header(0), enabled=is_required)

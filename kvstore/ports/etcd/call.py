@@ -12,9 +12,9 @@ from kvstore.ports.etcd.header import Headers
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Method
+from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
 from kvstore.rules.access.caller import Caller
-from kvstore.service.service import Service
 from kvstore.types import ShardId
 
 MESSAGES_PER_TURN: Final = 64
@@ -48,7 +48,7 @@ class Channel(Protocol):
 class Port(Protocol):
     """What a call needs from `dispatch.EtcdPort`."""
 
-    service: Service
+    service: Etcd
     headers: Headers
     held: HeldBytes
     request_s: float
@@ -206,7 +206,7 @@ class Call:
     def end_without_leader(self) -> None:
         """If the client has asked for it, end the stream when the shard has had no leader for a while."""
         if self.requires_leader:
-            self.service.etcd.leader_probe.listen(self.fail, self.closed())
+            self.service.leader_probe.listen(self.fail, self.closed())
 
     def on_drain(self, callback: Callable[[], None]) -> None:
         """Call back once, when sending may resume or the call has ended."""

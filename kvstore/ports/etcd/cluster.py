@@ -12,7 +12,7 @@ handlers = Handlers()
 
 @handlers.add("MemberList", is_public=True)
 async def member_list(call: Call, request: Message) -> Message:
-    members = await call.service.etcd.cluster.members(call, is_linearizable=request.linearizable)
+    members = await call.service.cluster.members(call, is_linearizable=request.linearizable)
     member_id = call.port.headers.member_id
     return pb.MemberListResponse(
         header=call.header(0),
@@ -25,7 +25,7 @@ async def member_list(call: Call, request: Message) -> Message:
 
 @handlers.add("Status")
 async def status(call: Call, request: Message) -> Message:
-    cluster, headers = call.service.etcd.cluster, call.port.headers
+    cluster, headers = call.service.cluster, call.port.headers
     shard = await cluster.shard_state(call)
     me = headers.member_id(call.service.backend.view.me)
     errors = [f"memberID:{me} alarm:{alarm} " for alarm in cluster.alarms(call)]
@@ -50,7 +50,7 @@ def alarm(call: Call, request: Message) -> None:
             UNIMPLEMENTED, "kvstore: alarms can only be listed: they end with their cause; see `kvctl doctor`"
         )
     me = call.port.headers.member_id(call.service.backend.view.me)
-    alarms = [AlarmType[name] for name in call.service.etcd.cluster.alarms(call)]
+    alarms = [AlarmType[name] for name in call.service.cluster.alarms(call)]
     members = [
         pb.AlarmMember(memberID=me, alarm=each) for each in alarms if request.alarm in (AlarmType.NONE, each)
     ]
@@ -59,5 +59,5 @@ def alarm(call: Call, request: Message) -> None:
 
 @handlers.add("Defragment")
 def defragment(call: Call, request: Message) -> None:
-    call.service.etcd.cluster.defragment(call)
+    call.service.cluster.defragment(call)
     call.reply(pb.DefragmentResponse())

@@ -15,6 +15,7 @@ from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.large_requests import LARGE_BYTES, LargeRequests
 from kvstore.ports.etcd.messages import Message
 from kvstore.ports.etcd.methods import Handler
+from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.status import (
     DEADLINE_EXCEEDED,
     NAMES,
@@ -25,7 +26,6 @@ from kvstore.ports.etcd.status import (
 )
 from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.caller import UNRESTRICTED
-from kvstore.service.service import Service
 
 _SUBJECTS: Final = (auth, cluster, health, kv, leases, queues, watch)
 OPEN_ENDED_MAX: Final = 32_768
@@ -35,7 +35,7 @@ EVENT_BYTES_PER_TURN: Final = 16 << 20
 
 
 class EtcdPort:
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Etcd) -> None:
         backend = service.backend
         self.service = service
         self.headers = Headers(backend)

@@ -43,7 +43,7 @@ async def range_(call: Call, request: Message) -> Message:
 async def put(call: Call, request: Message) -> Message:
     root = _put(request)
     call.key = root.key
-    ran = await call.service.etcd.keys.run(call, root)
+    ran = await call.service.keys.run(call, root)
     return _fill_put(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
 
 
@@ -68,18 +68,16 @@ async def txn(call: Call, request: Message) -> Message:
 @handlers.add("Compact")
 async def compact(call: Call, request: Message) -> Message:
     """`physical` asks to wait until the old versions cannot be read. That is so as soon as this answers."""
-    return pb.CompactionResponse(
-        header=call.header(await call.service.etcd.keys.compact(call, request.revision))
-    )
+    return pb.CompactionResponse(header=call.header(await call.service.keys.compact(call, request.revision)))
 
 
 def _reading(call: Call) -> Reading:
-    return Reading(call.service.etcd.keys.line, call, call)
+    return Reading(call.service.keys.line, call, call)
 
 
 async def _run(call: Call, root: tree.Tree, reading: Reading, *, is_serializable: bool = False) -> Message:
     call.key = b"" if isinstance(root, tree.Txn) else root.key
-    ran = await call.service.etcd.keys.run(call, root, is_serializable=is_serializable, reading=reading)
+    ran = await call.service.keys.run(call, root, is_serializable=is_serializable, reading=reading)
     answer = await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:
         await call.port.held.admit(call.answer_bytes, reading.sleep)

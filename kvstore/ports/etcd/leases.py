@@ -18,18 +18,18 @@ RENEWALS_MAX: Final = 32
 
 @handlers.add("LeaseGrant")
 async def grant(call: Call, request: Message) -> Message:
-    lease = await call.service.etcd.leases.grant(call, request.TTL, request.ID)
+    lease = await call.service.leases.grant(call, request.TTL, request.ID)
     return pb.LeaseGrantResponse(header=call.header(lease.revision), ID=lease.number, TTL=lease.ttl_s)
 
 
 @handlers.add("LeaseRevoke")
 async def revoke(call: Call, request: Message) -> Message:
-    return pb.LeaseRevokeResponse(header=call.header(await call.service.etcd.leases.revoke(call, request.ID)))
+    return pb.LeaseRevokeResponse(header=call.header(await call.service.leases.revoke(call, request.ID)))
 
 
 @handlers.add("LeaseTimeToLive")
 async def time_to_live(call: Call, request: Message) -> Message:
-    revision, ttl_s, remaining_s, keys = await call.service.etcd.leases.get(
+    revision, ttl_s, remaining_s, keys = await call.service.leases.get(
         call, request.ID, with_keys=request.keys
     )
     return pb.LeaseTimeToLiveResponse(
@@ -39,7 +39,7 @@ async def time_to_live(call: Call, request: Message) -> Message:
 
 @handlers.add("LeaseLeases")
 async def leases(call: Call, request: Message) -> Message:
-    revision, numbers = await call.service.etcd.leases.numbers(call)
+    revision, numbers = await call.service.leases.numbers(call)
     return pb.LeaseLeasesResponse(header=call.header(revision), leases=[{"ID": each} for each in numbers])
 
 
@@ -57,7 +57,7 @@ async def keep_alive(call: Call) -> None:
 
 async def _renew(call: Call, number: int, previous: Promise[None] | None) -> None:
     """Renews at once, but answers only after the `previous` answer."""
-    renewal = spawn(call.service.etcd.leases.keep_alive(call, number))
+    renewal = spawn(call.service.leases.keep_alive(call, number))
     if previous is not None:
         await previous
     try:

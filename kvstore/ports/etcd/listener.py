@@ -16,14 +16,14 @@ from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.frame_meter import PREFACE
 from kvstore.ports.etcd.grpc import GrpcConnection
 from kvstore.ports.etcd.json_api import JsonApi
+from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.side_port import SideConnection, export_connections
-from kvstore.service.service import Service
 
 
 class EtcdListener(HttpServer):
     """Has the limits of the client port `beside`, and shares its caps on connections."""
 
-    def __init__(self, service: Service, beside: HttpServer) -> None:
+    def __init__(self, service: Etcd, beside: HttpServer) -> None:
         self.port = EtcdPort(service)
         api = JsonApi(self.port)
         super().__init__(api.handle, replace(beside.limits, idle_s=math.inf), api.body_limit, api.refusal)
@@ -33,6 +33,9 @@ class EtcdListener(HttpServer):
 
     def _new_connection(self) -> Connection:
         return _EtcdConnection(self)
+
+    def end_waits(self) -> None:
+        self.port.stop()
 
     def _sweep(self) -> None:
         super()._sweep()

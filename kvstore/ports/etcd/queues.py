@@ -17,7 +17,7 @@ handlers = Handlers()
 
 @handlers.add("Lock")
 async def lock(call: Call, request: Message) -> Message:
-    queues = call.service.etcd.queues
+    queues = call.service.queues
     revision, place = await queues.acquire(call, request.name, request.lease, b"", call.closed())
     if place is None:
         raise Status(UNKNOWN, "mutex: session is expired")
@@ -26,13 +26,13 @@ async def lock(call: Call, request: Message) -> Message:
 
 @handlers.add("Unlock")
 async def unlock(call: Call, request: Message) -> Message:
-    ran = await call.service.etcd.keys.run(call, Delete(request.key))
+    ran = await call.service.keys.run(call, Delete(request.key))
     return pb.UnlockResponse(header=call.header(ran.revision))
 
 
 @handlers.add("Campaign")
 async def campaign(call: Call, request: Message) -> Message:
-    queues = call.service.etcd.queues
+    queues = call.service.queues
     revision, place = await queues.acquire(call, request.name, request.lease, request.value, call.closed())
     if place is None:
         raise Status(UNKNOWN, "election: not leader")
@@ -42,7 +42,7 @@ async def campaign(call: Call, request: Message) -> Message:
 
 @handlers.add("Proclaim")
 async def proclaim(call: Call, request: Message) -> Message:
-    revision = await call.service.etcd.queues.proclaim(call, _place(request), request.value)
+    revision = await call.service.queues.proclaim(call, _place(request), request.value)
     if revision is None:
         raise Status(UNKNOWN, "election: not leader")
     return pb.ProclaimResponse(header=call.header(revision))
@@ -50,12 +50,12 @@ async def proclaim(call: Call, request: Message) -> Message:
 
 @handlers.add("Resign")
 async def resign(call: Call, request: Message) -> Message:
-    return pb.ResignResponse(header=call.header(await call.service.etcd.queues.resign(call, _place(request))))
+    return pb.ResignResponse(header=call.header(await call.service.queues.resign(call, _place(request))))
 
 
 @handlers.add("Leader")
 async def leader(call: Call, request: Message) -> Message:
-    revision, first = await call.service.etcd.queues.first(call, request.name)
+    revision, first = await call.service.queues.first(call, request.name)
     if first is None:
         raise Status(UNKNOWN, "election: no leader")
     return _leader(call, revision, first)
@@ -70,7 +70,7 @@ async def observe(call: Call, request: Message) -> None:
         return drained
 
     call.end_without_leader()
-    await call.service.etcd.queues.observe(call, request.name, tell, call.closed())
+    await call.service.queues.observe(call, request.name, tell, call.closed())
 
 
 def _place(request: Message) -> Place:

@@ -29,7 +29,7 @@ _CODE_NAMES: Final = {
 async def watch(call: Call) -> None:
     call.end_without_leader()
     sink = _Sink(call)
-    stream = call.service.etcd.watches.open(call, sink, call.closed())
+    stream = call.service.watches.open(call, sink, call.closed())
     while (request := await call.receive()) is not None:
         match request.WhichOneof("request_union"):
             case "create_request":

@@ -3,7 +3,8 @@ declarations."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 from msgspec import Meta
@@ -88,3 +89,8 @@ class Routes(list[Route]):
             return handler
 
         return declare
+
+
+def bound(routes: Iterable[Route], first: Any) -> dict[str, Route]:
+    """The routes by name, with `first` as the first argument of each handler."""
+    return {route.name: route._replace(handler=partial(route.handler, first)) for route in routes}

@@ -14,21 +14,25 @@ from kvstore.errors import KvError
 from kvstore.ports.redis.engine.replies import Error, encode
 from kvstore.ports.redis.resp import connection as redis
 from kvstore.ports.redis.resp.port import RedisPort
+from kvstore.ports.redis.service.service import Redis
 from kvstore.ports.side_port import SideConnection, export_connections
-from kvstore.service.service import Service
+from kvstore.service.backend import Backend
 
 
 class RedisListener(HttpServer):
     """Has the limits of the client port `beside`, and shares its caps on connections."""
 
-    def __init__(self, service: Service, beside: HttpServer) -> None:
+    def __init__(self, backend: Backend, service: Redis, beside: HttpServer) -> None:
         super().__init__(_no_request, replace(beside.limits, idle_s=math.inf))
         self.share_caps_with(beside)
-        self.port = RedisPort(service)
-        export_connections(self, service.backend.metrics, "Redis")
+        self.port = RedisPort(backend, service)
+        export_connections(self, backend.metrics, "Redis")
 
     def _new_connection(self) -> Connection:
         return _RedisConnection(self)
+
+    def end_waits(self) -> None:
+        self.port.stop()
 
     def drop_slowest(self) -> None:
         """Drop the connection whose input takes the most memory."""

@@ -64,7 +64,7 @@ class Link:
             return
         process = self._process
         if process.etcd_port is None:
-            process.etcd_port = EtcdPort(process.api.service)
+            process.etcd_port = EtcdPort(process.etcd.service)
         is_stream = METHODS[method].streams_requests
         self.call = LocalCall(
             process.etcd_port,

@@ -55,9 +55,7 @@ class Sent:
     def _send(self) -> None:
         self.batch_count += 1
         batch = Batch(self._database, 2, self._steps[len(self.replies) :])
-        self.end_wait = self._process.api.service.redis.run(
-            context_of(self._process), batch, self._on_replies
-        )
+        self.end_wait = self._process.redis.service.run(context_of(self._process), batch, self._on_replies)
 
     def _on_replies(self, replies: list[bytes]) -> None:
         assert replies
@@ -107,7 +105,7 @@ class RedisScript(Script):
     def watch(self, name: NodeId, key: bytes = b"w", database: int = 0) -> int:
         found: list[int] = []
         process = self.process(name)
-        process.api.service.redis.revision(
+        process.redis.service.revision(
             context_of(process), database, lambda revision, _: found.append(revision), [key]
         )
         self.run_until(lambda: bool(found), 6.0, "WATCH is answered")

@@ -35,9 +35,7 @@ from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import offline
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
-from kvstore.server.assembly import build_api
-from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.node_view import NodeView
+from kvstore.server.assembly import install
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
@@ -115,14 +113,8 @@ class Process:
         )
         # Only nodes can reach the simulated network, so peers need no authentication.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
-        view = NodeView(self.node, self.transport)
-        control = ClusterControl(self.node, view)
-        self.api = build_api(
-            self.node.router, view, control, config, self.runtime, self.node.watches, self.node.access
-        )
-        self.api.service.backend.start_interpreter = lambda: SimInterpreter(
-            self.runtime, lambda: cluster.lua_delay_s()
-        )
+        self.api, (self.etcd, self.redis) = install(self.node, self.transport, config)
+        self.redis.start_interpreter = lambda: SimInterpreter(self.runtime, lambda: cluster.lua_delay_s())
         self.etcd_port: Any = None
         """Made by the first call to it (`etcd_clients.py`)."""
         self.redis_port: Any = None

@@ -47,7 +47,7 @@ class Link:
     def _connect(self) -> None:
         process = self.process
         if process.redis_port is None:
-            process.redis_port = RedisPort(process.api.service)
+            process.redis_port = RedisPort(process.api.service.backend, process.redis.service)
         self._connection = process.redis_port.connect(_Socket(self), ("10.0.0.9", 1))
 
     def _at_node(self, action: Callable[[], None]) -> None:

@@ -7,6 +7,7 @@ import pkgutil
 import re
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import Mock, patch
 
@@ -14,6 +15,8 @@ import pytest
 
 import kvstore
 import kvstore.extensions
+import kvstore.ports.etcd.service
+import kvstore.ports.redis.service
 import kvstore.service
 from kvstore.base.config import Limits
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
@@ -244,9 +247,19 @@ CASES: dict[str, Case] = {
 }
 
 
+def services_of(node: ApiNode) -> Any:
+    """The node's service, with those of the protocols as further subjects."""
+    of_protocols = {
+        "etcd": node.etcd.service,
+        "redis": node.redis.service,
+        "redis_browser": node.redis.browser,
+    }
+    return SimpleNamespace(**dict(inspect.getmembers(node.api.service)) | of_protocols)
+
+
 def called(node: ApiNode, user: str | None, call: Call) -> Any:
     node.router.calls.clear()
-    return outcome(node, lambda: call(node.api.service, PlainContext(node, user)))
+    return outcome(node, lambda: call(services_of(node), PlainContext(node, user)))
 
 
 def wrote(node: ApiNode) -> bool:
@@ -256,12 +269,12 @@ def wrote(node: ApiNode) -> bool:
 
 
 def test_every_operation_has_a_case() -> None:
-    service = ApiNode().api.service
+    service = services_of(ApiNode())
     subjects = {
         name: each for name, each in inspect.getmembers(service) if name[0] != "_" and name != "backend"
     }
     subjects["redis.subscriptions"] = Subscriptions(service.backend)
-    subjects |= {f"etcd.{name}": each for name, each in vars(subjects["etcd"]).items()}
+    subjects |= {f"etcd.{name}": each for name, each in vars(service.etcd).items() if name != "backend"}
     operations = {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])}
     assert operations == CASES.keys() | PUBLIC
     seen = {type(each) for each in subjects.values()}
@@ -272,7 +285,12 @@ def classes_that_take_a_context() -> set[type]:
     """Found in the source, so that it does not matter how or when a node makes them."""
     return {
         each
-        for package in (kvstore.service, kvstore.extensions)
+        for package in (
+            kvstore.service,
+            kvstore.extensions,
+            kvstore.ports.etcd.service,
+            kvstore.ports.redis.service,
+        )
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
         for _, each in inspect.getmembers(pkgutil.resolve_name(module.name), inspect.isclass)
         if each.__module__ == module.name
@@ -434,5 +452,6 @@ def test_no_port_checks_a_grant_or_reaches_past_the_service() -> None:
     root = Path(kvstore.__file__).parent
     forbidden = re.compile(r"caller\.(read|write|lock|cache|use|rights)|router\.(read|write|wait|dispatch)")
     files = [*root.glob("ports/**/*.py"), *root.glob("extensions/*/http.py")]
+    files = [path for path in files if path.parent.name != "service"]
     assert len(files) > 15
     assert [path.name for path in files if forbidden.search(path.read_text())] == []

@@ -6,7 +6,9 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 
 from kvstore.errors import InvalidArgument, TooLarge
+from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.store.etcd import tree
+from kvstore.store.etcd.space import stored_range
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 
 
@@ -112,3 +114,14 @@ class _Ranges:
     def update(self, other: _Ranges) -> None:
         for start, end in zip(other._bounds[::2], other._bounds[1::2], strict=True):
             self.add(start, end)
+
+
+def require_read(caller: Caller, key: bytes, range_end: bytes = b"") -> None:
+    """Require a grant `etcd-read` that covers the key or range, as etcd's clients write it."""
+    if caller is not UNRESTRICTED:
+        caller.read_range(*stored_range(key, range_end))
+
+
+def require_write(caller: Caller, key: bytes, range_end: bytes = b"") -> None:
+    if caller is not UNRESTRICTED:
+        caller.write_range(*stored_range(key, range_end))

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from kvstore.base.encoding.api import too_large
 from kvstore.errors import InvalidArgument
+from kvstore.ports.etcd.service.checks import require_write
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -35,7 +36,7 @@ class Imports:
             guard.check_key(key)
             if (size := len(key) + len(value)) > bytes_max:
                 raise too_large("the key with its value", "etcd.request_bytes_max", bytes_max, size)
-            guard.write_etcd(context.caller, key)
+            require_write(context.caller, key)
         if not pairs:
             return
         await self._space.open(context.deadline)

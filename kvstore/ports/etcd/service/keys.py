@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
 from kvstore.ports.etcd.service import checks
+from kvstore.ports.etcd.service.checks import require_read, require_write
 from kvstore.ports.etcd.service.ranges import Found, Ranges
 from kvstore.ports.etcd.service.reading import Line, MustWait, Reading
 from kvstore.ports.etcd.service.space import Space
@@ -85,7 +86,7 @@ class Keys:
 
     async def compact(self, context: Context, revision: int) -> int:
         """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
-        self._guard.write_etcd(context.caller, b"\x00", TO_THE_END)
+        require_write(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
         result = await self._space.write(EtcdCompact(revision), context.deadline)
         return RevisionResult(*require_ok(result)).revision
@@ -113,13 +114,13 @@ class Keys:
     def _authorize(self, caller: Caller, request: Tree) -> None:
         if isinstance(request, Txn):
             for compare in request.compares:
-                self._guard.read_etcd(caller, compare.key, compare.range_end)
+                require_read(caller, compare.key, compare.range_end)
             return
         range_end = b"" if isinstance(request, Put) else request.range_end
         if not isinstance(request, Range):
-            self._guard.write_etcd(caller, request.key, range_end)
+            require_write(caller, request.key, range_end)
         if isinstance(request, Range) or request.prev_kv:
-            self._guard.read_etcd(caller, request.key, range_end)
+            require_read(caller, request.key, range_end)
 
     async def _authorize_attachments(self, context: Context, root: Tree) -> None:
         puts = (each for each in tree.walk(root) if isinstance(each, Put) and each.lease)

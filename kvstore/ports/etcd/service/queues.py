@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError, Unavailable
 from kvstore.node.watch.events import Event
+from kvstore.ports.etcd.service.checks import require_read, require_write
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.leases import Leases
 from kvstore.ports.etcd.service.queue_reads import QueueReads
@@ -56,7 +57,7 @@ class Queues:
         if its key was deleted meanwhile. After an error, or the end of `until`, the queue is left."""
         step = _Step(self._backend, context)
         if not lease:
-            self._backend.guard.write_etcd(context.caller, *_range_of(name))
+            require_write(context.caller, *_range_of(name))
             lease = (await self._leases.grant(step, DEFAULT_TTL_S)).number
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place, but is written again. That makes void the withdrawal of an earlier
@@ -117,7 +118,7 @@ class Queues:
         while True:
             _check_waiting(until)
             self._backend.guard.authenticate_again(step)
-            self._backend.guard.read_etcd(step.caller, *_range_of(name))
+            require_read(step.caller, *_range_of(name))
             found = await self._reads.read(step, *_range_of(name))
             _check_waiting(until)
             rows = found.rows

@@ -16,6 +16,7 @@ from kvstore.service.backend import Backend
 
 class Etcd:
     def __init__(self, backend: Backend) -> None:
+        self.backend = backend
         self.space = Space(backend)
         self.keys = Keys(backend, self.space)
         self.leases = Leases(backend, self.space)

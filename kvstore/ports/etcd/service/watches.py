@@ -22,6 +22,7 @@ from kvstore.errors import (
 from kvstore.node.watch import Interest
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.tail import Outlet, Tail
+from kvstore.ports.etcd.service.checks import require_read
 from kvstore.ports.etcd.service.space import Space
 from kvstore.reserved import prefix_end
 from kvstore.service.backend import Backend
@@ -196,7 +197,7 @@ class WatchStream:
 
     def _authorize(self, wanted: Wanted) -> None:
         caller = self._backend.access.authenticate_locally(self._context.credentials)
-        self._backend.guard.read_etcd(caller, wanted.key, wanted.range_end)
+        require_read(caller, wanted.key, wanted.range_end)
 
     def _take_id(self) -> int:
         while self._next_id in self._watches:

@@ -92,7 +92,7 @@ class Pipeline:
         batch = Batch(database, connection.protocol, steps, receivers)
         answer: Promise[list[bytes]] = Promise()
         self._answer = answer
-        self._cancel = port.service.redis.run(context, batch, answer.resolve)
+        self._cancel = port.service.run(context, batch, answer.resolve)
         if connection.is_ending:
             self.end_wait()
         replies = await answer

@@ -10,8 +10,9 @@ from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.resp import greeting, pubsub, server, transactions  # noqa: F401 - they fill HANDLERS
 from kvstore.ports.redis.resp.connection import Connection, Socket
 from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.service import Redis
 from kvstore.ports.redis.service.subscriptions import Subscriptions
-from kvstore.service.service import Service
+from kvstore.service.backend import Backend
 
 ERROR_CODES: Final = frozenset(
     b"ERR CROSSSLOT EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE".split()
@@ -20,8 +21,8 @@ ERROR_CODES: Final = frozenset(
 
 
 class RedisPort:
-    def __init__(self, service: Service) -> None:
-        self.backend = backend = service.backend
+    def __init__(self, backend: Backend, service: Redis) -> None:
+        self.backend = backend
         self.service = service
         self.checks = Checks(backend)
         self.subscriptions = Subscriptions(backend)

@@ -232,7 +232,7 @@ def _revision(connection: Connection, keys: Arguments) -> Promise[int]:
         promise.settle(revision, CommandError(error_reply[1:-2]) if error_reply else None)
 
     connection.flush()
-    connection.port.service.redis.revision(connection.new_context(), connection.database, done, keys)
+    connection.port.service.revision(connection.new_context(), connection.database, done, keys)
     return promise
 
 

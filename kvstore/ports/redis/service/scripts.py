@@ -6,6 +6,7 @@ script, and ends when a script is killed or none has come for a while.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.base.runtime.promises import Promise, spawn
@@ -32,7 +33,8 @@ class Interpreter(Protocol):
 
 
 class Scripts:
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, start_interpreter: Callable[[], Interpreter | None]) -> None:
+        self._start_interpreter = start_interpreter
         self._backend = backend
         self._runtime = backend.runtime
         self._hosted: dict[ShardId, _Timed] = {}
@@ -53,7 +55,7 @@ class Scripts:
         return self._hosted[shard].overrun()
 
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
-        interpreter = self._backend.start_interpreter()
+        interpreter = self._start_interpreter()
         if interpreter is None:
             return Killed(
                 f"node {self._backend.view.me} leads this database, and needs lupa for scripts. "

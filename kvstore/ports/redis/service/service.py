@@ -14,7 +14,7 @@ from kvstore.ports.redis.service.checks import Checks, may_publish
 from kvstore.ports.redis.service.dispatch import Dispatch, EndWait, reply_for
 from kvstore.ports.redis.service.runner import Runner
 from kvstore.ports.redis.service.script_store import ScriptStore
-from kvstore.ports.redis.service.scripts import Scripts
+from kvstore.ports.redis.service.scripts import Interpreter, Scripts
 from kvstore.ports.redis.service.window import Window
 from kvstore.reserved import REDIS
 from kvstore.service.backend import Backend
@@ -24,10 +24,10 @@ from kvstore.store.redis.space import prefix_of
 
 
 class Redis:
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, start_interpreter: Callable[[], Interpreter | None]) -> None:
         self._backend = backend
         self._checks = Checks(backend)
-        runner = self._runner = Runner(backend, Scripts(backend))
+        runner = self._runner = Runner(backend, Scripts(backend, start_interpreter))
         self.on_forwarded = runner.on_forwarded
         dispatch = Dispatch(backend, runner)
         self._script_store = ScriptStore(backend, dispatch)

@@ -126,7 +126,7 @@ def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> Non
     _set(script, "e", etcd="/a/", max_keys=1)
     assert script.say(N2, "SET app/1 v", WINDOW) == OK
     assert script.say(N2, "SET app/2 v", WINDOW).startswith(b"-OOM quota q ")
-    port = EtcdPort(script.process(N2).api.service)
+    port = EtcdPort(script.process(N2).etcd.service)
     calls = [LocalCall(port, "Put", METHODS["Put"].request(key=key)) for key in (b"/a/1", b"/a/2", b"/b")]
     script.run_until(lambda: all(each.is_ended for each in calls), 5.0, "the puts are answered")
     assert [each.failure and (each.failure.code, each.failure.text[:28]) for each in calls] == [

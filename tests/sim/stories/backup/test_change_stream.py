@@ -283,7 +283,7 @@ def test_the_stream_carries_the_keys_of_both_ports() -> None:
     follower = followed(script)
 
     def etcd(name: str, **fields: Any) -> None:
-        call = LocalCall(EtcdPort(script.process(N2).api.service), name, METHODS[name].request(**fields))
+        call = LocalCall(EtcdPort(script.process(N2).etcd.service), name, METHODS[name].request(**fields))
         script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
         assert call.failure is None, call.failure
 

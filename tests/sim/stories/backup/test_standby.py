@@ -46,7 +46,7 @@ def copied(nodes: int = 1, shards: int = 2) -> Standby:
 
 
 def etcd(standby: Standby, name: str, **fields) -> LocalCall:
-    call = LocalCall(EtcdPort(standby.process(N1).api.service), name, METHODS[name].request(**fields))
+    call = LocalCall(EtcdPort(standby.process(N1).etcd.service), name, METHODS[name].request(**fields))
     standby.run_until(lambda: call.is_ended, 6.0, "the call is answered")
     return call
 

@@ -21,7 +21,7 @@ class Cluster(Script):
         self.start()
         self.run(1.5)
         self.names = list(self.cluster.processes)
-        self.ports = {name: EtcdPort(self.process(name).api.service) for name in self.names}
+        self.ports = {name: EtcdPort(self.process(name).etcd.service) for name in self.names}
         [self.outsider] = [name for name in self.names if 0 not in hosted(self, name)]
 
     def call(self, name, method, **fields):

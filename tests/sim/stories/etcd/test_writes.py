@@ -12,7 +12,7 @@ from tests.support.etcd_calls import LocalCall
 
 
 def start(script: Script, name: str, **fields) -> LocalCall:
-    return LocalCall(EtcdPort(script.process(N2).api.service), name, METHODS[name].request(**fields))
+    return LocalCall(EtcdPort(script.process(N2).etcd.service), name, METHODS[name].request(**fields))
 
 
 def result_of(script: Script, call: LocalCall):
@@ -45,7 +45,7 @@ def test_a_serializable_range_finds_a_revision_that_its_node_has_not_yet_heard_o
     script.run(1.5)
     result_of(script, start(script, "Put", key=b"a", value=b"old"))
     script.cut(N1, N2)
-    put = LocalCall(EtcdPort(script.process(N1).api.service), "Put", METHODS["Put"].request(key=b"a"))
+    put = LocalCall(EtcdPort(script.process(N1).etcd.service), "Put", METHODS["Put"].request(key=b"a"))
     revision = result_of(script, put).header.revision
     read = start(script, "Range", key=b"a", revision=revision, serializable=True)
     script.mend()

@@ -46,7 +46,7 @@ def test_the_next_leader_sweeps_without_a_command(script, change) -> None:
         assert script.kinds().count(b"m") == len(MEMBERS)
     script.run(3.0)
     assert script.kinds() == b"n"
-    assert "redis" not in vars(script.process(N2).api.service)
+    assert "service" not in vars(script.process(N2).redis)
 
 
 def fill(script: RedisScript) -> None:

@@ -163,7 +163,7 @@ def test_watches_read_a_revision_with_large_replaced_values_in_parts(monkeypatch
     script.start()
     script.run(1.5)
     name = next(each for each in (N1, N2, N3) if (each == script.leader()) == has_replica)
-    port, value = EtcdPort(script.process(name).api.service), bytes(10_000)
+    port, value = EtcdPort(script.process(name).etcd.service), bytes(10_000)
 
     def call(method, **fields):
         sent = LocalCall(port, method, METHODS[method].request(**fields))

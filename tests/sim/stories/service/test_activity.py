@@ -54,7 +54,10 @@ def test_a_slow_request_is_listed_and_a_long_poll_is_not() -> None:
 
 def test_the_redis_port_reports_keys_and_no_other_arguments() -> None:
     script = _started()
-    client = PortClient(RedisPort(script.process(N2).api.service), lambda: script.run(0.2))
+    client = PortClient(
+        RedisPort(script.process(N2).api.service.backend, script.process(N2).redis.service),
+        lambda: script.run(0.2),
+    )
     with patch("kvstore.ports.redis.resp.pipeline.SLOW_S", 0.0):
         assert client.send("SELECT 3", "SET k secret") == ["+OK", "+OK"]
         client.send("MULTI", "GET k", "EXEC")
@@ -71,7 +74,10 @@ def test_the_redis_port_reports_keys_and_no_other_arguments() -> None:
 def test_a_slow_redis_write_that_a_quota_refused_has_the_status_oom() -> None:
     script = _started()
     script.ask(N1, "PUT", "/v1/quotas/q", b'{"redis":0,"max_keys":0}', {"Content-Type": "application/json"})
-    client = PortClient(RedisPort(script.process(N2).api.service), lambda: script.run(0.2))
+    client = PortClient(
+        RedisPort(script.process(N2).api.service.backend, script.process(N2).redis.service),
+        lambda: script.run(0.2),
+    )
     with patch("kvstore.ports.redis.resp.pipeline.SLOW_S", 0.0):
         client.send("SET k v")
     assert [row["status"] for row in _activity(script)["slow_requests"]] == ["OOM"]

@@ -42,6 +42,7 @@ class Users:
         self.script.start()
         self.script.cluster.headers = bearer(TOKENS["root"])
         self.service = self.script.process(N1).api.service
+        self.etcd = self.script.process(N1).etcd.service
         self.set("/v1/auth", mode="on", admin={"name": "root", "tokens": hashes(TOKENS["root"])})
         for role in ("ann", "bob"):
             self.allow(role, f"{role}/")
@@ -87,20 +88,20 @@ class Http(Users):
 
 class Etcd(Users):
     async def grant(self, user):
-        await self.service.etcd.leases.grant(self.by(user), 60, 7)
+        await self.etcd.leases.grant(self.by(user), 60, 7)
 
     async def put(self, user, key):
-        await self.service.etcd.keys.run(self.by(user), tree.Put(key, b"", 7))
+        await self.etcd.keys.run(self.by(user), tree.Put(key, b"", 7))
 
     async def renew(self, user):
-        if not (await self.service.etcd.leases.keep_alive(self.by(user), 7)).ttl_s:
+        if not (await self.etcd.leases.keep_alive(self.by(user), 7)).ttl_s:
             raise LeaseNotFound("its TTL is 0")
 
     async def revoke(self, user):
-        await self.service.etcd.leases.revoke(self.by(user), 7)
+        await self.etcd.leases.revoke(self.by(user), 7)
 
     async def keys(self, user):
-        return (await self.service.etcd.leases.get(self.by(user), 7, with_keys=True)).keys
+        return (await self.etcd.leases.get(self.by(user), 7, with_keys=True)).keys
 
 
 PORTS = (Http, Etcd)

@@ -140,7 +140,7 @@ def test_the_reads_of_clients_that_have_left_end_whether_they_run_or_wait(small_
         call.call.abandon(1)
     node.runtime.run(1)
     assert (len(node.router.calls), node.runtime._timers) == (30, [])
-    assert (node.api.service.etcd.keys.line.running, node.api.service.backend.answers.held_bytes) == (
+    assert (node.etcd.service.keys.line.running, node.api.service.backend.answers.held_bytes) == (
         {},
         0,
     )
@@ -306,7 +306,7 @@ def test_puts_of_one_turn_share_a_command_and_keep_their_own_answers():
     assert len(writes(node)) == 1
     assert [calls[at].result().header.revision for at in (0, 2)] == [3, 4]
     assert calls[1].failure.text == "etcdserver: requested lease not found"
-    node.router.fail[node.api.service.etcd.space.shard] = NoLeader()
+    node.router.fail[node.etcd.service.space.shard] = NoLeader()
     calls = [started(node, "Put", key=b"a") for _ in range(2)]
     node.runtime.turn()
     assert [each.failure.text for each in calls] == ["etcdserver: no leader"] * 2

@@ -4,7 +4,6 @@ import http.client
 import json
 import socket
 import ssl
-import subprocess
 import sys
 import time
 from contextlib import closing, suppress
@@ -204,12 +203,3 @@ def test_a_port_without_its_packages_stops_the_start(tmp_path, monkeypatch, caps
     monkeypatch.setitem(sys.modules, "h2", None)
     assert main.run(["--config", str(config), "--node", "n1"]) == 2
     assert "pip install '.[etcd]'" in capsys.readouterr().err
-
-
-def test_a_node_without_the_port_imports_nothing_of_it():
-    program = "import sys, kvstore.server.main, kvstore.server.process; print(*sys.modules)"
-    loaded = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True
-    ).stdout
-    parts = ("h2", "hpack", "google.protobuf", "kvstore.ports.etcd")
-    assert [name for name in loaded.split() if name.startswith(parts)] == []

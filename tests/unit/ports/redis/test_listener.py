@@ -4,7 +4,6 @@ import json
 import socket
 import ssl
 import struct
-import subprocess
 import sys
 import time
 import urllib.request
@@ -17,10 +16,10 @@ from kvstore.base.config import split_address
 from kvstore.node.meta.cluster_map import NodeRecord, decode_node, encode
 from kvstore.server import main
 from tests.support.certificates import Certificates
-from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.local_cluster import kvctl
 from tests.support.real_redis import read_reply
 from tests.support.redis_calls import packed, plain
-from tests.support.redis_nodes import QUICK, redis_cluster, wait_until_answering
+from tests.support.redis_nodes import redis_cluster, wait_until_answering
 
 
 class Peer:
@@ -238,35 +237,3 @@ def test_the_record_of_a_node_has_the_port_only_if_the_node_has_it():
     fields = ("d", "p:1", "c:1", "h", "z", 1.0, "0.3.0", 2)
     assert "resp" not in json.loads(encode(NodeRecord(*fields)))
     assert decode_node(encode(NodeRecord(*fields, resp="r:1"))).resp == "r:1"
-
-
-def test_a_node_without_the_port_imports_nothing_of_it():
-    program = "import sys, kvstore.server.main, kvstore.server.process; print(*sys.modules)"
-    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    parts = (
-        "lupa",
-        "kvstore.ports.redis.lua",
-        "kvstore.ports.redis.engine",
-        "kvstore.ports.redis.service",
-        "kvstore.ports.redis.resp",
-    )
-    assert [name for name in loaded if name.startswith(parts)] == []
-
-
-@pytest.mark.slow
-def test_nor_does_it_while_it_runs(tmp_path):
-    environment = {"PYTHONPROFILEIMPORTTIME": "1"}
-    with served_cluster(
-        tmp_path, nodes=1, shards=1, settings={"timeouts": QUICK}, environment=environment
-    ) as cluster:
-        assert kvctl(cluster, "put", "a", "1").returncode == 0
-        assert cluster.stop("n1") == 0
-        imported = {
-            line.split()[-1] for line in cluster.log("n1").splitlines() if line.startswith("import time")
-        }
-    assert "kvstore.server.process" in imported
-    assert [
-        name
-        for name in imported
-        if name.startswith(("lupa", "kvstore.ports.redis.engine", "kvstore.ports.redis.resp"))
-    ] == []

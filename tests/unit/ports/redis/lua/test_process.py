@@ -32,11 +32,10 @@ class Leader:
             runtime=runtime,
             config=SimpleNamespace(redis=RedisSettings(**{"script_ms_max": PATIENT_MS, **settings})),
             view=SimpleNamespace(me="n7"),
-            start_interpreter=self._start,
         )
-        self.scripts = scripts.Scripts(self.backend)
+        self.scripts = scripts.Scripts(self.backend, lambda: self.start_interpreter())
 
-    def _start(self):
+    def start_interpreter(self):
         self.started.append(LuaProcess(self.backend.runtime, self.backend.config.redis.script_bytes_max))
         return self.started[-1]
 
@@ -205,7 +204,7 @@ async def test_log_lines_are_quoted_and_bounded(leader_with, caplog):
 
 async def test_a_leader_without_lupa_names_itself_and_the_remedy(leader_with):
     leader = leader_with()
-    leader.backend.start_interpreter = lambda: None
+    leader.start_interpreter = lambda: None
     reply = await leader.eval("return 1")
     assert b"node n7" in reply
     assert b"pip install '.[redis]'" in reply

@@ -68,8 +68,8 @@ class MemoryService:
 class PortNode(ApiNode):
     def __init__(self, **options):
         super().__init__(**options)
-        self.redis = self.api.service.redis = MemoryService(self.router)
-        self.port = RedisPort(self.api.service)
+        self.redis = MemoryService(self.router)
+        self.port = RedisPort(self.api.service.backend, self.redis)
 
     def client(self, certificate_name=""):
         return PortClient(self.port, lambda: self.runtime.run(0.2), certificate_name)

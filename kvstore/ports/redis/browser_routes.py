@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
 
 from kvstore.base.encoding import api
@@ -12,7 +13,7 @@ from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.rules.access.grants import REDIS_DATABASES
 
 if TYPE_CHECKING:
-    from kvstore.ports.redis.service.browsing import Summary
+    from kvstore.ports.redis.service.browsing import Browser, Summary
 
 _CURSOR: Final = Parameter("cursor", "string", "Continue at the `next` of an earlier answer.")
 
@@ -62,10 +63,10 @@ class RedisContent(RedisKey):
     answers={200: ("A page. It may be empty although there is a next one.", RedisKeys)},
     errors=(413, 501, 503, 504),
 )
-async def redis_keys(exchange: Exchange, database: str) -> None:
+async def redis_keys(browser: Callable[[], Browser], exchange: Exchange, database: str) -> None:
     """List the keys of a Redis database, with their types and sizes."""
     query = exchange.query
-    found, cursor = await exchange.service.redis_browser.keys(
+    found, cursor = await browser().keys(
         exchange, _number_of(database), query.get("match", b"*"), query.get("cursor", b"")
     )
     exchange.reply({"items": [_key_of(exchange, each) for each in found], "next": _text_of(cursor)})
@@ -79,12 +80,12 @@ async def redis_keys(exchange: Exchange, database: str) -> None:
     answers={200: ("A string, or a page of members.", RedisContent)},
     errors=(404, 413, 501, 503, 504),
 )
-async def redis_value(exchange: Exchange, database: str) -> None:
+async def redis_value(browser: Callable[[], Browser], exchange: Exchange, database: str) -> None:
     """Read a key of a Redis database, of any type."""
     query = exchange.query
     if "key" not in query:
         raise InvalidArgument("query parameter 'key' is missing", parameter="key")
-    summary, members, cursor = await exchange.service.redis_browser.read(
+    summary, members, cursor = await browser().read(
         exchange, _number_of(database), query["key"], query.get("cursor", b"")
     )
     rows = [

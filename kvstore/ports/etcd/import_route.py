@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import msgspec
 
 from kvstore.base.encoding import bodies
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
+
+if TYPE_CHECKING:
+    from kvstore.ports.etcd.service.imports import Imports
 
 
 class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
@@ -32,9 +36,9 @@ routes = Routes()
     answers={200: ("All keys are written.", Imported)},
     errors=(413, 501, 503, 504, 507),
 )
-async def etcd_import(exchange: Exchange) -> None:
+async def etcd_import(imports: Callable[[], Imports], exchange: Exchange) -> None:
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
     request = exchange.request
     body = bodies.decode(EtcdKeys, request.headers, request.body, 'an object like {"items": [[KEY, VALUE]]}')
-    await exchange.service.etcd.imports.put(exchange, [(key, value) for key, value in body.items])
+    await imports().put(exchange, [(key, value) for key, value in body.items])
     exchange.reply(Imported(imported=len(body.items)))

@@ -1,0 +1,42 @@
+"""What etcd's API adds to a node."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, ClassVar
+
+from kvstore.base.http.server import HttpServer
+from kvstore.node.node import Node
+from kvstore.ports.etcd.import_route import routes
+from kvstore.ports.http.routes import bound
+from kvstore.service.backend import Backend
+
+if TYPE_CHECKING:
+    from kvstore.ports.etcd.service.service import Etcd
+
+
+class EtcdProtocol:
+    setting: ClassVar[str] = "etcd"
+    clients: ClassVar[str] = "etcd's clients"
+    tls_protocols: ClassVar[tuple[str, ...]] = ("http/1.1", "h2")
+    """gRPC clients do not connect without `h2`. If it came first, curl would send its JSON over HTTP/2."""
+    plain_paths: ClassVar[frozenset[str]] = frozenset({"/health"})
+    required_from_level: ClassVar[int] = 0
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self.routes = [*bound(routes, lambda: self.service.imports).values()]
+
+    @cached_property
+    def service(self) -> Etcd:
+        from kvstore.ports.etcd.service.service import Etcd
+
+        return Etcd(self._backend)
+
+    def attach(self, node: Node) -> None:
+        """etcd's leases are ordinary ones, so the node ends them already."""
+
+    def listener(self, beside: HttpServer) -> HttpServer:
+        from kvstore.ports.etcd.listener import EtcdListener
+
+        return EtcdListener(self.service, beside)

@@ -1,0 +1,33 @@
+"""How a protocol beside HTTP declares what it adds to a node. `server/assembly.py` lists the protocols."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Protocol
+
+from kvstore.base.http.server import HttpServer
+from kvstore.node.node import Node
+from kvstore.ports.http.routes import Route
+
+
+class ClientProtocol(Protocol):
+    """Built from the `Backend` on every node, even if its port is off. So it imports the rest of its folder
+    only at the first need."""
+
+    setting: ClassVar[str]
+    """The field of a node's configuration that has the port's address."""
+    clients: ClassVar[str]
+    """What the log calls the port's clients."""
+    tls_protocols: ClassVar[tuple[str, ...]]
+    """What the port offers by ALPN, if it differs from the client port."""
+    plain_paths: ClassVar[frozenset[str]]
+    """The paths that the port serves without TLS too."""
+    required_from_level: ClassVar[int]
+    """Below this feature level, a member of a cluster starts even if it cannot listen on the address."""
+    routes: list[Route]
+    """Further routes for the HTTP API."""
+
+    def attach(self, node: Node) -> None:
+        """Add background work to the node, before it starts."""
+
+    def listener(self, beside: HttpServer) -> HttpServer:
+        """Build the port. It has the limits of the client port `beside`, and shares its caps."""

@@ -1,0 +1,92 @@
+"""What Redis' protocol adds to a node.
+
+A node whose port is off still runs commands, scripts and sweeps for the shards that it leads.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from kvstore.base.config.extras import has_redis_extra
+from kvstore.base.http.server import HttpServer
+from kvstore.core.wire import peer
+from kvstore.errors import Fatal
+from kvstore.node.features import REDIS_LEVEL
+from kvstore.node.node import Node
+from kvstore.ports.http.routes import bound
+from kvstore.ports.redis.browser_routes import routes
+from kvstore.reserved import REDIS, prefix_end
+from kvstore.service.backend import Backend
+from kvstore.store.engine.interface import TooManyDeleted
+from kvstore.store.format.keys import HEAD
+from kvstore.store.machine import Machine
+from kvstore.store.redis.space import PREFIXES
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.service.browsing import Browser
+    from kvstore.ports.redis.service.scripts import Interpreter
+    from kvstore.ports.redis.service.service import Redis
+
+LOOK_FOR_KEYS_S: Final = 0.5
+
+
+class RedisProtocol:
+    setting: ClassVar[str] = "resp"
+    clients: ClassVar[str] = "Redis' clients"
+    tls_protocols: ClassVar[tuple[str, ...]] = ()
+    plain_paths: ClassVar[frozenset[str]] = frozenset()
+    required_from_level: ClassVar[int] = REDIS_LEVEL
+    """Earlier releases accept `resp` and listen nowhere. Their nodes must survive the upgrade."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self.routes = [*bound(routes, lambda: self.browser).values()]
+        backend.router.on_unlogged(peer.ForwardRedis, lambda *request: self.service.on_forwarded(*request))
+
+    @cached_property
+    def service(self) -> Redis:
+        from kvstore.ports.redis.service.service import Redis
+
+        return Redis(self._backend, self.start_interpreter)
+
+    @cached_property
+    def browser(self) -> Browser:
+        from kvstore.ports.redis.service.browsing import Browser
+
+        return Browser(self._backend, self.service)
+
+    def start_interpreter(self) -> Interpreter | None:
+        from kvstore.ports.redis.lua.process import LuaProcess
+
+        backend = self._backend
+        return (
+            LuaProcess(backend.runtime, backend.config.redis.script_bytes_max) if has_redis_extra() else None
+        )
+
+    def attach(self, node: Node) -> None:
+        """Start the sweeps once this node leads a shard with Redis keys."""
+        if node.host.is_stopped:
+            return
+        replicas = map(node.host.replicas.get, sorted(set(map(node.router.shard_of, PREFIXES))))
+        if any(each and each.led_term is not None and _may_have_keys(each.machine) for each in replicas):
+            from kvstore.ports.redis.service.sweeps import RedisSweeps
+
+            sweeps = RedisSweeps(node.host, node.router)
+            node.on_tick.append(lambda: sweeps.sweep())
+        else:
+            node.runtime.call_later(LOOK_FOR_KEYS_S, self.attach, node)
+
+    def listener(self, beside: HttpServer) -> HttpServer:
+        from kvstore.ports.redis.listener import RedisListener
+
+        return RedisListener(self._backend, self.service, beside)
+
+
+def _may_have_keys(machine: Machine) -> bool:
+    if machine.is_closed:
+        return False
+    try:
+        return any(machine.engine.scan(HEAD + REDIS, HEAD + (prefix_end(REDIS) or b""), skipped_max=1000))
+    except (TooManyDeleted, Fatal):  # The sweeps deal with both.
+        return True
