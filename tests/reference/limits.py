@@ -48,7 +48,7 @@ GROUPS = {
         ),
         (
             "an integer, such as a counter or a revision",
-            "wire.api:INT64_MIN wire.api:INT64_MAX",
+            "base.encoding.api:INT64_MIN base.encoding.api:INT64_MAX",
             "400; 409 `out-of-range` for a sum",
         ),
         (
