@@ -25,7 +25,7 @@ def requirements(project: dict[str, Any]) -> Iterator[str]:
     extras = [
         each
         for name, listed in project["optional-dependencies"].items()
-        if name != "bench"
+        if name not in ("bench", "docs")
         for each in listed
     ]
     for requirement in [*project["dependencies"], *extras]:

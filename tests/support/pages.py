@@ -20,7 +20,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 ITS_OWN = re.compile(r'("(?:(?:create_)?revision|fence|shard|remaining_ms)":) ?\d+')
-PAGES = sorted([*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"])
+PAGES = sorted([*(ROOT / "docs").rglob("*.md"), *ROOT.glob(".github/*.md"), ROOT / "README.md"])
 _FENCE = re.compile(r"^((?: *<!--[^\n]*-->\n)*)( *)```([^\n]*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
 _NOTE = re.compile(r"<!-- (?:(file|given|not run|run by):? (.+)|(in the background)) -->")
 _PAGE_RUN_BY = re.compile(r"<!-- page run by (.+) -->")

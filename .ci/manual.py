@@ -1,0 +1,84 @@
+"""Builds the manual as a site with search, in `build/site`. Fails if a link or an anchor leads nowhere.
+
+The site has the layout of the repository, so the same links work in both. Its menu follows `docs/README.md`.
+"""
+
+import logging
+import re
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from mkdocs.commands.build import build
+from mkdocs.config import load_config
+from pymdownx.slugs import slugify
+
+ROOT = Path(__file__).resolve().parent.parent
+SITE = ROOT / "build" / "site"
+LINK = re.compile(r"\]\(([\w./-]+)")
+"""Captures the file of a link, without its anchor."""
+HIDDEN, SHOWN = ".github/", "project/"
+"""MkDocs leaves out folders that begin with a dot, so the site has this one under another name."""
+
+
+def main() -> int:
+    logging.basicConfig(level=logging.WARNING, format="manual: %(message)s")
+    with tempfile.TemporaryDirectory() as folder:
+        pages = Path(folder, "pages")
+        copy_pages(pages)
+        Path(folder, "mkdocs.yml").write_text("site_name: kvstore\n")
+        config = load_config(
+            str(Path(folder, "mkdocs.yml")),
+            docs_dir=str(pages),
+            site_dir=str(SITE),
+            strict=True,
+            use_directory_urls=False,
+            nav=menu(),
+            theme={"name": "material", "font": False, "features": ["content.code.copy"]},
+            validation={"anchors": "warn", "unrecognized_links": "warn", "absolute_links": "warn"},
+            markdown_extensions=[
+                "pymdownx.superfences",
+                {"toc": {"permalink": True, "slugify": slugify(case="lower")}},
+            ],
+        )
+        config.plugins.on_startup(command="build", dirty=False)
+        build(config)
+    print(f"manual: built {SITE.relative_to(ROOT)}")
+    return 0
+
+
+def copy_pages(place: Path) -> None:
+    """Copies the pages, and every other file that they link to."""
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob(HIDDEN + "*.md")]
+    linked = {(page.parent / link).resolve() for page in pages for link in LINK.findall(page.read_text())}
+    for file in linked.union(pages):
+        if file.is_file():
+            copy = place / str(file.relative_to(ROOT)).replace(HIDDEN, SHOWN)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+    for page in place.rglob("*.md"):
+        text = re.sub(rf"(\]\([./]*?){re.escape(HIDDEN)}", rf"\1{SHOWN}", page.read_text())
+        page.write_text(text.replace("](decisions)", f"]({decisions()[0].removeprefix('docs/')})"))
+
+
+def menu() -> list[object]:
+    """A section for each heading of the manual's index, with the pages that it is the first to link to."""
+    entries: list[object] = [{"Overview": "README.md"}, {"Find your task": "docs/README.md"}]
+    listed = set()
+    for section in (ROOT / "docs/README.md").read_text().split("\n## ")[1:]:
+        links = [f"docs/{link}" for link in LINK.findall(section) if re.fullmatch(r"\w.*\.md", link)]
+        entries.append(
+            {section.partition(":")[0]: [each for each in dict.fromkeys(links) if each not in listed]}
+        )
+        listed.update(links)
+    project = [SHOWN + page.name for page in sorted(ROOT.glob(HIDDEN + "*.md"))]
+    return [*entries, {"Decisions": decisions()}, {"The project": project}]
+
+
+def decisions() -> list[str]:
+    return [str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("docs/decisions/*.md"))]
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,35 @@
+name: Long runs
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  part:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [seeds, planted, chaos, programs, soak]
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    # The tests use Debian's packages, and make network namespaces and loop devices.
+    container:
+      image: debian:12
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - run: apt-get update -qq && apt-get install -y -qq git python3-venv
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.part == 'programs'
+        uses: mamba-org/setup-micromamba@v2
+      - run: .ci/long ${{ matrix.part }}
+  # This part needs the machine's container engine, so it runs in no container.
+  compose:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/long compose
