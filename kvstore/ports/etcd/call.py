@@ -18,11 +18,11 @@ from kvstore.rules.access.caller import Caller
 from kvstore.types import ShardId
 
 MESSAGES_PER_TURN: Final = 64
-"""After so many messages of a client, its stream lets the loop do other work."""
+"""A stream yields to the event loop after this many messages from its client."""
 
 
 class Channel(Protocol):
-    """What carries one call: a gRPC stream, an HTTP request, or a test."""
+    """The transport of one call: a gRPC stream, an HTTP request, or a test."""
 
     @property
     def has_more_requests(self) -> bool:
@@ -30,11 +30,11 @@ class Channel(Protocol):
 
     @property
     def is_backed_up(self) -> bool:
-        """The client reads more slowly than the handler sends."""
+        """True while the client reads more slowly than the handler sends."""
 
     @property
     def has_room(self) -> bool:
-        """So little waits to be sent that a large answer may be added."""
+        """True if so little waits to be sent that a large answer may be added."""
 
     def take(self) -> Message | None:
         """Return the client's next message if it is complete. Raises: Status, if it is malformed."""
@@ -66,7 +66,7 @@ class Port(Protocol):
 
 
 class Call:
-    """Implements `service.context.Context` and `reading.Client`. What is sent after the end is dropped."""
+    """One call of an etcd method. It is the service's `Context`. Messages sent after its end are dropped."""
 
     __slots__ = (
         "_channel",
@@ -110,19 +110,19 @@ class Call:
         self.credentials = credentials
         self.timeout_s = timeout_s
         self.requires_leader = requires_leader
-        """The client has sent `hasleader: true`."""
+        """True if the client sent the metadata `hasleader: true`."""
         self.started_s = self.runs_since_s = port.now()
-        """The handler runs once the request has arrived whole, and has had its turn."""
+        """`runs_since_s` is reset when the request has fully arrived and its handler starts."""
         self.request_bytes = 0
-        """Of a request that is not built yet. The channel sets it."""
+        """The size of a request that has not been decoded yet. The channel sets it."""
         self.shard: ShardId | None = None
         self.key = b""
         """The key that the call is about, if it has only one. The handler sets it."""
         self.is_open = True
         self.is_waiting_for_node = False
-        """The stream has paused because of other streams, so its channel may never wake it."""
+        """True if the stream paused for the node's memory limit, so that `sweep` must wake it."""
         self.answer_bytes = 0
-        """About the size of the answer. A handler whose answer may be large sets it."""
+        """The approximate size of the answer. A handler whose answer may be large sets it."""
         self._channel = channel
         self._received_count = 0
         self._on_close: list[Callable[[], None]] = []
@@ -130,8 +130,8 @@ class Call:
 
     @property
     def deadline(self) -> float:
-        """For the wait for the shard. As in etcd, a longer timeout of the client does not extend it. Each
-        step of a stream has its own."""
+        """The deadline for waiting for the shard. As in etcd, a longer client timeout does not extend it.
+        Each step of a stream gets a new one."""
         port = self.port
         if self.method.streams_responses:
             return port.now() + port.request_s
@@ -142,7 +142,7 @@ class Call:
         return self._channel.has_room
 
     def take_request(self) -> Message:
-        """Build the only message of a method that does not stream its requests. Raises: Status."""
+        """Decode the single request of a method that does not stream its requests. Raises: Status."""
         request = self._channel.take()
         if request is None:
             raise Status(CANCELLED, "context canceled")
@@ -161,7 +161,7 @@ class Call:
             self._channel.finish(response, failure)
             self._ended(OK if failure is None else failure.code)
         if error is not None:
-            # Its frames refer back to it, and would keep the request and its rows until a garbage collection.
+            # The traceback forms a cycle that would keep the request in memory until a garbage collection.
             error.__traceback__ = error.__cause__ = error.__context__ = None
 
     def fail(self, error: BaseException | None) -> None:
@@ -200,7 +200,7 @@ class Call:
 
     @property
     def is_backed_up(self) -> bool:
-        """For a stream that sends unasked. It also pauses while all such streams together hold too much."""
+        """Whether a watch must pause: its client is slow, or all watches together buffer too much."""
         return self.is_open and (self._channel.is_backed_up or self.port.is_crowded)
 
     def end_without_leader(self) -> None:
@@ -240,7 +240,7 @@ class Call:
     # ---- for the channel -------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Input has arrived or ended, or the channel is no longer backed up."""
+        """Resume the handler: input has arrived or ended, or the channel is no longer backed up."""
         self.is_waiting_for_node = False
         callbacks, self._on_wake = self._on_wake, []
         for callback in callbacks:

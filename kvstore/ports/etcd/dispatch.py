@@ -27,11 +27,11 @@ from kvstore.ports.etcd.status import (
 from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.caller import UNRESTRICTED
 
-_SUBJECTS: Final = (auth, cluster, health, kv, leases, queues, watch)
+_HANDLER_MODULES: Final = (auth, cluster, health, kv, leases, queues, watch)
 OPEN_ENDED_MAX: Final = 32_768
-"""Streams and waiting calls of one node."""
+"""A node allows this many open streams and waiting calls, such as Lock."""
 EVENT_BYTES_PER_TURN: Final = 16 << 20
-"""After so many, the other watches pause until the next turn of the loop."""
+"""After sending this many bytes of events, watches pause until the next turn of the event loop."""
 
 
 class EtcdPort:
@@ -55,7 +55,9 @@ class EtcdPort:
             REQUEST_BOUNDS_S,
             ("method", "code"),
         )
-        self._handlers = {name: each for subject in _SUBJECTS for name, each in subject.handlers.items()}
+        self._handlers = {
+            name: each for subject in _HANDLER_MODULES for name, each in subject.handlers.items()
+        }
 
     def start(self, call: Call, request: Message | None = None) -> None:
         """Run a call to its end, now or later. Without `request`, the call's channel builds it once the
@@ -111,7 +113,7 @@ class EtcdPort:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether streams that send unasked must pause."""
+        """Whether watches and other server streams must pause, to save memory or time."""
         return self._event_bytes >= EVENT_BYTES_PER_TURN or self.held.is_crowded
 
     def count_events(self, byte_count: int) -> None:
@@ -149,7 +151,7 @@ class EtcdPort:
             then(work, call.reply)
 
     async def _run_large(self, call: Call, handler: Handler) -> None:
-        """Users and roles may have changed while the request has waited."""
+        """Authenticate again and run the handler: roles may have changed while the request was queued."""
         try:
             if call.is_open:
                 if not handler.is_public:

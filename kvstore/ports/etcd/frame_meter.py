@@ -12,13 +12,13 @@ from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES_MAX: Final = 16_384
-"""HTTP/2's default. `h2` checks it only after it has buffered the frame, which may have 16 MiB."""
+"""HTTP/2's default frame size limit. `h2` checks it only after buffering the frame, up to 16 MiB."""
 CREDIT_MAX: Final = 16_384
 CREDIT_PER_S: Final = 1000
 CREDIT_PER_ANSWER: Final = 8
-"""For a call's own frames, and for the ping and the window updates by which clients react to an answer."""
+"""Each answer earns credit for the call's frames, and for the ping and window updates that follow it."""
 CREDIT_PER_STREAM: Final = 4
-"""For the frames that open and end a stream that waits, and so has no answer yet."""
+"""Each long-lived stream adds credit for the frames that open and end it, since it has no answer yet."""
 COST_PER_TURN: Final = 256
 _DATA: Final = 0
 _HEADER_BLOCKS: Final = (1, 5, 9)
@@ -42,7 +42,7 @@ class FrameMeter:
         self._input = bytearray()
         self._preface_bytes = len(PREFACE)
         self._block_bytes = 0
-        """Bytes of a block of headers that is not complete yet."""
+        """The bytes received so far of a header block that is not complete yet."""
         self._waits_since_s: float | None = now_s
 
     def admit(self, content: bytes, now_s: float) -> tuple[bytes, bool]:
@@ -63,14 +63,14 @@ class FrameMeter:
             if kind == _DATA:
                 cost += 1
             else:
-                # New settings touch every stream.
+                # A SETTINGS frame costs more, because it updates every stream.
                 cost += (64 if kind == _SETTINGS else 1) + length // 64
                 if kind in _HEADER_BLOCKS:
                     self._count_headers(length, flags)
                     metadata_cost += length // 64
             if not self._block_bytes:
                 self._waits_since_s = None
-        # Large headers take their share of the turn, but no credit: any valid call may have them.
+        # Large headers count towards this turn's work, but cost no credit: any valid call may have them.
         self._charge(cost - metadata_cost, now_s)
         frames = bytes(buffer[:at])
         del buffer[:at]
@@ -79,7 +79,7 @@ class FrameMeter:
         return frames, cost >= COST_PER_TURN
 
     def waited_s(self, now_s: float) -> float:
-        """For how long a frame or a block of headers has been incomplete."""
+        """Return how long the current frame or header block has been incomplete."""
         return 0 if self._waits_since_s is None else now_s - self._waits_since_s
 
     def reward(self, answer_count: int, byte_count: int) -> None:
@@ -87,7 +87,7 @@ class FrameMeter:
         self._credit += answer_count * CREDIT_PER_ANSWER + byte_count / 1024
 
     def allow_streams(self, count: int) -> None:
-        """The peer may keep so many more streams open."""
+        """Raise the credit limit, so that the peer may keep `count` more streams open."""
         self._credit_max += count * CREDIT_PER_STREAM
         self._credit += count * CREDIT_PER_STREAM
 

@@ -35,7 +35,7 @@ from kvstore.ports.etcd.status import (
 
 TEXT_CHARS_MAX: Final = 1000
 _FIELD_BYTES: Final = 32
-"""What HTTP/2 counts for a header beside its name and value."""
+"""HTTP/2 counts this many bytes for each header in addition to its name and value."""
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
 _CONTENT_TYPES: Final = (b"application/grpc", b"application/grpc+proto")
 _HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -79,7 +79,7 @@ class _Channel:
         self._connection = connection
         self._stream = stream
         self._head: Fields | None = _HEAD
-        """None once it is sent."""
+        """The response headers, or None once they are sent."""
         self._call: Call | None = None
         """None if the stream is refused, or has ended."""
         self._is_started = False
@@ -153,7 +153,7 @@ class _Channel:
             call.abandon(CANCELLED)
 
     def on_limit(self, reason: str) -> None:
-        """The call learns of it in the next turn, because this may run inside any other call."""
+        """End the call in the next turn of the event loop, because this may run inside another call."""
         call, self._call = self._call, None
         self._fail(over_limit(reason))
         if call is not None:
@@ -175,7 +175,7 @@ class _Channel:
 
     @property
     def _is_over(self) -> bool:
-        """Nothing more can be sent. The call may not have been told yet."""
+        """True if nothing more can be sent. The call may not have been told yet."""
         return self._stream.receiver is None or self._stream.tail is not None
 
     def take(self) -> Message | None:

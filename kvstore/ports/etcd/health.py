@@ -21,7 +21,7 @@ def check(call: Call, request: Message) -> None:
 
 
 def problems_of(backend: Backend) -> list[str]:
-    """Only the names of failed checks, because these answers need no credentials."""
+    """Return the failed checks, by name only, because health checks need no credentials."""
     problems = [f"the check {each.name!r} fails" for each in backend.view.readiness() if not each.is_ok]
     return [*problems, *filter(None, [level_problem(backend)])]
 

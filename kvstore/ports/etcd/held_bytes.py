@@ -15,14 +15,14 @@ class Holder(Protocol):
     held_bytes: int
 
     def shed(self, byte_count: int, reason: str) -> None:
-        """End calls to free about so many bytes. This must free some, or call `HeldBytes.remove`."""
+        """End calls to free about `byte_count` bytes. This must free some, or call `HeldBytes.remove`."""
 
 
 class HeldBytes:
     def __init__(self, bytes_max: int) -> None:
         self.total = 0
         self.unsent = 0
-        """The part of `total` that is answers."""
+        """The part of `total` that consists of unsent answers."""
         self.streamed = 0
         """The part of `unsent` that belongs to streams, such as watches."""
         self._bytes_max = bytes_max
@@ -33,7 +33,7 @@ class HeldBytes:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether others wait for the memory of unread answers."""
+        """Whether other calls are waiting for the memory that unread answers hold."""
         return bool(self._built) or self.is_crowded or not self.has_room(0)
 
     @property
@@ -41,8 +41,8 @@ class HeldBytes:
         return self.streamed >= self._bytes_max // 2
 
     def has_room(self, own_bytes: int) -> bool:
-        """For a large answer, on a connection with so many unsent bytes. One connection gets only a part of
-        what is left, so that a client that does not read leaves room for the others."""
+        """Whether a connection with `own_bytes` unsent may start a large answer. One connection gets only
+        part of the free memory, so that a client that does not read leaves room for the others."""
         return 4 * own_bytes + self.unsent < self._bytes_max * 3 // 4
 
     async def admit(self, count: int, sleep: Callable[[], Awaitable[None]]) -> None:
@@ -61,7 +61,7 @@ class HeldBytes:
         self._holders[holder] = None
 
     def remove(self, holder: Holder) -> None:
-        """The holder must release its bytes itself."""
+        """Forget a holder, which must release its bytes itself."""
         del self._holders[holder]
 
     def change(self, count: int) -> None:
@@ -70,8 +70,7 @@ class HeldBytes:
             self.enforce()
 
     def enforce(self) -> None:
-        """Above the limit, the connection that holds most ends calls. It frees more than is needed, so that
-        the search for it is rare."""
+        """Above the limit, end calls of the largest connection. Free extra memory, so that this is rare."""
         if self.total > self._bytes_max and not self._is_shedding:
             self._is_shedding = True
             reason = f"requests and unread answers take over {self._bytes_max} bytes (answers_bytes_max)"

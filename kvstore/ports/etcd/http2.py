@@ -37,20 +37,19 @@ from kvstore.ports.etcd.outbox import Outbox
 log = logging.getLogger(__name__)
 
 STREAMS_MAX: Final = 1024
-"""Open streams of one connection that end by themselves. Clients are told, and make further calls wait. The
-number grows with the lasting streams, for whose end a call might wait for ever."""
+"""A connection may have this many ordinary streams open; clients queue further calls. Each long-lived stream,
+such as a watch, raises the limit, since a call might wait for ever for it to end."""
 STREAM_BYTES: Final = 2048
-"""About the memory of an open stream and its call."""
+"""The approximate memory of an open stream and its call."""
 CROWDED_WRITE_S: Final = 5.0
-"""Replaces `Limits.write_s` while others wait for the memory that a stream holds."""
+"""This timeout replaces `Limits.write_s` while other calls wait for the memory that a stream holds."""
 STREAM_WINDOW_BYTES: Final = 1 << 20
 CONNECTION_WINDOW_BYTES: Final = 1 << 23
 BACKLOG_BYTES: Final = 1 << 16
-"""With more unsent bytes, a stream is backed up. It is also what a stream may send before the next has its
-turn."""
+"""A stream with more unsent bytes is backed up. Streams also take turns after sending this many."""
 FLUSH_BYTES_MAX: Final = 1 << 19
 HEADER_TABLE_BYTES_MAX: Final = 4096
-"""`h2` would remember as many of the headers that it has sent as the peer allows."""
+"""Caps the table of sent headers, which `h2` would otherwise grow as far as the peer allows."""
 HEADER_EXCESS: Final = 2
 """Headers must be decoded even if their call is refused, because they change the connection's table. Beyond
 this multiple of their limit, the connection is closed instead."""
@@ -62,7 +61,7 @@ _END_STREAM, _END_HEADERS = 1, 4
 _frame_head = Struct(">IBI").pack
 _CONFIGURATION: Final = H2Configuration(
     client_side=False,
-    # These checks protect programs that pass headers on, which this one does not.
+    # These checks protect proxies that forward headers, which this server does not do.
     validate_inbound_headers=False,
     normalize_inbound_headers=False,
     validate_outbound_headers=False,
@@ -70,7 +69,7 @@ _CONFIGURATION: Final = H2Configuration(
 )
 
 Fields = Sequence[tuple[bytes, bytes]]
-"""Headers. Those that are sent must be a tuple."""
+"""HTTP/2 headers as (name, value) pairs. Headers to be sent must be given as a tuple."""
 
 
 class Limits(NamedTuple):
@@ -94,7 +93,7 @@ class Socket(Protocol):
 
 
 class Receiver(Protocol):
-    """The user of a stream. Its methods must not raise."""
+    """Receives the events of one stream. Its methods must not raise."""
 
     def on_input(self) -> None:
         """`inbox` has grown, or `is_input_ended` has become true."""
@@ -104,7 +103,7 @@ class Receiver(Protocol):
     def on_gone(self) -> None: ...
 
     def on_limit(self, reason: str) -> None:
-        """The stream's buffers have been dropped. Send a tail at once, and nothing else."""
+        """The stream exceeded a limit and lost its buffers. Send the trailers at once, and nothing else."""
 
 
 class Stream:
@@ -135,24 +134,24 @@ class Stream:
         self.inbox = bytearray()
         self.is_input_ended = False
         self.owed_bytes = 0
-        """Input for which the peer's window has not been opened again."""
+        """The bytes received for which the peer has not yet been sent a window update."""
         self.waits_since_s: float | None = None
         """Since when the receiver has waited for the rest of a message. The receiver sets it."""
         self.answer_count = 0
-        """Answers that earn the peer credit once they are sent. The receiver counts them."""
+        """The number of queued answers, which earn the peer credit once sent. The receiver counts them."""
         self.head: Fields | None = None
         self.outbox = Outbox()
         self.tail: Fields | None = None
         """`head`, `outbox` and `tail` are still to be sent, in this order. `tail` ends the stream."""
         self.is_lasting = False
-        """It may stay open for as long as the peer likes."""
+        """True for a stream, such as a watch, that may stay open for as long as the peer likes."""
         self.kept_bytes = 0
         """The size of the message that was taken last. The receiver is assumed to hold it."""
         self.promised_bytes = 0
         """The size of an answer that the receiver is still encoding."""
         self.unread_since_s: float | None = None
         self.sent_bytes = 0
-        """Since `unread_since_s`, which is when a sweep first saw the present backlog."""
+        """The bytes sent since `unread_since_s`, when `sweep` first saw the current backlog."""
 
     @property
     def held_bytes(self) -> int:
@@ -166,19 +165,19 @@ class Stream:
         return taken
 
     def make_lasting(self) -> None:
-        """Call this before anything is sent."""
+        """Mark the stream as long-lived. Call this before anything is sent."""
         if self.receiver is not None:
             self.is_lasting = True
             self._connection.count_lasting()
 
     def promise(self, count: int) -> None:
-        """Count an answer that `send` will get later."""
+        """Reserve memory for an answer of `count` bytes that `send` will get later."""
         if self.receiver is not None:
             self.promised_bytes += count
             self._connection.hold_unsent(self, count)
 
     def ask_for_more(self) -> None:
-        """Let the peer go on sending. A receiver that does not ask stops it after one window."""
+        """Reopen the flow-control window. Without this call, the peer stops after one window of input."""
         if self.owed_bytes >= STREAM_WINDOW_BYTES // 2:
             self._connection.schedule(self)
 
@@ -229,15 +228,15 @@ class _H2(H2Connection):
 
     @property
     def open_inbound_streams(self) -> int:
-        """`h2` counts all streams for each new one, and forgets the closed ones while it does. `Http2` has a
-        count of its own, so do that only now and then."""
+        """Count the streams only now and then. `h2` does so for each new stream, which also forgets the
+        closed ones; `Http2` keeps its own count."""
         if len(self.streams) >= self._count_at:
             self._count_at = 2 * super().open_inbound_streams + 16
         return 0
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[events.Event]]:
-        """A client's GOAWAY leaves its calls running, and the client closes the socket after the last. `h2`
-        would refuse to go on."""
+        """Ignore a client's GOAWAY, after which `h2` would refuse to go on. The client's calls keep running,
+        and it closes the socket after the last."""
         return [], []
 
 
@@ -312,7 +311,7 @@ class Http2:
                 self.drop(f"more than {self._streams_max} streams")
                 return
             opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
-            # Counted before it can end. The limit is enforced only once it has a receiver.
+            # Count the stream before it can end. The limit is enforced only once it has a receiver.
             self.held_bytes += STREAM_BYTES
             self._held.total += STREAM_BYTES
             self._on_stream(opened, event.headers)
@@ -372,8 +371,8 @@ class Http2:
         self.hold(count)
 
     def shed(self, byte_count: int, reason: str) -> None:
-        """End the streams that hold most, and spare those that hold much less. If none holds anything, there
-        are too many of them."""
+        """Free memory by ending the streams that hold most. If none buffers anything, their number is the
+        problem."""
         before, streams = self.held_bytes, sorted(self.streams.values(), key=lambda each: -each.held_bytes)
         spared_bytes = streams[0].held_bytes // 2
         for stream in streams:
@@ -495,7 +494,7 @@ class Http2:
             stream.owed_bytes -= increment
 
     def _cut(self, stream: Stream) -> None:
-        """Tell the receiver in the next turn: this may run inside a `send` on any stream of the node."""
+        """End a stream. Its receiver is told in the next turn, as this may run inside another `send`."""
         assert stream.receiver is not None, "a listed stream has a receiver"
         self._runtime.call_soon(stream.receiver.on_gone)
         self._forget(stream)
@@ -533,7 +532,7 @@ class Http2:
                 self._end_for_limit(stream, f"the answers were not read for {limit_s:g} s")
 
     def _write_s_of(self, stream: Stream) -> float:
-        """A lasting stream may stay unread for as long as its memory is not needed."""
+        """Return a stream's write timeout. A long-lived one has none while its memory is not needed."""
         if self._held.is_wanted:
             return CROWDED_WRITE_S
         if stream.is_lasting:
@@ -541,8 +540,7 @@ class Http2:
         return self._limits.write_s
 
     def announce_end(self) -> None:
-        """Ask the peer to open no more streams. Those that are on their way are still served. `h2` would
-        refuse to go on after a GOAWAY of its own."""
+        """Send a GOAWAY but keep serving streams in flight, which `h2`'s own method would refuse to do."""
         goodbye = GoAwayFrame(last_stream_id=_LAST_STREAM_ID, error_code=ErrorCodes.NO_ERROR)
         self._socket.write(self._h2.data_to_send() + goodbye.serialize())
 

@@ -147,7 +147,7 @@ class _Channel:
             self.held_bytes = 0
 
     def on_close(self) -> None:
-        """Leave no reference cycle, which would keep the body until a garbage collection."""
+        """Break the reference cycles, which would keep the body in memory until a garbage collection."""
         self._release()
         self._request.body, self._messages = b"", deque()
         del self.call
@@ -157,8 +157,8 @@ class _Channel:
         self.call.abandon(status.CANCELLED)
 
     def on_end_of_input(self) -> None:
-        """A client that has closed its connection looks the same as one that has closed only its half. The
-        latter still gets an answer that takes no longer than an ordinary call may."""
+        """Give the call the ordinary time to answer. A closed connection cannot be told from a half-closed
+        one, whose client still waits for the answer."""
         call, request_s = self.call, self._port.request_s
         if call.method.is_open_ended:
             call.fail(Status(status.CANCELLED, "context canceled"))
@@ -215,7 +215,7 @@ class _Channel:
 
 
 class _LargeAnswer:
-    """Encodes an answer over several turns of the loop, no faster than the client reads. A `Holder`."""
+    """Encodes a large answer in pieces, no faster than the client reads. Implements `Holder`."""
 
     def __init__(self, port: EtcdPort, request: Request, byte_count: int) -> None:
         self.held_bytes = byte_count

@@ -20,9 +20,9 @@ from kvstore.ports.etcd.messages import BOOL, BYTES, INT, STRING, TABLE, UINT, F
 from kvstore.ports.etcd.status import INVALID_ARGUMENT, Status
 
 DEPTH_MAX: Final = 100
-"""Of nested messages. It is protobuf's limit too."""
+"""Messages may be nested this deeply, as in protobuf."""
 VALUES_MAX: Final = 20_000
-"""Of one body. It bounds the time for which parsing holds the loop."""
+"""A body may have this many JSON values, which limits how long parsing blocks the event loop."""
 PIECE_BYTES: Final = 1024
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")

@@ -22,7 +22,7 @@ handlers = Handlers()
 ROWS_PER_STEP: Final = 1000
 BYTES_PER_STEP: Final = 1 << 21
 _ROW_BYTES: Final = 24
-"""About what the numbers of a row add to a message."""
+"""The approximate bytes that a row's revisions, version and lease add to a message."""
 _OPERANDS: Final = dict(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))
 """The field of a compare's operand, by its target."""
 _RESPONSE_FIELDS: Final[dict[type, str]] = {
@@ -67,7 +67,7 @@ async def txn(call: Call, request: Message) -> Message:
 
 @handlers.add("Compact")
 async def compact(call: Call, request: Message) -> Message:
-    """`physical` asks to wait until the old versions cannot be read. That is so as soon as this answers."""
+    """Ignores `physical`: old versions are unreadable as soon as this answers, which is all it asks for."""
     return pb.CompactionResponse(header=call.header(await call.service.keys.compact(call, request.revision)))
 
 
@@ -127,7 +127,7 @@ def _txn(request: Message, part_count: list[int]) -> tree.Txn:
 
 
 def _compare(compare: Message) -> tree.Compare:
-    """An operand of another kind than the target counts as zero. The service refuses an unknown target."""
+    """Converts a compare. An operand that does not match the target counts as zero."""
     operand = getattr(compare, _OPERANDS.get(compare.target, "version"))
     return tree.Compare(compare.key, compare.range_end, compare.target, compare.result, operand)
 
@@ -179,7 +179,7 @@ def _fill_put(call: Call, message: Message, response: PutResponse) -> Message:
 
 
 async def _add_rows(call: Call, field: Any, rows: list[Packed], reading: Reading) -> None:
-    """Empties `rows` on the way, so that the answer is not held twice."""
+    """Moves `rows` into the message, emptying the list so that the answer is not in memory twice."""
     add = field.add
     rows.reverse()
     while rows:
@@ -194,7 +194,7 @@ async def _add_rows(call: Call, field: Any, rows: list[Packed], reading: Reading
 
 
 def key_value(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> Message:
-    """Takes the fields of a packed `KeyValue`."""
+    """Builds a `KeyValue` message from the fields of a packed `KeyValue`."""
     return pb.KeyValue(
         key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease
     )

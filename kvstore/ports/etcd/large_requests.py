@@ -1,5 +1,5 @@
-"""Lets only so many bytes of large requests run at once. A request that runs is copied several times on its
-way to the log, and one that waits here is only the bytes that have arrived."""
+"""Limits the bytes of large requests that run at once. A running request is copied several times on its way
+to the log, while a queued one holds only the bytes that have arrived."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class LargeRequests:
         self._waiting: dict[Call, tuple[float, Callable[[], None]]] = {}
 
     def admit(self, call: Call, run: Callable[[], None]) -> None:
-        """Call `run` in a turn of its own, unless the call ends in line. `release` must follow it."""
+        """Queue a call, and `run` it when there is room unless it has ended. Call `release` afterwards."""
         self._waiting[call] = self._turns.runtime.now(), run
         call.on_close(lambda: self._forget(call))
         self._advance()

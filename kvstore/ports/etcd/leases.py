@@ -13,7 +13,7 @@ from kvstore.ports.etcd.methods import Handlers
 handlers = Handlers()
 
 RENEWALS_MAX: Final = 32
-"""How many keepalives of one stream may be under way. They share log entries."""
+"""One stream may have this many keepalives in flight, so that they can share log entries."""
 
 
 @handlers.add("LeaseGrant")

@@ -200,7 +200,7 @@ TABLE: Final[dict[str, dict[str, Field]]] = {
 
 
 def _make_classes() -> dict[str, Any]:
-    """The pool is private, so that a program may also load the generated code of an etcd client."""
+    """Build the classes in a private pool, so that they cannot clash with an etcd client's generated code."""
     file = descriptor_pb2.FileDescriptorProto(name="etcd", package="etcd", syntax="proto3")
     for name, fields in TABLE.items():
         described = file.message_type.add(name=name)

@@ -1,4 +1,4 @@
-"""What a client sends beside its messages, in either encoding: a token and a timeout."""
+"""Parses the metadata that a client sends with a call, by gRPC or JSON: a token and a timeout."""
 
 from __future__ import annotations
 

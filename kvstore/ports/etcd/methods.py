@@ -32,13 +32,13 @@ class Method(NamedTuple):
     streams_requests: bool
     streams_responses: bool
     is_open_ended: bool
-    """A call may last for as long as the client likes."""
+    """True if a call may last for as long as the client likes, as a watch or a lock request does."""
 
 
 def _method(
     full_name: str, *paths: str, messages: str = "", streams: str = "", waits: bool = False
 ) -> Method:
-    """`messages` begins the names of the request and the response, if the method's own name does not."""
+    """Declare a method. `messages` is the prefix of its message names, if that is not its own name."""
     name = full_name.partition("/")[2]
     request, response = (getattr(pb, f"{messages or name}{part}") for part in ("Request", "Response"))
     json_paths = tuple(f"/v3/{path}" for path in paths)

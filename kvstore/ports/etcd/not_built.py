@@ -21,11 +21,11 @@ _INSTEAD: Final = (
     ("Auth/AuthEnable", "auth/enable", "use `kvctl auth enable`"),
     ("Auth/AuthDisable", "auth/disable", "use `kvctl auth disable`"),
 )
-"""How the gRPC path and the JSON path begin, and the advice."""
+"""Each row has the prefix of a gRPC path, the prefix of a JSON path, and the advice for both."""
 
 
 def advice_for(path: str) -> str | None:
-    """None if etcd has no such path either."""
+    """Return what to use instead of an unsupported method, or None if etcd has no such path either."""
     for grpc, json, advice in _INSTEAD:
         if path.startswith(f"/etcdserverpb.{grpc}") or (json and path.startswith(f"/v3/{json}")):
             return advice

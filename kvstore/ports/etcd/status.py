@@ -28,7 +28,7 @@ NAMES: Final = (
     "PermissionDenied", "ResourceExhausted", "FailedPrecondition", "Aborted", "OutOfRange", "Unimplemented",
     "Internal", "Unavailable", "DataLoss", "Unauthenticated",
 )  # fmt: skip
-"""By code, as etcd's clients print them."""
+"""The name of each status code, as etcd's clients print it."""
 
 
 class Status(Exception):
@@ -64,8 +64,8 @@ _BY_ERROR: Final[dict[type, tuple[int, str | None]]] = {
     errors.OutOfRange: (OUT_OF_RANGE, None),
     errors.Unsupported: (UNIMPLEMENTED, None),
 }
-"""The code, and the text after `etcdserver: `, which clients compare exactly. None stands for the error's own
-text. An error takes the row of its nearest base class."""
+"""Maps each error to a status code and the text after `etcdserver: `, which clients compare exactly. None
+stands for the error's own text. An error takes the row of its nearest base class."""
 
 
 def status_of(error: BaseException | None, *, has_token: bool = True) -> Status:
@@ -87,6 +87,6 @@ def request_too_large() -> Status:
 
 
 def over_limit(reason: str) -> Status:
-    """Ends a call at any stage. The code is that of a lost connection: a write may have happened, and clients
-    resume a watch."""
+    """Return the status of a call that a limit cut off. It is UNAVAILABLE, as for a lost connection: a write
+    may have happened, and clients resume a watch."""
     return Status(UNAVAILABLE, f"kvstore: {reason}")

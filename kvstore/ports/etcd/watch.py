@@ -38,7 +38,7 @@ async def watch(call: Call) -> None:
                 stream.cancel(request.cancel_request.watch_id)
             case "progress_request":
                 await stream.request_progress()
-    # jetcd closes a watcher by a cancel request and the end of its half, and leaves the stream to the server.
+    # jetcd closes a watcher by cancelling it and half-closing the stream, which the server must then end.
     await stream.finished()
 
 
@@ -46,7 +46,7 @@ async def _create(stream: WatchStream, sink: _Sink, request: Message) -> None:
     try:
         await stream.create(_wanted(request))
     except Unavailable:
-        # This node stops. The end of the stream makes the client resume at another.
+        # This node is stopping. Ending the stream makes the client resume at another node.
         raise
     except KvError as refusal:
         sink.canceled(_NO_WATCH, stream.revision, refusal, created=True)
@@ -123,8 +123,8 @@ class _Sink:
 
 
 def _encoded(event: Event, with_prev: bool) -> bytes:
-    """A WatchResponse that has only this event. All watches share it, and joining several joins their
-    events."""
+    """Encodes a WatchResponse with just this event, once for all watches. Concatenating several such messages
+    gives one with all their events."""
     name = ("etcd", with_prev)
     piece = event.encoded.get(name)
     if piece is None:
@@ -140,7 +140,7 @@ def _encoded(event: Event, with_prev: bool) -> bytes:
 
 
 def _fragments(pieces: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
-    """Each fragment has at least one event."""
+    """Groups events into fragments of up to `bytes_max`. Each has at least one event."""
     group: list[bytes] = []
     byte_count = 0
     for piece in pieces:

@@ -35,21 +35,21 @@ from kvstore.store.slices import Steps, at_once
 DELETED_KEYS_MAX: Final = 10_000
 READ_KEYS_MAX: Final = 50_000
 READ_BYTES_MAX: Final = 8 << 20
-"""Keys that are deleted or replaced count as read."""
+"""A request may read this many bytes. Keys that it deletes or replaces count as read."""
 VISITED_BYTES_MAX: Final = 1 << 30
 """In a *large* tree, the values that are only compared, replaced or deleted count against this limit instead
 of `READ_BYTES_MAX`. They take time and disk space, but do not stay in memory."""
 KEPT_BYTES_MAX: Final = 2048
-"""The head of a deleted key is read again if it is larger."""
+"""A deleted key's record is kept in memory up to this size. A larger one is read again when needed."""
 SCAN_COST: Final = 32
 """Beginning to read a range counts as reading this many keys."""
 
 _RELATIONS: Final = (operator.eq, operator.gt, operator.lt, operator.ne)
-"""By `Compare.relation`."""
+"""The comparison functions, indexed by `Compare.relation`."""
 _TARGETS: Final = tuple(
     map(operator.attrgetter, ("version", "create_revision", "mod_revision", "value", "lease"))
 )
-"""By `Compare.target`."""
+"""The getters of the compared field, indexed by `Compare.target`."""
 _ABSENT: Final = KeyValue(b"", b"", 0, 0, 0, 0)
 
 
@@ -77,7 +77,7 @@ class Refusal(Exception):
 
 
 class _Chosen(NamedTuple):
-    """A Txn whose compares are judged."""
+    """A Txn whose compares have been evaluated, with the branch that they chose."""
 
     succeeded: bool
     branch: list[Range | Put | Delete | _Chosen]
@@ -162,7 +162,7 @@ class Evaluation:
         return not is_empty or (compare.target != tree.VALUE and relation(target(_ABSENT), compare.operand))
 
     def _check(self, leaves: list[Range | Put | Delete]) -> Steps[None]:
-        """The order of the checks decides which of several errors is reported, and is etcd's."""
+        """Checks the requests in etcd's order, which decides which of several errors is reported."""
         for put in leaves:
             if isinstance(put, Put):
                 if self._tablet.spend():
@@ -282,7 +282,7 @@ class Evaluation:
         put_keys = self._put_keys[bisect_left(self._put_keys, start) : bisect_left(self._put_keys, end)]
         written = [(key, head) for key in put_keys if (head := writes[key])]
         last = None
-        # Of two equal keys, `merge` yields the written one first.
+        # If a key is both written and stored, `merge` yields the written version first.
         for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
             is_current = key != last and writes.get(key, head) is not None
             # The caller cannot pause among skipped keys, so those count against the lower limit.

@@ -31,8 +31,8 @@ from kvstore.store.write_batch import WriteBatch
 
 KEYS_MAX: Final = 10_000
 BYTES_MAX: Final = 8 << 20
-"""What the end of a lease deletes at one revision, which must fit into a frame between nodes. The rest is
-deleted like the keys of any other lease."""
+"""The end of a lease deletes at most this much at one revision, which must fit into one frame between nodes.
+The remaining keys are deleted like those of any other lease."""
 
 
 @applies(EtcdRenew)

@@ -88,7 +88,7 @@ class EtcdLargeTxn(EtcdTxn, frozen=True, tag=ETCD_LARGE_TXN):
 
 
 class EtcdLargeShrink(EtcdShrink, frozen=True, tag=ETCD_LARGE_SHRINK):
-    """The same for an `EtcdShrink`."""
+    """An `EtcdShrink` with the higher limit of `EtcdLargeTxn`."""
 
     SPEC = Spec(level=3, result=TreeResult, runs=Runs.ON_FULL_DISK, copies=True)
 
@@ -106,14 +106,14 @@ class RenewedResult(RevisionResult):
 
 
 class EtcdRenew(BaseOp, frozen=True, tag=ETCD_RENEW):
-    """Gives a lease its whole TTL. `Renew` skips a small gain, but etcd's clients count on all of it."""
+    """Resets a lease's TTL. `Renew` skips very small extensions, but etcd's clients count on the full TTL."""
 
     SPEC = Spec(level=2, result=RenewedResult, runs=Runs.ALWAYS)
     lease: Int64
 
 
 class EtcdRenewGeneration(EtcdRenew, frozen=True, tag=ETCD_RENEW_GENERATION):
-    """A lease of another generation counts as absent."""
+    """Renews a lease only if it has this generation. Otherwise the lease counts as absent."""
 
     SPEC = Spec(level=3, result=RenewedResult, runs=Runs.ALWAYS)
     generation: Positive
@@ -138,7 +138,7 @@ class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
 
 
 class EtcdRevokeGeneration(EtcdRevoke, frozen=True, tag=ETCD_REVOKE_GENERATION):
-    """A lease of another generation counts as absent."""
+    """Revokes a lease only if it has this generation. Otherwise the lease counts as absent."""
 
     SPEC = Spec(level=3, result=RevokedResult, runs=Runs.ON_FULL_DISK, copies=True)
     generation: Positive

@@ -15,9 +15,9 @@ from kvstore.store.kv import history
 from kvstore.store.ops import Packed
 
 PAGE_COST_MAX: Final = 3000
-"""In the unit of `history.Reader.cost`, which is about the time that it takes to read one small key."""
+"""A page ends at this `history.Reader.cost`. One unit is about the time to read one small key."""
 FIRST_PAGE_COST_MAX: Final = 750
-"""For the first page of a single Range. A replica reads those of all waiting requests in one turn."""
+"""A single Range's first page is smaller, as a replica reads those of all waiting requests in one turn."""
 BYTES_PER_COST: Final = 1024
 
 

@@ -1,4 +1,4 @@
-"""Restores etcd's keys with their old revisions and versions, which decide who holds a lock or an office."""
+"""Restores etcd's keys with their old revisions, which decide who holds a lock or leads an election."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _Positive = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 
 class EtcdRow(NamedTuple):
     key: Key
-    """With `PREFIX`."""
+    """The stored key, including `PREFIX`."""
     value: bytes
     lease: LeaseId | None
     revision: _Positive

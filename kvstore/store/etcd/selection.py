@@ -16,7 +16,7 @@ from kvstore.store.ops import INT64_MAX, Packed
 _KEY, _VALUE, _CREATE, _MOD, _VERSION = range(5)
 """Positions in a packed `KeyValue`. A range may have too many rows to make a struct of each."""
 _SORT_KEYS: Final = tuple(map(itemgetter, (_KEY, _VERSION, _CREATE, _MOD, _VALUE)))
-"""By `Range.sort_target`."""
+"""The sort key of a row, indexed by `Range.sort_target`."""
 
 
 def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
@@ -37,7 +37,7 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
 
 
 def trim(request: Range, rows: list[Packed]) -> list[Packed]:
-    """Keeps one row more than the limit in `rows`, which tells whether there are more. Returns the others."""
+    """Trims `rows` to the limit plus one, which shows whether there are more. Returns the removed rows."""
     if not 0 < request.limit < len(rows) - 1:
         return []
     if not _takes_first_keys(request):
@@ -90,7 +90,8 @@ def order_of(request: Range) -> tuple[Callable[[Packed], Any], bool]:
 
 
 def _takes_first_keys(request: Range) -> bool:
-    """Given a sort target but no order and no filter, etcd too sorts only the first keys of the range."""
+    """Whether only the first keys matter. With a sort target but no order or filter, etcd reads only
+    those."""
     return is_in_key_order(request) or (request.sort_order == UNSORTED and not has_filters(request))
 
 

@@ -17,7 +17,7 @@ PREFIX: Final = ETCD_KEYS
 """Precedes each of etcd's keys in the store. Pass it to the router as the key of a call."""
 PREFIX_END: Final = PREFIX[:-1] + b"0"
 TO_THE_END: Final = b"\x00"
-"""As the end of a range: no upper bound."""
+"""A `range_end` with this value means that the range has no upper bound."""
 _LEASE_ID: Final = re.compile(re.escape(TAG) + b"[0-9a-f]{16}")
 
 
@@ -25,13 +25,13 @@ class KeyValue(Fields):
     """One version of a key, as etcd shows it."""
 
     key: bytes
-    """Without `PREFIX`."""
+    """The key as etcd's clients see it, without `PREFIX`."""
     value: bytes
     create_revision: int
     mod_revision: int
     version: int
     lease: int
-    """0 for none."""
+    """The id of the key's lease, or 0 if it has none."""
 
 
 def row_of(stored_key: bytes, record: bytes) -> list[Any]:

@@ -29,7 +29,7 @@ EQUAL, GREATER, LESS, NOT_EQUAL = range(4)
 
 DEPTH_MAX: Final = 64
 PARTS_MAX: Final = 10_000
-"""Bounds on the nesting of one tree, and on its requests and compares together."""
+"""These limit the nesting of one tree, and the total number of its requests and compares."""
 
 
 class Range(Shape, frozen=True, tag=RANGE):

@@ -1,4 +1,4 @@
-"""What etcd checks in a request before it runs it. Texts and order are etcd's, since clients compare them."""
+"""Validates requests with etcd's own error texts and in etcd's order, since clients compare the texts."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ class Cluster:
         return ShardState(state.revision, self._view.leader_of(shard), *await self._view.extent_of(shard))
 
     def alarms(self, context: Context) -> list[str]:
-        """This node's alarms, by etcd's names. They end with their cause."""
+        """Returns this node's alarms by etcd's names. An alarm clears itself when its cause is gone."""
         self._backend.guard.require_user(context)
         checks = self._view.readiness()
         return [_ALARMS[check.name] for check in checks if check.is_warning and check.name in _ALARMS]

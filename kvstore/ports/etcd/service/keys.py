@@ -33,7 +33,7 @@ from kvstore.store.results import RevisionResult, require_ok
 
 SMALL_VALUE_BYTES: Final = 4096
 STEP_OPS: Final = 16
-"""Work on a Txn may pause after so many operations. Smaller ones never wait for a turn of the loop."""
+"""A Txn may yield to the event loop after each this many operations. A smaller one never yields."""
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
 
@@ -42,7 +42,7 @@ class Ran(NamedTuple):
     revision: int
     """The revision of the key space after the request."""
     response: Any
-    """A `Response`, by the kind of the request. The responses in that of a Txn are such too."""
+    """The `Response` type that matches the request. A Txn's response nests further ones."""
 
 
 class Keys:
@@ -85,7 +85,7 @@ class Keys:
         return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
 
     async def compact(self, context: Context, revision: int) -> int:
-        """Returns the newest revision. The caller must be allowed to write all keys, whose history goes."""
+        """Returns the newest revision. The caller must be allowed to write all keys, as all lose history."""
         require_write(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
         result = await self._space.write(EtcdCompact(revision), context.deadline)
@@ -128,16 +128,16 @@ class Keys:
             await self._backend.lease_grants.authorize_attachments(context, attachments)
 
     async def _read(self, query: tuple[str, Packed], deadline: float, is_serializable: bool) -> TreeResult:
-        """Go's STM learns a revision at one node and reads it at another, whose replica may be behind. It
-        fails if that is called a future revision."""
+        """Reads at the leader if a serializable read finds the local replica behind. Go's STM learns a
+        revision at one node and reads it at another, and fails if that is called a future revision."""
         if is_serializable:
             with suppress(RevisionInFuture):
                 return TreeResult(*require_ok(await self._space.read(query, deadline, "stale")))
         return TreeResult(*require_ok(await self._space.read(query, deadline)))
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
-        """An op that is sent again gets its first result, of which the shard may have kept only a part. If
-        it has written nothing, it can run anew."""
+        """Writes an op. A resent op gets its first result, which the shard may have stored only in part. In
+        that case the op runs again, provided that it wrote nothing."""
         while True:
             result = TreeResult(*require_ok(await self._space.write(op, deadline)))
             if result.boxed[0] is not None:
@@ -170,7 +170,7 @@ class Keys:
 
 
 def _is_small_put(root: Tree) -> bool:
-    """Whether it is a put that neither brings a large value nor copies a stored one."""
+    """Whether the request is a put that neither carries a large value nor copies a stored one."""
     return (
         isinstance(root, Put)
         and not (root.prev_kv or root.ignore_value)

@@ -16,8 +16,8 @@ PROBE_S: Final = 0.5
 
 
 class LeaderProbe:
-    """Makes linearizable reads while any stream listens. Unlike the state of a replica, a read also serves a
-    node that has no replica, or one that follows a leader without a majority."""
+    """Probes with linearizable reads while any stream listens. Unlike a replica's Raft state, a read also
+    works on a node without a replica, and detects a leader that has lost its majority."""
 
     def __init__(self, runtime: Runtime, space: Space) -> None:
         self._runtime = runtime

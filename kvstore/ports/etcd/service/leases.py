@@ -55,7 +55,7 @@ class Leases:
         self._space = space
 
     async def grant(self, context: Context, ttl_s: int, number: int = 0) -> Lease:
-        """With `number` 0, the lease gets a random positive one."""
+        """Grants a lease. If `number` is 0, its id is a random positive number."""
         self._guard.require_user(context)
         ttl_s = max(ttl_s, TTL_S_MIN)
         if ttl_s * 1000 > self._backend.limits.ttl_ms_max:
@@ -71,7 +71,7 @@ class Leases:
         return Lease(state.revision, number, ttl_s)
 
     async def keep_alive(self, context: Context, number: int) -> Lease:
-        """Gives the lease its whole TTL again. The caller is authenticated anew, because streams use this."""
+        """Resets the lease's TTL. The caller is authenticated again, because a stream may outlive a token."""
         self._guard.authenticate_again(context)
         generation = await self._authorize(context, number, writes=True)
         if generation is None:
@@ -106,7 +106,7 @@ class Leases:
         return LeaseDetails(revision, lease.ttl_ms // 1000, remaining_s, keys)
 
     async def numbers(self, context: Context) -> tuple[int, list[int]]:
-        """Returns the revision, and the numbers of all leases, those first that end first."""
+        """Returns the revision, and the ids of all leases in the order in which they expire."""
         context.caller.use(ADMIN)
         revision = (await self._space.state(context.deadline)).revision
         found: list[LeaseRow] = []

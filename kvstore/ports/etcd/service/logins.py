@@ -1,4 +1,4 @@
-"""etcd's clients exchange a name and a password for a token. Here the password is that token already."""
+"""etcd's clients exchange a name and a password for a token. Here the password is itself the token."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
 """Reads the queue of a lock or an election for its waiters.
 
-A queue is in the order of create revisions, and its keys are stored by name. So a waiter finds the one before
-it only by reading them all. A node reads each queue once at a time, and all who ask meanwhile share the next
-read. Otherwise a crowd that comes or leaves at once would cost the square of its size.
-"""
+A queue is ordered by create revision, but its keys are stored by name. So a waiter must read them all to find
+its predecessor. A node runs one read of a queue at a time, and the waiters that ask meanwhile share the next.
+Otherwise n waiters that arrive or leave together would read n² keys."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ from kvstore.store.results import require_ok
 
 
 class QueueReads:
-    """Checks no grants."""
+    """Shares reads of a queue among its waiters. The caller must check the grants."""
 
     def __init__(self, backend: Backend, space: Space, line: Line) -> None:
         self._turns = backend.turns
@@ -28,7 +27,7 @@ class QueueReads:
         self._line = line
         self._ranges = Ranges(backend, space)
         self._next: dict[Range, Promise[Found] | None] = {}
-        """For each queue that is being read, the following read if somebody waits for one."""
+        """For each queue that is being read, the next read, if a waiter has asked for one."""
 
     def read(self, context: Context, key: bytes, range_end: bytes) -> Promise[Found]:
         """Returns the keys without values, oldest first, from a read that begins after this call. `context`

@@ -1,9 +1,8 @@
 """etcd's locks and elections, which are both a queue of keys.
 
-Each contender has the key `NAME/LEASE`, with the lease's number in hex, attached to that lease. The key with
-the lowest create revision holds the lock or the office. Go's client builds the same queue by itself, so its
-users and those of this service exclude each other.
-"""
+Each contender has the key `NAME/LEASE`, with the lease's id in hex, attached to that lease. The key with the
+lowest create revision holds the lock or leads the election. Go's client builds the same queue by itself, so
+its users and those of this service exclude each other."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Txn
 from kvstore.store.ops import Packed
 
 DEFAULT_TTL_S: Final = 60
-"""Of the lease that a contender gets if it names none."""
+"""A contender that names no lease gets a new one with this TTL."""
 
 
 class Place(NamedTuple):
@@ -60,7 +59,7 @@ class Queues:
             require_write(context.caller, *_range_of(name))
             lease = (await self._leases.grant(step, DEFAULT_TTL_S)).number
         key = b"%b/%x" % (name, lease)
-        # An existing key keeps its place, but is written again. That makes void the withdrawal of an earlier
+        # An existing key keeps its place but is written again. That cancels the withdrawal of an earlier
         # call, which could otherwise arrive late and delete the key of a holder.
         join: list[tree.Tree] = [Put(key, value, lease), Range(key)]
         joined = await self._keys.run(step, Txn([_is_empty(name)], join, join))
@@ -96,7 +95,7 @@ class Queues:
         tell: Callable[[int, KeyValue], Awaitable[None]],
         until: Promise[None],
     ) -> None:
-        """Tells the revision and the key of the queue's first, whenever that or its value changes."""
+        """Reports the revision and the first key of the queue, whenever that key or its value changes."""
         step, changes = _Step(self._backend, context), _Changes(self._watches, context, until)
         told = None
         while not until.is_done:
@@ -151,7 +150,7 @@ def _create_revision_of(row: Packed) -> int:
 
 
 def _is_empty(name: bytes) -> Compare:
-    """It reads one key at most, however long the queue is."""
+    """Returns a compare that holds if the queue is empty. It reads at most one key."""
     return Compare(*_range_of(name), tree.CREATE, tree.EQUAL, 0)
 
 
@@ -160,8 +159,8 @@ def _is_kept(place: Place) -> Compare:
 
 
 def _withdrawal(name: bytes, mine: KeyValue) -> Txn:
-    """Deletes a contender's key, unless another call with the same lease may hold the lock by it. That is a
-    later call, which has written the key again, or an earlier one, once the key is the first."""
+    """Deletes a contender's key, unless another call with the same lease may hold the lock through it: a
+    later call that has rewritten the key, or an earlier one if the key is first in the queue."""
     leave: tree.Tree = Delete(mine.key)
     if mine.version > 1:
         is_first = Compare(*_range_of(name), tree.CREATE, tree.GREATER, mine.create_revision - 1)
@@ -194,7 +193,7 @@ class _Step:
 
 
 class _Changes:
-    """Waits for one change at a time. It is the `watches.Sink` of a stream that lasts for that long."""
+    """Waits for one change at a time, each through a short-lived watch. Implements `watches.Sink`."""
 
     is_backed_up = False
 

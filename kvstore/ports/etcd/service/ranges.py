@@ -20,10 +20,10 @@ from kvstore.store.ops import Packed
 
 COUNTS_MAX: Final = 256
 ROW_BYTES: Final = 200
-"""About the memory of a row beside its key and value."""
+"""The approximate memory of a row in addition to its key and value."""
 KEYS_MAX: Final = 1 << 20
-"""Of an answer, since tiny keys take far more memory than their bytes. A raised `etcd.answer_bytes_max`
-allows one for each 128 bytes."""
+"""An answer may have this many keys, since tiny keys take far more memory than their bytes. If
+`etcd.answer_bytes_max` is raised, it may have one key for each 128 bytes."""
 SORTED_AT_ONCE: Final = 10_000
 
 
@@ -43,9 +43,9 @@ class Ranges:
         self._backend = backend
         self._space = space
         self._counts: dict[tuple[int, bytes, bytes], int] = {}
-        """The number of keys in recent long ranges, and in what follows the last row of their answers, by
-        revision, key and range end. Every answer has the count of its whole range. Without these, a range
-        would be counted for each client that asks at the same time, and for each page of each."""
+        """Caches the key counts of recent long ranges and of their unread rests, by revision, key and range
+        end. Every answer includes the count of its whole range, which would otherwise be recounted for each
+        concurrent client and for each page."""
         self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
 
     async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
@@ -110,7 +110,7 @@ class Ranges:
 
 
 async def _sorted_in_steps(request: Range, rows: list[Packed], reading: Reading) -> list[Packed]:
-    """Sorting the result again takes little time."""
+    """Presorts the rows with pauses, so that the final sort, which cannot pause, is quick."""
     key, is_reversed = selection.order_of(request)
     runs = []
     for start in range(0, len(rows), SORTED_AT_ONCE):

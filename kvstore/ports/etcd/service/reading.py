@@ -18,12 +18,12 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 
 READ_S_MAX: Final = 300.0
-"""For a whole read, with its time in line. Each wait for the shard has only `timeouts.request_s`."""
+"""Limits a whole read, including its time in the queue. Each wait for the shard has `timeouts.request_s`."""
 RUNNING_MAX: Final = 4
 SMALL_BYTES: Final = 1 << 16
 """An answer up to this size never waits for its client."""
 POLL_S: Final = 0.02
-"""How often a short line is checked for clients that have made room, or have left."""
+"""A short queue is checked this often for clients that have caught up or disconnected."""
 
 
 class Client(Protocol):
@@ -41,7 +41,7 @@ class MustWait(Exception):
 
 
 class Line:
-    """The large reads of a node. One whose client has no room keeps its place, and lets others pass."""
+    """The queue of a node's large reads. A read with a slow client keeps its place but lets others pass."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -56,7 +56,7 @@ class Line:
         return reading in self.running
 
     def wait(self, reading: Reading) -> Promise[None]:
-        """Ends when the read has entered, or is over."""
+        """Returns a promise that resolves when the read may run, or has ended."""
         turn = self._waiting[reading] = Promise[None]()
         self._poll_later()
         return turn
@@ -93,7 +93,7 @@ class Line:
 
 
 class Reading:
-    """One request, until its answer is built. Use it in a `with` statement."""
+    """Tracks one request's time and memory until its answer is built. Use it in a `with` statement."""
 
     def __init__(self, line: Line, context: Context, client: Client | None = None) -> None:
         self._line = line
@@ -107,7 +107,7 @@ class Reading:
         self.may_wait = True
         """False for a request that cannot begin again, because it writes."""
         self.byte_count = 0
-        """Of the keys and values that have been read."""
+        """The bytes of the keys and values read so far."""
         self.held = AnswerBytes(backend.answers)
 
     def __enter__(self) -> Reading:
@@ -123,12 +123,12 @@ class Reading:
 
     @property
     def deadline(self) -> float:
-        """For the next wait for the shard."""
+        """The deadline of the next wait for the shard."""
         return min(self._backend.runtime.now() + self._request_s, self._last_s())
 
     @property
     def foreign_bytes(self) -> int:
-        """Of the node's answers, without this one and those with which it takes turns."""
+        """The bytes that the node's other answers hold, excluding reads that take turns with this one."""
         readings = {self, *self._line.running} if self.may_wait else {self}
         return self._backend.answers.held_bytes - sum(each.held.count for each in readings)
 
@@ -149,7 +149,7 @@ class Reading:
         """Call this before each page but the first. Raises: MustWait, ReadTimeout."""
         self._page_count += 1
         self._claim(is_long=self._page_count > 1)
-        # A local replica answers at once, which would never let the loop go on.
+        # A local replica answers synchronously, so yield to the event loop here.
         await self._backend.turns.next()
         self._check()
         while self._gives_way():
@@ -161,7 +161,7 @@ class Reading:
             self._claim(is_long=False)
 
     async def wait(self) -> None:
-        """Raises: ReadTimeout."""
+        """Drops what was read, and waits in the queue of large reads. Raises: ReadTimeout."""
         self.byte_count = 0
         self.held.hold(0)
         await self._line.wait(self)

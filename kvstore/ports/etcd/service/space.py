@@ -1,4 +1,4 @@
-"""The way to the shard that has etcd's key space. Calls follow the key space when that shard splits."""
+"""Sends reads and writes to the shard that holds etcd's keys, and follows them when that shard splits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _Write = tuple[commands.Op, Promise[Result]]
 
 
 class Space:
-    """Checks no grants. An operation must await `open` before its first call, unless `is_open`."""
+    """Checks no grants. Unless `is_open`, an operation must await `open` before it reads or writes."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -95,7 +95,7 @@ class Space:
     def _send(self, writes: list[_Write], deadline: float) -> None:
         identity = self._identities.take()
         command = commands.encode(identity, [op for op, _ in writes])
-        # No copy may be sent once the shard could have forgotten the result of an earlier one.
+        # Stop resending before the shard could forget the result of an earlier attempt.
         deadline = min(deadline, self._backend.runtime.now() + self._resend_s_max)
 
         def on_answer(answer: Answer | None, error: BaseException | None) -> None:

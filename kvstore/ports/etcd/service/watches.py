@@ -34,7 +34,7 @@ from kvstore.store.kv.ops import Item
 ALL_WATCHES: Final = -1
 """The id in the answer to a progress request."""
 PROGRESS_REQUESTS_MAX: Final = 100
-"""If more requests of a stream wait, the oldest share the answers of the others."""
+"""A stream remembers this many unanswered progress requests. Older ones share the answers of newer ones."""
 RETRY_S: Final = 0.2
 
 
@@ -42,9 +42,9 @@ class Wanted(NamedTuple):
     key: bytes
     range_end: bytes = b""
     start_revision: int = 0
-    """0 begins after the newest revision."""
+    """If 0, the watch begins after the newest revision."""
     watch_id: int = 0
-    """0 takes the stream's next free id."""
+    """If 0, the watch gets the stream's next free id."""
     has_puts: bool = True
     has_deletes: bool = True
     has_prev: bool = False
@@ -256,7 +256,7 @@ class Watch:
         self.tail.begin(revision, newest)
 
     def shows_prev(self, event: Event) -> bool:
-        """The version that an event at the floor has replaced counts as compacted."""
+        """Whether to send the previous value. For an event at the compaction floor it counts as compacted."""
         return self.wanted.has_prev and event.revision > self._floor
 
     def send_progress(self) -> None:
