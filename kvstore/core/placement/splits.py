@@ -19,16 +19,16 @@ from kvstore.types import ShardId
 
 
 class Splits(msgspec.Struct, frozen=True):
-    """How many shards the cluster should have, and how far their splits are."""
+    """The meta shard's record of how many shards the cluster should have, and of the splits' progress."""
 
     wanted: int = 0
     """The number of shards to reach, or 0 if none was ever set."""
     is_auto: bool = False
     """The balancer raises `wanted` as nodes and data are added (`auto.py`)."""
     copy_below: int = 0
-    """The voters of the shards with lower ids copy their replicas. It falls if `wanted` is lowered."""
+    """Shards with lower ids are to be copied by their voters. This decreases if `wanted` is lowered."""
     sealed: int = 0
-    """The shards with lower ids are sealed. This may lag behind the shards' own logs."""
+    """Shards with lower ids are sealed. This may lag behind the shards' own logs."""
     retired_below: int = 0
     """The replicas of the shards with lower ids are no longer needed."""
 
@@ -39,7 +39,7 @@ def power_of_two_from(count: int) -> int:
 
 
 def goal_of(splits: Splits, shard_map: ShardMap) -> int:
-    """Return the number of shards at which splitting ends. All shards are then equally wide."""
+    """Return the number of shards at which splitting ends. All shards then have equal hash ranges."""
     return power_of_two_from(max(splits.wanted, shard_map.count))
 
 
@@ -54,12 +54,12 @@ def under_way(splits: Splits, shard_map: ShardMap) -> list[ShardId]:
 
 
 def advanced(splits: Splits, shard_map: ShardMap, retired_below: int, splits_max: int) -> Splits:
-    """Return the record after the shards below `retired_below` have been retired. Further shards begin their
-    copy until `splits_max` are under way. `shard_map` must know the seals of `splits`."""
+    """Return the record with the shards below `retired_below` retired, and further copies started until
+    `splits_max` splits are under way. `shard_map` must include the seals that `splits` records."""
     retired_below = max(retired_below, splits.retired_below)
-    first_unborn = shard_map.founding + 2 * retired_below
+    first_uncreated = shard_map.founding + 2 * retired_below
     last = goal_of(splits, shard_map) - shard_map.founding
-    copy_below = min(max(splits.copy_below, retired_below + splits_max), first_unborn, last)
+    copy_below = min(max(splits.copy_below, retired_below + splits_max), first_uncreated, last)
     return replace(
         splits,
         copy_below=max(copy_below, shard_map.sealed),
@@ -91,8 +91,7 @@ def to_retire(splits: Splits, shard_map: ShardMap, observed: Observation) -> lis
 def waiting(
     splits: Splits, shard_map: ShardMap, observed: Observation, refusals: Mapping[ShardId, str]
 ) -> Iterator[str]:
-    """Describe for operators what each split that is under way waits for. `refusals` has the reasons for
-    which shards have refused their seal."""
+    """Describe for operators what each running split waits for. `refusals` says why a seal was refused."""
     shards = under_way(splits, shard_map)
     has_moves = any(is_moving(shard, observed) for shard in observed.groups)
     if has_moves and not shards and is_splitting(splits, shard_map):
@@ -124,7 +123,7 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     """Return what keeps a sealed shard from being retired, or "" if nothing does.
 
     A majority is not enough: a voter that has missed the seal can get it only from the sealed shard."""
-    # The children are sealed themselves only if the meta shard was recovered from an old copy.
+    # A child is itself sealed only if the meta shard was recovered from an old copy.
     for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:

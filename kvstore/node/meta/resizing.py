@@ -33,17 +33,16 @@ REASONS_SHOWN: Final = 3
 
 class Progress(NamedTuple):
     shards: int
-    """The number of living data shards."""
+    """The number of data shards that are not sealed."""
     shards_wanted: int
-    """The number at which splitting ends."""
+    """The number of shards at which splitting ends."""
     is_auto: bool
     splitting: list[ShardId]
     """The shards that are being copied, or are sealed and not yet retired."""
     replication: int
     """The number of voters that each shard should have."""
     replication_pending: list[ShardId]
-    """The shards that have another number of voters, or no leader that could tell. Includes the meta
-    shard."""
+    """The shards, including the meta shard, whose voter count differs or that have no leader to report it."""
     waiting: list[str]
     """Messages for operators that say what the splits wait for."""
 

@@ -1,5 +1,4 @@
-"""Carries out the balancer's steps of a split (`core/placement/splits.py`): it begins copies, seals, and
-retires.
+"""Carries out the split steps that `core/placement/splits.py` decides: copying, sealing and retiring.
 
 Every step may be repeated, also late and by a deposed leader of the meta shard. A shard is sealed only by its
 own log, and the record `shards` changes only by compare-and-swap.
@@ -45,7 +44,7 @@ PAUSE_MS: Final = 1000
 """How long a shard refuses new transactions so that its prepared ones can finish. If some remain, as after a
 coordinator's crash, the seal is tried again later."""
 PAUSE_GAP_S: Final = 2.0
-"""The time for which transactions run freely after a pause that has not led to a seal."""
+"""After a pause that did not lead to a seal, transactions run for this long before the next pause."""
 POLL_S: Final = 0.01
 
 OBSTACLES: Final = {
@@ -68,7 +67,7 @@ class Splitter:
         self._runtime = runtime
         self._no_pause_until = 0.0
         self.refusal: tuple[ShardId, str] | None = None
-        """The shard that has refused the latest seal, and a phrase for what that seal waits for."""
+        """The shard that refused the latest seal, and what that seal waits for."""
 
     # ---- the record ------------------------------------------------------------------------------
 
@@ -99,8 +98,7 @@ class Splitter:
             log.info("shard=%d is retired", shard)
 
     async def _pass_on_placement(self, shard: ShardId, children: Placement) -> None:
-        """Give each child that has no desired placement the one that it has inherited so far. Then delete the
-        parent's."""
+        """Record the placement that each child has inherited, if it has none. Then delete the parent's."""
         deadline = self._runtime.now() + WRITE_S
         for child, nodes in children.items():
             await self._records.create(placement_key(child), encode(DesiredPlacement(nodes)), deadline)
@@ -109,7 +107,7 @@ class Splitter:
     # ---- the seal --------------------------------------------------------------------------------
 
     async def seal(self, shards: Sequence[ShardId], led: Mapping[ShardId, LedShard]) -> None:
-        """Seal the shards in order, and stop at the first that refuses. Their voters in `led` are ready."""
+        """Seal the shards in order, and stop at the first that refuses. Their voters must have copies."""
         refusal = None
         for shard in shards:
             try:
@@ -124,7 +122,7 @@ class Splitter:
         self.refusal = refusal
 
     async def _seal(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> int:
-        """Return the obstacle. Transactions are paused only if they are the last one."""
+        """Try to seal, and return the obstacle. Pause transactions only if nothing else is in the way."""
         obstacle = SealResult(*await self._write(shard, Seal(voters))).obstacle
         if obstacle != HAS_PREPARED or self._runtime.now() < self._no_pause_until:
             return obstacle

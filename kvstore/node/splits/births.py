@@ -2,8 +2,7 @@
 
 Both children are created by one batch in the node's log, and are hosted once that is synced. A crash before
 that leaves the sealed parent, from which they are made again. After that they must never be made again: a
-second birth would erase a child's votes and the entries that it has acknowledged.
-"""
+second creation would erase a child's votes and the entries that it has acknowledged."""
 
 from __future__ import annotations
 
@@ -39,45 +38,45 @@ class Births:
         self._quarantine = quarantine
         self._children_of = shard_map.children_of
         self._file = file
-        self._doubtful: dict[Key, LogIndex] = {}
-        """The replicas whose children this node may have had, although its log has no trace of them. The
-        value is the replica's last log index at the time of the loss."""
+        self._maybe_split: dict[Key, LogIndex] = {}
+        """The replicas that may have had children here whose records the log has lost. The value is the
+        replica's last log index at the time of the loss."""
 
-    def recall_doubts(self) -> bool:
-        """Call this at the start if damage may have erased all records of a replica from the log. Returns
-        False if this is the first start since; `doubt` must then follow."""
+    def load_maybe_split(self) -> bool:
+        """Load the saved list at start-up, if damage may have erased replicas from the log. Returns False on
+        the first start after the damage; the caller must then call `mark_maybe_split`."""
         saved = self._file.read()
-        self._doubtful = saved or {}
+        self._maybe_split = saved or {}
         return saved is not None
 
-    def doubt(self, replicas: Iterable[Replica]) -> None:
-        """A parent's seal is logged before its children are, so only a parent that has a seal now can have
-        had any. The file is written once the quarantines of this start are durable."""
+    def mark_maybe_split(self, replicas: Iterable[Replica]) -> None:
+        """Note which replicas may have had children. A seal is logged before the children are, so only sealed
+        ones qualify. The file is written once the quarantines of this start are durable."""
         sealed = (each for each in replicas if each.may_be_sealed)
-        self._doubtful = {(each.shard, each.incarnation): each.core.last_index for each in sealed}
-        self._host.write_down([], then=lambda: self._file.write(self._doubtful))
+        self._maybe_split = {(each.shard, each.incarnation): each.core.last_index for each in sealed}
+        self._host.write_down([], then=lambda: self._file.write(self._maybe_split))
 
-    def end_doubt_if_refused(self, unsealed: Replica) -> None:
-        """A replica that has applied all its entries from before the loss, and is not sealed, has refused
-        the seals among them. So it has had no children."""
+    def unmark_if_seal_refused(self, unsealed: Replica) -> None:
+        """Remove a replica from the list if it has applied all entries from before the loss and is not
+        sealed. Any seal among those entries was refused, so it has had no children."""
         key = unsealed.shard, unsealed.incarnation
-        if key in self._doubtful and unsealed.machine.applied >= self._doubtful[key]:
-            del self._doubtful[key]
-            self._file.write(self._doubtful)
+        if key in self._maybe_split and unsealed.machine.applied >= self._maybe_split[key]:
+            del self._maybe_split[key]
+            self._file.write(self._maybe_split)
 
-    def due(self, parent: Replica) -> Incarnation | None:
-        """Return the incarnation of the children that a sealed replica must make, or None if there are none
-        to make. Children that it may have made before are quarantined instead, so that they are rebuilt."""
+    def incarnation_to_create(self, parent: Replica) -> Incarnation | None:
+        """Return the incarnation of the children that a sealed replica must create, or None if there are
+        none. Children that it may have created before are quarantined instead, so that they are rebuilt."""
         seal = parent.machine.seal
         assert seal is not None, "only a sealed replica has children"
         unknown = [child for child in self._children_of(parent.shard) if self._is_unknown(child)]
-        mine = [voter for voter in seal.configuration.voters if node_of(voter) == self._host.me]
-        if not unknown or not mine:
+        local_voters = [voter for voter in seal.configuration.voters if node_of(voter) == self._host.me]
+        if not unknown or not local_voters:
             return None
-        if (parent.shard, parent.incarnation) not in self._doubtful:
-            return incarnation_of(mine[0])
+        if (parent.shard, parent.incarnation) not in self._maybe_split:
+            return incarnation_of(local_voters[0])
         for child in unknown:
-            self._quarantine.mark(child, incarnation_of(mine[0]), MAY_BE_LOST)
+            self._quarantine.mark(child, incarnation_of(local_voters[0]), MAY_BE_LOST)
         return None
 
     def lacks_child(self, shard: ShardId) -> bool:
@@ -87,14 +86,14 @@ class Births:
         """Whether this node has never had any replica of the child, not even a destroyed one."""
         return not self._quarantine.newest(child)
 
-    def bear(self, copy: Copy) -> None:
-        """Create the children from a finished copy, and end it."""
+    def create_children(self, copy: Copy) -> None:
+        """Create the children's replicas from a finished copy, and end the copy."""
         assert copy.start is not None, "the copy is not finished"
         # Check again: a child's leader may have created a later replica here while the copy was made.
         for half in filter(lambda half: self._is_unknown(half.shard), copy.halves):
             log.info("shard=%d is born of shard %d", half.shard, copy.parent.shard)
             hosted = partial(self._on_hosted, half.shard, copy.parent)
-            self._hosting.adopt(_newborn(half, copy.start), copy.engines.pop(half), hosted)
+            self._hosting.adopt(_initial_state(half, copy.start), copy.engines.pop(half), hosted)
         copy.end()
 
     def _on_hosted(self, shard: ShardId, parent: Replica) -> None:
@@ -106,8 +105,7 @@ class Births:
                 self._campaign(child, child.core.term, ASK_AGAIN_S)
 
     def _campaign(self, child: Replica, first_term: Term, wait_s: float) -> None:
-        """Ask for pre-votes until an election has begun. The other voters are born a moment later, and drop
-        the requests until then."""
+        """Ask for pre-votes until an election begins. Other nodes drop them until they have the child."""
         host, core = self._host, child.core
         if host.is_stopped or host.replicas.get(child.shard) is not child or core.term != first_term:
             return
@@ -117,7 +115,7 @@ class Births:
         host.runtime.call_later(wait_s, self._campaign, child, first_term, next_wait_s)
 
 
-def _newborn(half: Half, start: SnapshotMeta) -> RecoveredReplica:
+def _initial_state(half: Half, start: SnapshotMeta) -> RecoveredReplica:
     """Return a child's state in the log. It looks as if the child had installed a snapshot."""
     return RecoveredReplica(
         HardState(start.term, None, start.index),

@@ -1,9 +1,8 @@
 """Makes the tablets of a shard's two children from this node's replica of the shard, the *parent*.
 
 A tablet is the database of one replica. The copy is local and in no log: until `births.py` logs the children,
-their directories are debris, which the next start removes. So a copy can be dropped at any time, and its
-failure never harms the parent.
-"""
+the next start deletes their directories. So a copy can be dropped at any time, and its failure never harms
+the parent."""
 
 from __future__ import annotations
 
@@ -25,11 +24,10 @@ from kvstore.types import Incarnation, ShardId
 log = logging.getLogger(__name__)
 
 LANE: Final = "splits"
-"""The thread for a copy's disk work. In the thread of the other tablets, the flush that a sealed shard's
-callers wait for could queue behind a checkpoint."""
+"""Copies have their own disk thread. On the tablets' shared thread, the final flush could queue behind a
+checkpoint while the sealed shard's clients wait."""
 UNFLUSHED_RECORDS_MAX: Final = 5000
-"""A ready copy is flushed again when the parent has written this many records, so that the last flush is
-short."""
+"""A ready copy is flushed again after this many writes to the parent, to keep the final flush short."""
 
 
 class Step(Enum):
@@ -37,7 +35,7 @@ class Step(Enum):
     COPYING = auto()
     FLUSHING = auto()
     READY = auto()
-    """Both halves are whole and flushed, and follow the parent's writes until it is sealed."""
+    """Both halves are complete and flushed, and receive the parent's writes until it is sealed."""
     FINISHING = auto()
     """The parent is sealed, and the completed halves are being flushed."""
     FINISHED = auto()
@@ -145,7 +143,7 @@ class Copy:
         self.step = Step.FINISHED
 
     def _attempt(self, work: Callable[[Copier], None]) -> None:
-        """Run work that reads the parent."""
+        """Run work that reads the parent. End the copy if the work fails or the parent is gone."""
         assert self._copier is not None, "the halves are not open"
         try:
             if self.is_current:
@@ -154,7 +152,7 @@ class Copy:
         except (DiskFull, Fatal) as error:
             self.failure = error
             if isinstance(error, Corrupt):
-                # The halves are new, so the damaged block is the parent's.
+                # The halves were just written, so the damaged block must be the parent's.
                 self._host.halt(self.parent, f"read failed: {error}")
         self.end()
         self._on_step(self)
@@ -178,7 +176,7 @@ class Copy:
         """Stop copying, and remove the halves that the caller has not taken out of `engines`."""
         if self.step is Step.ENDED:
             return
-        # Before both are open, none can have been taken.
+        # While the halves are still being opened, the caller cannot have taken either.
         unused = self.halves if self.step is Step.OPENING else tuple(self.engines)
         self.step = Step.ENDED
         self.parent.is_ready_to_seal = False

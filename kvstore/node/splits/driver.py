@@ -1,4 +1,4 @@
-"""Does this node's part of each split: copies the parent, has its children born, and destroys it.
+"""Does this node's part of each split: copies the parent, creates its children, and destroys it.
 
 The steps follow from the state of the replicas and from the meta shard's record of the splits, not from
 events. So it does not matter whether a seal arrives by the log, with a snapshot or is found at a start, and
@@ -26,7 +26,7 @@ from kvstore.types import Incarnation, ShardId
 log = logging.getLogger(__name__)
 
 CHECK_TICKS: Final = 10
-"""The number of ticks between two checks. A failed copy begins again at a check."""
+"""Splits are checked once in this many ticks. A failed copy restarts at the next check."""
 REST_TIMES: Final = 4
 """Before the seal, each slice of a copy is followed by a rest this many times as long. So all copies together
 take at most a fifth of the event loop's time."""
@@ -34,7 +34,7 @@ REST_S_MIN: Final = 0.001
 
 
 class LocalSplits:
-    """`lacks_room(byte_count)` says why the node cannot afford copies of that size now, or returns ""."""
+    """Runs this node's splits. `lacks_room(byte_count)` says why copies of that size do not fit, or ""."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class LocalSplits:
         self._lacks_room = lacks_room
         self.copies: dict[ShardId, Copy] = {}
         self._problems: dict[ShardId, str] = {}
-        """Why a shard that should be copied is not."""
+        """For each shard that should be copied but cannot be, the reason."""
         self._next_slice: Timer | None = None
 
     def problems(self) -> list[str]:
@@ -90,15 +90,15 @@ class LocalSplits:
     def _children_wanted(self, replica: Replica) -> Incarnation | None:
         """Return the incarnation of the children that the replica should be copied for, or None."""
         if replica.machine.seal is not None:
-            return self._births.due(replica)
-        self._births.end_doubt_if_refused(replica)
+            return self._births.incarnation_to_create(replica)
+        self._births.unmark_if_seal_refused(replica)
         is_next = replica.shard < self._cluster_map.splits.copy_below and replica.core.is_voter
-        # After a restart the children may exist already, while the parent has yet to apply its seal again.
+        # After a restart the children may already exist, although the parent has not reapplied its seal yet.
         return replica.incarnation if is_next and self._births.lacks_child(replica.shard) else None
 
     def _advance(self, parent: Replica, incarnation: Incarnation) -> None:
         copy = self.copies.get(parent.shard)
-        # A copy must not fill the disk while the parent serves. Once that is sealed, only the copy helps.
+        # A copy must not fill the disk while the parent serves. After the seal, it must finish regardless.
         if parent.machine.seal is None and (why := self._lacks_room(self._bytes_to_copy(parent, copy))):
             self._report(parent.shard, why)
             if copy is not None:
@@ -111,7 +111,7 @@ class LocalSplits:
             self.copies[parent.shard] = copy
 
     def _bytes_to_copy(self, parent: Replica, copy: Copy | None) -> int:
-        """The disk space that must be free for a new copy to begin. One that has begun needs no margin."""
+        """Return the free disk space that a new copy needs, or 0 if the copy has already begun."""
         if copy is not None:
             return 0
         unfinished = [each.parent for each in self.copies.values() if not each.parent.is_ready_to_seal]
@@ -124,7 +124,7 @@ class LocalSplits:
         elif copy.step in (Step.READY, Step.FINISHED):
             self._problems.pop(shard, None)
         if copy.step is Step.FINISHED:
-            self._births.bear(copy)
+            self._births.create_children(copy)
         if copy.step is Step.ENDED:
             self.copies.pop(shard, None)
         self._plan_slice(0.0)
@@ -142,7 +142,7 @@ class LocalSplits:
     def _plan_slice(self, worked_s: float) -> None:
         copy = self._next_to_copy()
         if copy is not None and self._next_slice is None:
-            # The callers of a sealed shard are waiting, so its copy only lets other events take their turn.
+            # Clients of a sealed shard are waiting, so its copy yields to the event loop but does not rest.
             rest_s = max(REST_S_MIN, REST_TIMES * worked_s) if copy.parent.machine.seal is None else 0.0
             self._next_slice = self._host.runtime.call_later(rest_s, self._copy_slice)
 

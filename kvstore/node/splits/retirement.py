@@ -1,10 +1,9 @@
-"""Destroys this node's replicas of retired shards, once it is sure that their keys live on elsewhere.
+"""Destroys this node's replicas of retired shards, once it is sure that their keys exist elsewhere.
 
 The meta shard says that a shard is retired. But a node may learn that long afterwards, when the children have
 lost all their replicas, or were recovered from an older copy. So unless the children are here, they are asked
 first. While one does not answer, the replica stays, and a recovery can use it. If one has been recovered
-since, the replica is put aside.
-"""
+since, the replica is put aside."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from kvstore.store.restore.queries import RestoreAnswer
 
 ANSWER_S: Final = 2.0
 _RECOVERY_ID: Final = re.compile(rb".+/(\d+)")
-"""A shard and its descendants remember their last recovery by the id of the replica that it made."""
+"""Extracts from the id of a shard's last recovery the incarnation of the replica that it created."""
 
 
 class Retirement:
@@ -37,29 +36,29 @@ class Retirement:
         for key in self._hosting.held():
             if key[0] >= count or key in self._asking:
                 continue
-            if self._lives_on_here(key):
+            if self._has_children_here(key):
                 self._hosting.destroy(key)
             else:
                 self._asking.add(key)
                 spawn(self._retire(key)).on_done(lambda done: done.result())
 
-    def _lives_on_here(self, key: Key) -> bool:
-        """Whether the replica is sealed, and its node has the replicas that were born of it."""
+    def _has_children_here(self, key: Key) -> bool:
+        """Whether the replica is sealed, and this node hosts the children that were created from it."""
         replicas = self._host.replicas
-        heirs = [replicas.get(each) for each in self._router.shard_map.descendants_of(key[0])]
+        children = [replicas.get(each) for each in self._router.shard_map.descendants_of(key[0])]
         parent = replicas.get(key[0])
         return (
             parent is not None
             and parent.machine.seal is not None
-            and all(each is not None and each.incarnation == key[1] for each in heirs)
+            and all(each is not None and each.incarnation == key[1] for each in children)
         )
 
     async def _retire(self, key: Key) -> None:
         router, deadline = self._router, self._host.runtime.now() + ANSWER_S
-        heirs = router.shard_map.descendants_of(key[0])
+        children = router.shard_map.descendants_of(key[0])
         try:
             answers = await gather(
-                [router.read(each, ("restore",), "linearizable", deadline) for each in heirs]
+                [router.read(each, ("restore",), "linearizable", deadline) for each in children]
             )
         except KvError:
             return
@@ -68,5 +67,5 @@ class Retirement:
         ids = (_RECOVERY_ID.fullmatch(RestoreAnswer(*answer.value).restore_id) for answer in answers)
         recoveries = [int(each[1]) if each else 0 for each in ids]
         if not self._host.is_stopped:
-            is_apart = any(supersedes(each, key[1]) or supersedes(key[1], each) for each in recoveries)
-            self._hosting.destroy(key, puts_aside=is_apart)
+            was_recovered = any(supersedes(each, key[1]) or supersedes(key[1], each) for each in recoveries)
+            self._hosting.destroy(key, puts_aside=was_recovered)

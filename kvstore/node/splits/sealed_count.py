@@ -27,12 +27,12 @@ class SealedCount:
         host.register({ShardsSealed: self._on_notice})
 
     def learn_from_children(self, shards: Iterable[ShardId]) -> None:
-        """Take the shards of replicas that are or were on this node."""
+        """Infer seals from the shards that are or were on this node: a child's parent is sealed."""
         parents = map(self._router.shard_map.parent_of, shards)
         self._router.learn_sealed(max((parent + 1 for parent in parents if parent is not None), default=0))
 
     def on_seal(self, shard: ShardId) -> None:
-        """Handle the seal of a local replica, and tell all peers if it is news."""
+        """Handle the seal of a local replica, and tell all peers if the seal was not yet known."""
         if not self._router.shard_map.is_sealed(shard):
             self._router.learn_sealed(shard + 1)
             for node in self._host.peers:

@@ -1,1 +1,1 @@
-"""Splitting a shard: the seal that ends it, and the two tablets that are made from its own."""
+"""Splitting a shard: the seal that ends it, and the division of its tablet into two."""

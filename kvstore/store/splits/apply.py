@@ -37,7 +37,7 @@ def _obstacle(batch: WriteBatch, op: Seal) -> int:
         return ops.OTHER_MEMBERS
     if pins_in_force(batch):
         return ops.IS_PINNED
-    # Last, because only this obstacle is a reason to pause the shard's transactions.
+    # Check this last: the splitter pauses transactions only if they are the sole obstacle.
     if batch.intents.prepared_count:
         return ops.HAS_PREPARED
     return ops.NO_OBSTACLE

@@ -1,12 +1,11 @@
 """Fills the tablets of a shard's two children while the shard still serves.
 
 A tablet is the database of one replica. A cursor passes once over the parent's records, a slice at a time.
-What an apply writes behind the cursor is copied at once. What it writes just ahead pushes the cursor on,
-which could otherwise chase appended records forever. The children's totals are kept up to date with every
-write, so little is left to do when the parent is sealed.
+Writes behind the cursor are copied at once. Writes ahead of it make it advance, or it might never catch up
+with appended records. The children's totals are updated with every write, so little is left to do when the
+parent is sealed.
 
-The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced.
-"""
+The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ SLICE_RECORDS_MAX: Final = 128
 SLICE_BYTES_MAX: Final = 16 << 10
 """A slice ends with the record that reaches either bound. It then takes about two milliseconds."""
 FIRST_INDEX: Final = LogIndex(1)
-"""A child starts as if from a snapshot at this index. At index 0, its leader would take the empty log for the
+"""A child starts as if from a snapshot at this index. At index 0, its leader would treat the empty log as the
 whole history, and send a new replica no snapshot."""
 
 _END: Final = b"\xff"
@@ -61,7 +60,7 @@ class Copier:
         self._cursor = b""
         """The records with lower keys have been copied."""
         self._owed_slices = 0.0
-        """What applies have written just ahead of the cursor, and have not yet pushed it on for."""
+        """The slices that the cursor must still advance to make up for writes ahead of it."""
         self.failure: DiskFull | Fatal | None = None
         self.copied_count = 0
         """The number of records that the cursor has passed."""
@@ -114,16 +113,15 @@ class Copier:
         assert self._parent.on_write == self._follow, "the copier was stopped"
 
     def _follow(self, writes: Mapping[bytes, bytes | None]) -> None:
-        # Registrations are copied with their lease, so the children may have some that are ahead of the
-        # cursor.
+        # A lease's registrations are copied with it, so a child may have some ahead of the cursor.
         cursor = self._cursor
         self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
         if cursor != _END:
             self._keep_up(writes)
 
     def _keep_up(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Copies as much as was written ahead of the cursor. Only the kind of record that the cursor is in
-        counts: later kinds may grow until it gets there."""
+        """Advances the cursor by as much as was written ahead of it. Only writes to the kind of record that
+        is being copied count: later kinds may grow until the cursor reaches them."""
         cursor = self._cursor
         for key, value in writes.items():
             if value is not None and key >= cursor and key[:1] == cursor[:1]:

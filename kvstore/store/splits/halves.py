@@ -37,8 +37,8 @@ NEITHER: Final = ()
 
 Writes = dict[bytes, bytes | None]
 Rule = tuple[int, ...] | Callable[[bytes], bytes]
-"""The children that get a record. Or a function that finds the key in whose half the record belongs; its
-argument is the record's key without the bytes of its kind."""
+"""Says which children get a record: either their numbers, or a function that takes the record's key without
+its kind prefix and returns the user key whose hash decides."""
 
 
 def _key(key: bytes) -> bytes:
@@ -71,7 +71,7 @@ RULES: Final[dict[bytes, Rule]] = {
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),
     keys.FOLLOWER_PINS: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
-    # A child gets new ones.
+    # Neither child inherits these records: it writes its own.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM), NEITHER),
     **dict.fromkeys((keys.SEAL, keys.PINS, keys.NAMED_PINS, keys.PAUSE), NEITHER),
     # For these the rule applies only to deletions. `Halves` rewrites their values.
@@ -88,11 +88,11 @@ DEADLINE_RULES: Final[dict[int, Rule]] = {
     deadlines.LOCK_CLAIM: _lock_name,
     deadlines.COUNTER: home_of_counter,
 }
-"""A deadline goes with its subject."""
+"""A deadline goes to the same child as the key, lease or lock that it expires."""
 
 
 def registration_count(key: bytes, record: bytes) -> int:
-    """The number of registrations that are copied together with a record."""
+    """Returns how many lease registrations are copied together with this record."""
     if key.startswith(keys.LEASE):
         lease = LeaseRecord.unpack(record)
         return lease.shard_count + lease.is_home_used
@@ -150,8 +150,8 @@ class Halves:
         return rule if isinstance(rule, tuple) else (self.half_of(rule(rest)),)
 
     def _change_records(self, record: bytes) -> tuple[bytes, bytes]:
-        """Returns a change record as the low and the high child have it. A change of the other half becomes a
-        blank. It cannot be removed, because revisions and watch positions count the changes before them."""
+        """Returns a change record for the low and the high child. Changes of the other half are blanked, not
+        removed, because revisions and watch positions are derived by counting changes."""
         head, low = records.unpack_change_head(record), records.unpack_flat_changes(record)
         flats = (low, low.copy())
         for at in range(0, len(low), CHANGE_FIELDS):
@@ -164,8 +164,7 @@ class Halves:
         return pack(others[LOW], flats[LOW]), pack(others[HIGH], flats[HIGH])
 
     def _lease_records(self, key: bytes, record: bytes) -> tuple[bytes, Writes]:
-        """Takes the record of a live or an ended lease. Returns the lease's id, and that record and the
-        lease's registrations as a child has them."""
+        """Returns a live or ended lease's id, and its record and registrations as a child stores them."""
         if key.startswith(keys.LEASE):
             lease_id, lease = key[len(keys.LEASE) :], LeaseRecord.unpack(record)
             registrations = self._registrations(lease.generation)
@@ -181,7 +180,7 @@ class Halves:
         return {self._renamed(key): value for key, value in found}
 
     def _renamed(self, registration: bytes) -> bytes:
-        """The keys that a lease has in its own shard may end up in either child. So a registration of "this
-        shard" becomes one of the parent's id, which stands for all its descendants."""
+        """Rewrites a lease's registration for "this shard" to name the parent's id, which stands for all its
+        descendants. The keys that the lease has in its own shard may end up in either child."""
         is_own = int.from_bytes(registration[-4:], "big") == keys.HOME_SHARD
         return registration[:-4] + self._shard.to_bytes(4, "big") if is_own else registration

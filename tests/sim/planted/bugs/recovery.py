@@ -66,7 +66,7 @@ def superseded_quarantined_replica_is_deleted() -> Iterator[None]:
     0, "a retired parent is deleted although its children are lost", aim=RETIRED, sign="no copy|are gone"
 )
 def parent_is_retired_unasked() -> Iterator[None]:
-    with patch.object(Retirement, "_lives_on_here", lambda self, key: True):
+    with patch.object(Retirement, "_has_children_here", lambda self, key: True):
         yield
 
 
@@ -94,7 +94,7 @@ def survivor_is_not_announced_again() -> Iterator[None]:
     sign="without damage",
 )
 def old_repair_is_taken_for_new() -> Iterator[None]:
-    with patch.object(Births, "recall_doubts", lambda self: False):
+    with patch.object(Births, "load_maybe_split", lambda self: False):
         yield
 
 

@@ -24,15 +24,15 @@ TESTS = "tests/sim/stories/splits/test_birth.py::"
     sign="has forgotten",
 )
 def child_born_at_every_start() -> Iterator[None]:
-    bear = Births.bear
+    create_children = Births.create_children
     born: list[tuple[Births, Any]] = []
 
     def noted(self: Births, copy: Any) -> None:
-        bear(self, copy)
+        create_children(self, copy)
         born.extend((self, half.shard) for half in copy.halves)
 
     with (
-        patch.object(Births, "bear", noted),
+        patch.object(Births, "create_children", noted),
         patch.object(Births, "_is_unknown", lambda self, child: (self, child) not in born),
     ):
         yield
@@ -59,7 +59,7 @@ def child_born_after_its_tombstone() -> Iterator[None]:
     sign="has forgotten",
 )
 def child_born_after_log_damage() -> Iterator[None]:
-    with patch.object(Births, "doubt", lambda self, replicas: None):
+    with patch.object(Births, "mark_maybe_split", lambda self, replicas: None):
         yield
 
 
@@ -101,7 +101,7 @@ def child_starts_in_term_0() -> Iterator[None]:
     sign="the children have lost their majority",
 )
 def birth_only_by_the_entry() -> Iterator[None]:
-    apply_slice, due = Replica.apply_slice, Births.due
+    apply_slice, due = Replica.apply_slice, Births.incarnation_to_create
     by_entry: list[Replica] = []
 
     def noted(self: Replica) -> bool:
@@ -114,6 +114,10 @@ def birth_only_by_the_entry() -> Iterator[None]:
 
     with (
         patch.object(Replica, "apply_slice", noted),
-        patch.object(Births, "due", lambda self, parent: due(self, parent) if parent in by_entry else None),
+        patch.object(
+            Births,
+            "incarnation_to_create",
+            lambda self, parent: due(self, parent) if parent in by_entry else None,
+        ),
     ):
         yield
