@@ -1,7 +1,7 @@
 """Answers of etcd and of the etcd port, in a form that can be compared."""
 
-from kvstore.ports.etcd.messages import pb
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.status import Status
 from tests.support.etcd_requests import TTL_S
 
 

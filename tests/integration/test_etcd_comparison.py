@@ -13,8 +13,8 @@ from collections import Counter
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.ports.etcd import kv
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.handlers import kv
 from kvstore.ports.etcd.service import checks
 from kvstore.store import StoreLimits
 from kvstore.store.etcd import evaluation, pages, selection

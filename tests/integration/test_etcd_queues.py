@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from kvstore.ports.etcd.methods import METHODS
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.api.status import Status
 from tests.integration.etcd_answers import answer_of
 from tests.support.etcd_calls import EtcdNode
 from tests.support.local_cluster import served_cluster

@@ -314,8 +314,12 @@ GROUPS = {
         ("compares, or operations of one branch", "etcd.txn_ops_max", "an error"),
         ("all compares and operations of nested transactions", "store.etcd.tree:PARTS_MAX", "an error"),
         ("the nesting of transactions", "store.etcd.tree:DEPTH_MAX", "an error"),
-        ("objects, lists and their items in a JSON body", "ports.etcd.json_messages:VALUES_MAX", "an error"),
-        ("the nesting of a JSON body", "ports.etcd.json_messages:DEPTH_MAX", "an error"),
+        (
+            "objects, lists and their items in a JSON body",
+            "ports.etcd.transport.json_messages:VALUES_MAX",
+            "an error",
+        ),
+        ("the nesting of a JSON body", "ports.etcd.transport.json_messages:DEPTH_MAX", "an error"),
         (
             "the metadata of a gRPC call",
             "limits.header_bytes_max",
@@ -340,7 +344,7 @@ GROUPS = {
         ),
         (
             "the time that a watch or an answer stays unread while memory is short",
-            "ports.etcd.http2:CROWDED_WRITE_S",
+            "ports.etcd.transport.http2:CROWDED_WRITE_S",
             ENDED,
         ),
         ("keys that one request deletes", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
@@ -373,15 +377,19 @@ GROUPS = {
         ("their size", "store.etcd.leases:BYTES_MAX", "the rest go later"),
         (
             "calls of a connection, beside its streams, Locks and Campaigns",
-            "ports.etcd.http2:STREAMS_MAX",
+            "ports.etcd.transport.http2:STREAMS_MAX",
             "the client waits for one to end",
         ),
         (
             "frames that lead to no answer, at once",
-            "ports.etcd.frame_meter:CREDIT_MAX",
+            "ports.etcd.transport.frame_meter:CREDIT_MAX",
             "the connection is closed",
         ),
-        ("keepalives of a stream that are under way", "ports.etcd.leases:RENEWALS_MAX", "the others wait"),
+        (
+            "keepalives of a stream that are under way",
+            "ports.etcd.handlers.leases:RENEWALS_MAX",
+            "the others wait",
+        ),
         (
             "unanswered progress requests of a stream",
             "ports.etcd.service.watches:PROGRESS_REQUESTS_MAX",
@@ -393,7 +401,7 @@ GROUPS = {
             ENDED,
         ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
-        ("a frame of HTTP/2", "ports.etcd.frame_meter:FRAME_BYTES_MAX", "the connection is closed"),
+        ("a frame of HTTP/2", "ports.etcd.transport.frame_meter:FRAME_BYTES_MAX", "the connection is closed"),
     ),
     "The Redis port": (
         (

@@ -2,11 +2,11 @@
 
 from collections import deque
 
-from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.api.status import CANCELLED
+from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.metadata import credentials_of
-from kvstore.ports.etcd.methods import METHODS
-from kvstore.ports.etcd.status import CANCELLED
+from kvstore.ports.etcd.transport.metadata import credentials_of
 from tests.support.api_node import ApiNode
 from tests.support.users import add_user, set_mode
 
@@ -38,7 +38,7 @@ class LocalCall:
         self._is_half_closed = False
         self._on_message, self._on_end, self._turn = on_message, on_end, turn
         credentials = credentials_of(token, "", "10.9.9.9")
-        self.call = Call(port, METHODS[name], self, credentials, timeout_s, requires_leader)
+        self.call = EtcdCall(port, METHODS[name], self, credentials, timeout_s, requires_leader)
         port.start(self.call, request)
         turn()
 

@@ -2,7 +2,7 @@
 
 import random
 
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
 
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a/{x}", b"ab", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"]
 """At most 12, because etcd's sort keeps the order of equal keys only up to that number."""

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
 
 
 class _Side:

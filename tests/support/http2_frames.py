@@ -5,9 +5,9 @@ from collections import defaultdict
 
 from hpack import Decoder, Encoder
 
-from kvstore.ports.etcd.frame_meter import PREFACE
-from kvstore.ports.etcd.messages import pb
-from kvstore.ports.etcd.methods import METHODS
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.transport.frame_meter import PREFACE
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
     range(10)

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import grpc
 
-from kvstore.ports.etcd.methods import METHODS
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.api.status import Status
 
 WAIT_S = 30
 

@@ -1,5 +1,5 @@
-"""The etcd port: etcd's API v3, by gRPC and as JSON, over the service.
+"""The etcd port: etcd's API v3, as gRPC and as JSON.
 
-`messages.py` and `methods.py` say what can be called. A handler gets a `call.Call`, which hides the encoding.
-`dispatch.py` runs the handlers for both encodings, and for the simulator.
+A request passes `listener.py`, `transport/`, `dispatch.py`, `handlers/` and `service/`. `api/` defines what
+can be called. A handler gets an `EtcdCall`, which hides the transport.
 """

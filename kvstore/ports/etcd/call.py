@@ -8,12 +8,12 @@ from typing import Final, Protocol
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
-from kvstore.ports.etcd.header import Headers
+from kvstore.ports.etcd.api.header import Headers
+from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.methods import Method
+from kvstore.ports.etcd.api.status import CANCELLED, OK, Status, status_of
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.messages import Message
-from kvstore.ports.etcd.methods import Method
 from kvstore.ports.etcd.service.service import Etcd
-from kvstore.ports.etcd.status import CANCELLED, OK, Status, status_of
 from kvstore.rules.access.caller import Caller
 from kvstore.types import ShardId
 
@@ -60,12 +60,12 @@ class Port(Protocol):
 
     def count_events(self, byte_count: int) -> None: ...
 
-    def start(self, call: Call, request: Message | None = None) -> None: ...
+    def start(self, call: EtcdCall, request: Message | None = None) -> None: ...
 
-    def on_ended(self, call: Call, code: int) -> None: ...
+    def on_ended(self, call: EtcdCall, code: int) -> None: ...
 
 
-class Call:
+class EtcdCall:
     """One call of an etcd method. It is the service's `Context`. Messages sent after its end are dropped."""
 
     __slots__ = (

@@ -8,15 +8,10 @@ from typing import Any, Final
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.base.runtime.promises import then
 from kvstore.node.telemetry.activity import SLOW_S
-from kvstore.ports.etcd import auth, cluster, health, kv, leases, queues, watch
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.header import Headers
-from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.large_requests import LARGE_BYTES, LargeRequests
-from kvstore.ports.etcd.messages import Message
-from kvstore.ports.etcd.methods import Handler
-from kvstore.ports.etcd.service.service import Etcd
-from kvstore.ports.etcd.status import (
+from kvstore.ports.etcd.api.header import Headers
+from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.methods import Handler
+from kvstore.ports.etcd.api.status import (
     DEADLINE_EXCEEDED,
     NAMES,
     RESOURCE_EXHAUSTED,
@@ -24,6 +19,11 @@ from kvstore.ports.etcd.status import (
     UNIMPLEMENTED,
     Status,
 )
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.handlers import auth, cluster, health, kv, leases, queues, watch
+from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.large_requests import LARGE_BYTES, LargeRequests
+from kvstore.ports.etcd.service.service import Etcd
 from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.caller import UNRESTRICTED
 
@@ -45,7 +45,7 @@ class EtcdPort:
         config = backend.config
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
-        self._open_ended: dict[Call, None] = {}
+        self._open_ended: dict[EtcdCall, None] = {}
         self._large = LargeRequests(backend.turns)
         self._event_bytes = 0
         self._is_stopping = False
@@ -59,7 +59,7 @@ class EtcdPort:
             name: each for subject in _HANDLER_MODULES for name, each in subject.handlers.items()
         }
 
-    def start(self, call: Call, request: Message | None = None) -> None:
+    def start(self, call: EtcdCall, request: Message | None = None) -> None:
         """Run a call to its end, now or later. Without `request`, the call's channel builds it once the
         caller is admitted. This never raises."""
         try:
@@ -79,7 +79,7 @@ class EtcdPort:
         except Exception as error:  # noqa: BLE001 - becomes the call's status
             call.fail(error)
 
-    def _admit(self, call: Call) -> None:
+    def _admit(self, call: EtcdCall) -> None:
         if problem := health.level_problem(self._backend):
             # Clients retry this status, and a new cluster raises its level a moment after it begins to serve.
             raise Status(UNAVAILABLE, f"kvstore: {problem}")
@@ -91,7 +91,7 @@ class EtcdPort:
                 raise Status(RESOURCE_EXHAUSTED, f"etcdserver: too many requests: {detail}")
             self._open_ended[call] = None
 
-    def on_ended(self, call: Call, code: int) -> None:
+    def on_ended(self, call: EtcdCall, code: int) -> None:
         self._open_ended.pop(call, None)
         seconds = self.now() - call.started_s
         self._durations.of(call.method.name, str(code)).observe(seconds)
@@ -137,12 +137,12 @@ class EtcdPort:
         for call in tuple(self._open_ended):
             call.fail(_stopped())
 
-    async def _authenticate(self, call: Call, handler: Handler, request: Message | None) -> None:
+    async def _authenticate(self, call: EtcdCall, handler: Handler, request: Message | None) -> None:
         call.caller = await self._backend.access.authenticate(call.credentials)
         if call.is_open:
             self._run(call, handler, request)
 
-    def _run(self, call: Call, handler: Handler, request: Message | None) -> None:
+    def _run(self, call: EtcdCall, handler: Handler, request: Message | None) -> None:
         if call.caller is not UNRESTRICTED and not handler.is_public:
             self._backend.guard.admit(call.caller)
         if call.request_bytes > LARGE_BYTES and not call.method.is_open_ended:
@@ -150,7 +150,7 @@ class EtcdPort:
         elif (work := self._begin(call, handler, request)) is not None:
             then(work, call.reply)
 
-    async def _run_large(self, call: Call, handler: Handler) -> None:
+    async def _run_large(self, call: EtcdCall, handler: Handler) -> None:
         """Authenticate again and run the handler: roles may have changed while the request was queued."""
         try:
             if call.is_open:
@@ -161,14 +161,14 @@ class EtcdPort:
         finally:
             self._large.release(call)
 
-    def _begin(self, call: Call, handler: Handler, request: Message | None) -> Any:
+    def _begin(self, call: EtcdCall, handler: Handler, request: Message | None) -> Any:
         call.runs_since_s = self.now()
         if call.method.streams_requests:
             return handler.run(call)
         return handler.run(call, call.take_request() if request is None else request)
 
 
-def _on_failure(call: Call) -> Callable[[None, BaseException | None], None]:
+def _on_failure(call: EtcdCall) -> Callable[[None, BaseException | None], None]:
     return lambda _, error: None if error is None else call.fail(error)
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.turns import Turns
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.status import RESOURCE_EXHAUSTED, Status
+from kvstore.ports.etcd.api.status import RESOURCE_EXHAUSTED, Status
+from kvstore.ports.etcd.call import EtcdCall
 
 LARGE_BYTES: Final = 1 << 16
 RUNNING_BYTES_MAX: Final = 16 << 20
@@ -19,15 +19,15 @@ class LargeRequests:
     def __init__(self, turns: Turns) -> None:
         self._turns = turns
         self._running_bytes = 0
-        self._waiting: dict[Call, tuple[float, Callable[[], None]]] = {}
+        self._waiting: dict[EtcdCall, tuple[float, Callable[[], None]]] = {}
 
-    def admit(self, call: Call, run: Callable[[], None]) -> None:
+    def admit(self, call: EtcdCall, run: Callable[[], None]) -> None:
         """Queue a call, and `run` it when there is room unless it has ended. Call `release` afterwards."""
         self._waiting[call] = self._turns.runtime.now(), run
         call.on_close(lambda: self._forget(call))
         self._advance()
 
-    def release(self, call: Call) -> None:
+    def release(self, call: EtcdCall) -> None:
         self._running_bytes -= call.request_bytes
         self._advance()
 
@@ -37,7 +37,7 @@ class LargeRequests:
             detail = f"other large requests have kept this one waiting for {WAIT_S_MAX:g} s"
             call.fail(Status(RESOURCE_EXHAUSTED, f"etcdserver: too many requests: {detail}"))
 
-    def _forget(self, call: Call) -> None:
+    def _forget(self, call: EtcdCall) -> None:
         self._waiting.pop(call, None)
 
     def _advance(self) -> None:

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.server import HttpServer
-from kvstore.ports.etcd import http2
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.frame_meter import PREFACE
-from kvstore.ports.etcd.grpc import GrpcConnection
-from kvstore.ports.etcd.json_api import JsonApi
 from kvstore.ports.etcd.service.service import Etcd
+from kvstore.ports.etcd.transport import http2
+from kvstore.ports.etcd.transport.frame_meter import PREFACE
+from kvstore.ports.etcd.transport.grpc import GrpcConnection
+from kvstore.ports.etcd.transport.json_api import JsonApi
 from kvstore.ports.side_port import SideConnection, export_connections
 
 

@@ -8,8 +8,8 @@ from http.client import HTTPConnection
 import grpc
 
 from kvstore.base.config.settings import MIB
-from kvstore.ports.etcd.messages import CompareResult, CompareTarget, SortTarget
-from kvstore.ports.etcd.methods import METHODS
+from kvstore.ports.etcd.api.messages import CompareResult, CompareTarget, SortTarget
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.store.etcd import evaluation, tree
 from tests.integration.most_expensive.nodes import DEFAULTS, VALUE, WAIT_S, Cases, pieces
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 import pytest
 
 from kvstore.base.config.settings import MIB
-from kvstore.ports.etcd.methods import METHODS
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.most_expensive import etcd_port, http_port, redis_port
 from tests.integration.most_expensive.nodes import Size, capped_nodes

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from kvstore.base.config.settings import MIB
-from kvstore.ports.etcd.methods import METHODS
+from kvstore.ports.etcd.api.methods import METHODS
 from tests.integration.most_expensive.etcd_port import Etcd
 from tests.integration.most_expensive.http_port import LIMITS, PACKED, Http, inner, routes
 from tests.integration.most_expensive.nodes import VALUE, WAIT_S, Size, capped_nodes

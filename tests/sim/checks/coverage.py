@@ -35,12 +35,12 @@ FAKES: dict[str, tuple[str, ...]] = {
     ),
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.base.config.extras",
-        "kvstore.ports.etcd.frame_meter",
-        "kvstore.ports.etcd.grpc",
-        "kvstore.ports.etcd.http2",
-        "kvstore.ports.etcd.json_api",
-        "kvstore.ports.etcd.not_built",
-        "kvstore.ports.etcd.outbox",
+        "kvstore.ports.etcd.transport.frame_meter",
+        "kvstore.ports.etcd.transport.grpc",
+        "kvstore.ports.etcd.transport.http2",
+        "kvstore.ports.etcd.transport.json_api",
+        "kvstore.ports.etcd.api.not_built",
+        "kvstore.ports.etcd.transport.outbox",
         "kvstore.ports.etcd.listener",
     ),
     "tests.sim.world.redis_link (the socket of the Redis port)": (

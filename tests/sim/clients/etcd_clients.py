@@ -12,10 +12,10 @@ import msgspec
 from chaos.checkers.watches import check_watches
 from chaos.etcd_requests import STORED_PREFIX, Calls, Follower, Json, calls_of, outcome_of
 from chaos.history import History, Operation, Outcome
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.json_messages import from_json, to_json
-from kvstore.ports.etcd.methods import METHODS
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.transport.json_messages import from_json, to_json
 from tests.sim.clients.caller import Caller, parse
 from tests.sim.world.cluster import SimCluster
 from tests.support.etcd_calls import LocalCall

@@ -48,7 +48,7 @@ class LeaseDetails(NamedTuple):
     keys: list[bytes]
 
 
-class Leases:
+class EtcdLeases:
     def __init__(self, backend: Backend, space: Space) -> None:
         self._backend = backend
         self._guard = backend.guard

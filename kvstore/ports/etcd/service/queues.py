@@ -16,7 +16,7 @@ from kvstore.errors import KvError, Unavailable
 from kvstore.node.watch.events import Event
 from kvstore.ports.etcd.service.checks import require_read, require_write
 from kvstore.ports.etcd.service.keys import Keys
-from kvstore.ports.etcd.service.leases import Leases
+from kvstore.ports.etcd.service.leases import EtcdLeases
 from kvstore.ports.etcd.service.queue_reads import QueueReads
 from kvstore.ports.etcd.service.space import Space
 from kvstore.ports.etcd.service.watches import Wanted, Watch, Watches, row_of_item
@@ -42,7 +42,9 @@ class Place(NamedTuple):
 class Queues:
     """Needs the grants for the keys under `NAME/`. Operations that wait end when `until` is done."""
 
-    def __init__(self, backend: Backend, space: Space, keys: Keys, leases: Leases, watches: Watches) -> None:
+    def __init__(
+        self, backend: Backend, space: Space, keys: Keys, leases: EtcdLeases, watches: Watches
+    ) -> None:
         self._backend = backend
         self._keys = keys
         self._reads = QueueReads(backend, space, keys.line)

@@ -6,7 +6,7 @@ from kvstore.ports.etcd.service.cluster import Cluster
 from kvstore.ports.etcd.service.imports import Imports
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.leader_probe import LeaderProbe
-from kvstore.ports.etcd.service.leases import Leases
+from kvstore.ports.etcd.service.leases import EtcdLeases
 from kvstore.ports.etcd.service.logins import Logins
 from kvstore.ports.etcd.service.queues import Queues
 from kvstore.ports.etcd.service.space import Space
@@ -19,7 +19,7 @@ class Etcd:
         self.backend = backend
         self.space = Space(backend)
         self.keys = Keys(backend, self.space)
-        self.leases = Leases(backend, self.space)
+        self.leases = EtcdLeases(backend, self.space)
         self.watches = Watches(backend, self.space)
         self.queues = Queues(backend, self.space, self.keys, self.leases, self.watches)
         self.leader_probe = LeaderProbe(backend.runtime, self.space)

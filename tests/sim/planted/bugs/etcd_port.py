@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from kvstore import errors
 from kvstore.node.watch.tail import Tail
-from kvstore.ports.etcd import status
+from kvstore.ports.etcd.api import status
 from kvstore.ports.etcd.service.space import Space
 from kvstore.ports.etcd.service.watches import Watch
 from tests.sim.planted.plant import planted

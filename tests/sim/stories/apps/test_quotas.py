@@ -11,8 +11,8 @@ import pytest
 
 from kvstore.node.quotas import ledger
 from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from kvstore.server.scrape import fill_quotas
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape

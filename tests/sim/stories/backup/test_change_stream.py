@@ -14,8 +14,8 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.core.backup import reader
 from kvstore.core.backup.changes import Keys, Leases, StreamLost
 from kvstore.core.wire import peer
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from kvstore.store import commands, journal
 from kvstore.store.format import keys
 from kvstore.store.stream import queries, rows

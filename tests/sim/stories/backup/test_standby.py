@@ -14,8 +14,8 @@ from kvstore.core.backup.changes import Leases, Position, Records, ShardPosition
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.wire import peer
 from kvstore.node.meta.records import MetaRecords
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from kvstore.ports.redis.engine import layout
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id

@@ -3,8 +3,8 @@ these show."""
 
 from __future__ import annotations
 
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from tests.sim.stages.script import Script
 from tests.sim.stages.split_stages import hosted
 from tests.support.etcd_calls import LocalCall

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from kvstore.store.etcd import pages
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.etcd_calls import LocalCall

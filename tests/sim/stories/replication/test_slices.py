@@ -10,8 +10,8 @@ import pytest
 from kvstore.node.replication.host import APPLY_S
 from kvstore.node.replication.replica import COPYING_COMMANDS_MAX, ReplicaLimits
 from kvstore.node.watch import tail
+from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.methods import METHODS
 from kvstore.store import commands
 from kvstore.store.kv import changes
 from kvstore.store.txn.ops import Get, Txn

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.node.features import Features
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.api.status import Status
 from tests.support.etcd_calls import EtcdNode
 from tests.support.users import add_user, as_user, set_mode, settled, token_of
 

@@ -5,8 +5,8 @@ import pytest
 from kvstore.base.config.settings import Tls
 from kvstore.node.health import Check
 from kvstore.node.meta.cluster_map import DEAD, MEMBER, REMOVED, NodeRecord
-from kvstore.ports.etcd.messages import AlarmAction, AlarmType
-from kvstore.ports.etcd.status import Status
+from kvstore.ports.etcd.api.messages import AlarmAction, AlarmType
+from kvstore.ports.etcd.api.status import Status
 from tests.support.etcd_calls import EtcdNode
 
 

@@ -9,11 +9,12 @@ from random import Random
 import pytest
 
 from kvstore.base.config import Limits
-from kvstore.ports.etcd import dispatch, frame_meter, grpc, http2, large_requests
-from kvstore.ports.etcd.grpc import GrpcConnection
+from kvstore.ports.etcd import dispatch, large_requests
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.methods import Handler
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.messages import pb
-from kvstore.ports.etcd.methods import Handler
+from kvstore.ports.etcd.transport import frame_meter, grpc, http2
+from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary

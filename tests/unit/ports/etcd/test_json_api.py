@@ -12,13 +12,14 @@ import pytest
 from kvstore import errors
 from kvstore.base.config.settings import EtcdSettings
 from kvstore.node.health import Check
-from kvstore.ports.etcd import dispatch, json_api
+from kvstore.ports.etcd import dispatch
+from kvstore.ports.etcd.api.messages import TABLE, pb
+from kvstore.ports.etcd.api.methods import METHODS, Handler
+from kvstore.ports.etcd.api.status import Status, status_of
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.json_api import JsonApi
-from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
-from kvstore.ports.etcd.messages import TABLE, pb
-from kvstore.ports.etcd.methods import METHODS, Handler
-from kvstore.ports.etcd.status import Status, status_of
+from kvstore.ports.etcd.transport import json_api
+from kvstore.ports.etcd.transport.json_api import JsonApi
+from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
 from tests.support.api_node import Reply
 from tests.support.etcd_calls import EtcdNode
 from tests.support.users import add_user, set_mode, token_of

@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.base.config.settings import EtcdSettings, Limits, Sessions
 from kvstore.errors import NoLeader
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.service import ranges, reading
-from kvstore.ports.etcd.status import Status
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import pages, tree
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.ports.etcd import leases as port_leases
+from kvstore.ports.etcd.api.status import Status
+from kvstore.ports.etcd.handlers import leases as port_leases
 from kvstore.ports.etcd.service import leases as service_leases
-from kvstore.ports.etcd.status import Status
 from kvstore.store import commands
 from kvstore.store.etcd import leases as store_leases
 from kvstore.store.etcd.space import PREFIX

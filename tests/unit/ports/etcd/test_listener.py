@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.base.config import split_address
 from kvstore.node.meta.cluster_map import NodeRecord, decode_node, encode
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
 from kvstore.server import main
 from tests.support import http2_frames as wire
 from tests.support.certificates import Certificates

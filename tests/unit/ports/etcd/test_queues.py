@@ -5,9 +5,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.service.queue_reads import QueueReads
-from kvstore.ports.etcd.status import Status
 from kvstore.store.etcd import evaluation, pages
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, token_of

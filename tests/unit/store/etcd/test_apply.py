@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import Compacted, InvalidArgument
-from kvstore.ports.etcd import kv
+from kvstore.ports.etcd.handlers import kv
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import evaluation, tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn

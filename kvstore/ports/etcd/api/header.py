@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from kvstore.ports.etcd.messages import Message, pb
+from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.service.backend import Backend
 from kvstore.store.etcd.space import PREFIX
 from kvstore.types import NodeId, ShardId

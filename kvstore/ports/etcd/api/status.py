@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore import errors
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvstore.ports.etcd.status")
 
 OK: Final = 0
 CANCELLED: Final = 1

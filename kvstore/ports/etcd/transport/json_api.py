@@ -13,16 +13,16 @@ from kvstore.base.http.messages import JSON, BodyStream, Headers, Request, Respo
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import Denied, KvError, TooLarge
-from kvstore.ports.etcd import not_built, status
-from kvstore.ports.etcd.call import Call
+from kvstore.ports.etcd.api import not_built, status
+from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.methods import METHODS, VERSION, Method
+from kvstore.ports.etcd.api.status import Status, over_limit, request_too_large
+from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.health import problems_of
-from kvstore.ports.etcd.json_messages import encode, from_json, json_pieces, to_json
-from kvstore.ports.etcd.large_messages import LARGE_BYTES, PIECE_BYTES
-from kvstore.ports.etcd.messages import Message
-from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
-from kvstore.ports.etcd.methods import METHODS, VERSION, Method
-from kvstore.ports.etcd.status import Status, over_limit, request_too_large
+from kvstore.ports.etcd.handlers.health import problems_of
+from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
+from kvstore.ports.etcd.transport.large_messages import LARGE_BYTES, PIECE_BYTES
+from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 
 SMALL_BODY_BYTES: Final = 4096
@@ -90,7 +90,7 @@ class JsonApi:
         token = headers.get("Authorization") or headers.get("Grpc-Metadata-Token")
         timeout = headers.get("Grpc-Timeout")
         channel = _Channel(port, request)
-        call = channel.call = Call(
+        call = channel.call = EtcdCall(
             port,
             method,
             channel,
@@ -115,7 +115,7 @@ class JsonApi:
 class _Channel:
     """Implements `call.Channel`, and `held_bytes.Holder` for a large body."""
 
-    call: Call
+    call: EtcdCall
     has_more_requests = False
 
     def __init__(self, port: EtcdPort, request: Request) -> None:

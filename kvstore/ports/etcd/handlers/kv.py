@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvstore.errors import KeyNotFound
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.large_messages import LARGE_BYTES
-from kvstore.ports.etcd.messages import Message, pb
-from kvstore.ports.etcd.methods import Handlers
+from kvstore.ports.etcd.api.messages import Message, pb
+from kvstore.ports.etcd.api.methods import Handlers
+from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.service.keys import STEP_OPS
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
+from kvstore.ports.etcd.transport.large_messages import LARGE_BYTES
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed
@@ -34,13 +34,13 @@ _RESPONSE_FIELDS: Final[dict[type, str]] = {
 
 
 @handlers.add("Range")
-async def range_(call: Call, request: Message) -> Message:
+async def range_(call: EtcdCall, request: Message) -> Message:
     with _reading(call) as reading:
         return await _run(call, _range(request), reading, is_serializable=request.serializable)
 
 
 @handlers.add("Put")
-async def put(call: Call, request: Message) -> Message:
+async def put(call: EtcdCall, request: Message) -> Message:
     root = _put(request)
     call.key = root.key
     ran = await call.service.keys.run(call, root)
@@ -48,13 +48,13 @@ async def put(call: Call, request: Message) -> Message:
 
 
 @handlers.add("DeleteRange")
-async def delete_range(call: Call, request: Message) -> Message:
+async def delete_range(call: EtcdCall, request: Message) -> Message:
     with _reading(call) as reading:
         return await _run(call, _delete(request), reading)
 
 
 @handlers.add("Txn")
-async def txn(call: Call, request: Message) -> Message:
+async def txn(call: EtcdCall, request: Message) -> Message:
     op_count = max(len(request.compare), len(request.success), len(request.failure))
     if op_count > call.service.backend.config.etcd.txn_ops_max:
         raise checks.too_many_ops()
@@ -66,16 +66,18 @@ async def txn(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Compact")
-async def compact(call: Call, request: Message) -> Message:
+async def compact(call: EtcdCall, request: Message) -> Message:
     """Ignores `physical`: old versions are unreadable as soon as this answers, which is all it asks for."""
     return pb.CompactionResponse(header=call.header(await call.service.keys.compact(call, request.revision)))
 
 
-def _reading(call: Call) -> Reading:
+def _reading(call: EtcdCall) -> Reading:
     return Reading(call.service.keys.line, call, call)
 
 
-async def _run(call: Call, root: tree.Tree, reading: Reading, *, is_serializable: bool = False) -> Message:
+async def _run(
+    call: EtcdCall, root: tree.Tree, reading: Reading, *, is_serializable: bool = False
+) -> Message:
     call.key = b"" if isinstance(root, tree.Txn) else root.key
     ran = await call.service.keys.run(call, root, is_serializable=is_serializable, reading=reading)
     answer = await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
@@ -148,7 +150,7 @@ def _op(op: Message, part_count: list[int]) -> tree.Tree:
 # ---- responses -----------------------------------------------------------------------------------
 
 
-async def _fill(call: Call, message: Message, response: Any, reading: Reading) -> Message:
+async def _fill(call: EtcdCall, message: Message, response: Any, reading: Reading) -> Message:
     """Copies a response of the service into its message, except for the header."""
     if isinstance(response, PutResponse):
         _fill_put(call, message, response)
@@ -171,14 +173,14 @@ async def _fill(call: Call, message: Message, response: Any, reading: Reading) -
     return message
 
 
-def _fill_put(call: Call, message: Message, response: PutResponse) -> Message:
+def _fill_put(call: EtcdCall, message: Message, response: PutResponse) -> Message:
     if response.prev is not None:
         message.prev_kv.CopyFrom(key_value(*response.prev))
         call.answer_bytes += len(message.prev_kv.value)
     return message
 
 
-async def _add_rows(call: Call, field: Any, rows: list[Packed], reading: Reading) -> None:
+async def _add_rows(call: EtcdCall, field: Any, rows: list[Packed], reading: Reading) -> None:
     """Moves `rows` into the message, emptying the list so that the answer is not in memory twice."""
     add = field.add
     rows.reverse()

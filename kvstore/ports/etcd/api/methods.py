@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.ports.etcd.messages import pb
+from kvstore.ports.etcd.api.messages import pb
 
 VERSION: Final = "3.5.21"
 """The version of etcd that the port reports. Clients choose by it which features to use."""

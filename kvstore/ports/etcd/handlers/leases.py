@@ -6,9 +6,9 @@ from collections import deque
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise, spawn
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.messages import Message, pb
-from kvstore.ports.etcd.methods import Handlers
+from kvstore.ports.etcd.api.messages import Message, pb
+from kvstore.ports.etcd.api.methods import Handlers
+from kvstore.ports.etcd.call import EtcdCall
 
 handlers = Handlers()
 
@@ -17,18 +17,18 @@ RENEWALS_MAX: Final = 32
 
 
 @handlers.add("LeaseGrant")
-async def grant(call: Call, request: Message) -> Message:
+async def grant(call: EtcdCall, request: Message) -> Message:
     lease = await call.service.leases.grant(call, request.TTL, request.ID)
     return pb.LeaseGrantResponse(header=call.header(lease.revision), ID=lease.number, TTL=lease.ttl_s)
 
 
 @handlers.add("LeaseRevoke")
-async def revoke(call: Call, request: Message) -> Message:
+async def revoke(call: EtcdCall, request: Message) -> Message:
     return pb.LeaseRevokeResponse(header=call.header(await call.service.leases.revoke(call, request.ID)))
 
 
 @handlers.add("LeaseTimeToLive")
-async def time_to_live(call: Call, request: Message) -> Message:
+async def time_to_live(call: EtcdCall, request: Message) -> Message:
     revision, ttl_s, remaining_s, keys = await call.service.leases.get(
         call, request.ID, with_keys=request.keys
     )
@@ -38,13 +38,13 @@ async def time_to_live(call: Call, request: Message) -> Message:
 
 
 @handlers.add("LeaseLeases")
-async def leases(call: Call, request: Message) -> Message:
+async def leases(call: EtcdCall, request: Message) -> Message:
     revision, numbers = await call.service.leases.numbers(call)
     return pb.LeaseLeasesResponse(header=call.header(revision), leases=[{"ID": each} for each in numbers])
 
 
 @handlers.add("LeaseKeepAlive")
-async def keep_alive(call: Call) -> None:
+async def keep_alive(call: EtcdCall) -> None:
     call.end_without_leader()
     answers: deque[Promise[None]] = deque()
     while (request := await call.receive()) is not None:
@@ -55,7 +55,7 @@ async def keep_alive(call: Call) -> None:
         await answers[-1]
 
 
-async def _renew(call: Call, number: int, previous: Promise[None] | None) -> None:
+async def _renew(call: EtcdCall, number: int, previous: Promise[None] | None) -> None:
     """Renews at once, but answers only after the `previous` answer."""
     renewal = spawn(call.service.leases.keep_alive(call, number))
     if previous is not None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.kv import key_value
-from kvstore.ports.etcd.messages import Message, pb
-from kvstore.ports.etcd.methods import Handlers
+from kvstore.ports.etcd.api.messages import Message, pb
+from kvstore.ports.etcd.api.methods import Handlers
+from kvstore.ports.etcd.api.status import UNKNOWN, Status
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.handlers.kv import key_value
 from kvstore.ports.etcd.service.queues import Place
-from kvstore.ports.etcd.status import UNKNOWN, Status
 from kvstore.store.etcd.space import KeyValue
 from kvstore.store.etcd.tree import Delete
 
@@ -16,7 +16,7 @@ handlers = Handlers()
 
 
 @handlers.add("Lock")
-async def lock(call: Call, request: Message) -> Message:
+async def lock(call: EtcdCall, request: Message) -> Message:
     queues = call.service.queues
     revision, place = await queues.acquire(call, request.name, request.lease, b"", call.closed())
     if place is None:
@@ -25,13 +25,13 @@ async def lock(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Unlock")
-async def unlock(call: Call, request: Message) -> Message:
+async def unlock(call: EtcdCall, request: Message) -> Message:
     ran = await call.service.keys.run(call, Delete(request.key))
     return pb.UnlockResponse(header=call.header(ran.revision))
 
 
 @handlers.add("Campaign")
-async def campaign(call: Call, request: Message) -> Message:
+async def campaign(call: EtcdCall, request: Message) -> Message:
     queues = call.service.queues
     revision, place = await queues.acquire(call, request.name, request.lease, request.value, call.closed())
     if place is None:
@@ -41,7 +41,7 @@ async def campaign(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Proclaim")
-async def proclaim(call: Call, request: Message) -> Message:
+async def proclaim(call: EtcdCall, request: Message) -> Message:
     revision = await call.service.queues.proclaim(call, _place(request), request.value)
     if revision is None:
         raise Status(UNKNOWN, "election: not leader")
@@ -49,12 +49,12 @@ async def proclaim(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Resign")
-async def resign(call: Call, request: Message) -> Message:
+async def resign(call: EtcdCall, request: Message) -> Message:
     return pb.ResignResponse(header=call.header(await call.service.queues.resign(call, _place(request))))
 
 
 @handlers.add("Leader")
-async def leader(call: Call, request: Message) -> Message:
+async def leader(call: EtcdCall, request: Message) -> Message:
     revision, first = await call.service.queues.first(call, request.name)
     if first is None:
         raise Status(UNKNOWN, "election: no leader")
@@ -62,7 +62,7 @@ async def leader(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Observe")
-async def observe(call: Call, request: Message) -> None:
+async def observe(call: EtcdCall, request: Message) -> None:
     def tell(revision: int, first: KeyValue) -> Promise[None]:
         drained: Promise[None] = Promise()
         call.send(_leader(call, revision, first))
@@ -79,5 +79,5 @@ def _place(request: Message) -> Place:
     return Place(request.leader.key, request.leader.rev, request.leader.lease)
 
 
-def _leader(call: Call, revision: int, first: KeyValue) -> Message:
+def _leader(call: EtcdCall, revision: int, first: KeyValue) -> Message:
     return pb.LeaderResponse(header=call.header(revision), kv=key_value(*first.as_list()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.node.meta.access import Credentials
-from kvstore.ports.etcd.status import INVALID_ARGUMENT, Status
+from kvstore.ports.etcd.api.status import INVALID_ARGUMENT, Status
 
 _UNITS_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.messages import AlarmAction, AlarmType, Message, pb
-from kvstore.ports.etcd.methods import VERSION, Handlers
-from kvstore.ports.etcd.status import UNIMPLEMENTED, Status
+from kvstore.ports.etcd.api.messages import AlarmAction, AlarmType, Message, pb
+from kvstore.ports.etcd.api.methods import VERSION, Handlers
+from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status
+from kvstore.ports.etcd.call import EtcdCall
 
 handlers = Handlers()
 
 
 @handlers.add("MemberList", is_public=True)
-async def member_list(call: Call, request: Message) -> Message:
+async def member_list(call: EtcdCall, request: Message) -> Message:
     members = await call.service.cluster.members(call, is_linearizable=request.linearizable)
     member_id = call.port.headers.member_id
     return pb.MemberListResponse(
@@ -24,7 +24,7 @@ async def member_list(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Status")
-async def status(call: Call, request: Message) -> Message:
+async def status(call: EtcdCall, request: Message) -> Message:
     cluster, headers = call.service.cluster, call.port.headers
     shard = await cluster.shard_state(call)
     me = headers.member_id(call.service.backend.view.me)
@@ -44,7 +44,7 @@ async def status(call: Call, request: Message) -> Message:
 
 
 @handlers.add("Alarm")
-def alarm(call: Call, request: Message) -> None:
+def alarm(call: EtcdCall, request: Message) -> None:
     if request.action != AlarmAction.GET:
         raise Status(
             UNIMPLEMENTED, "kvstore: alarms can only be listed: they end with their cause; see `kvctl doctor`"
@@ -58,6 +58,6 @@ def alarm(call: Call, request: Message) -> None:
 
 
 @handlers.add("Defragment")
-def defragment(call: Call, request: Message) -> None:
+def defragment(call: EtcdCall, request: Message) -> None:
     call.service.cluster.defragment(call)
     call.reply(pb.DefragmentResponse())

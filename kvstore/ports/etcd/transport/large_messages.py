@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from kvstore.ports.etcd.messages import Message, pb
+from kvstore.ports.etcd.api.messages import Message, pb
 
 LARGE_BYTES: Final = 1 << 20
 """A larger answer is encoded in pieces."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.ports.etcd.status import UNIMPLEMENTED, Status
+from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status
 
 _INSTEAD: Final = (
     ("KV/RangeStream", None, "use Range with a limit"),

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from kvstore.errors import Conflict, InvalidArgument, KvError, Overloaded, TooLarge, Unavailable
 from kvstore.node.watch.events import Event
-from kvstore.ports.etcd import status
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.kv import key_value
-from kvstore.ports.etcd.messages import EventType, FilterType, Message, pb
-from kvstore.ports.etcd.methods import Handlers
+from kvstore.ports.etcd.api import status
+from kvstore.ports.etcd.api.messages import EventType, FilterType, Message, pb
+from kvstore.ports.etcd.api.methods import Handlers
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.handlers.kv import key_value
 from kvstore.ports.etcd.service.watches import Wanted, Watch, WatchStream, row_of_item
 from kvstore.store.etcd.space import PREFIX
 
@@ -26,7 +26,7 @@ _CODE_NAMES: Final = {
 
 
 @handlers.add("Watch")
-async def watch(call: Call) -> None:
+async def watch(call: EtcdCall) -> None:
     call.end_without_leader()
     sink = _Sink(call)
     stream = call.service.watches.open(call, sink, call.closed())
@@ -73,7 +73,7 @@ def _wanted(request: Message) -> Wanted:
 class _Sink:
     """Implements `watches.Sink`."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: EtcdCall) -> None:
         self._call = call
         self._fragment_bytes = call.service.backend.config.etcd.request_bytes_max
 

@@ -30,11 +30,11 @@ from hpack import Encoder, NeverIndexedHeaderTuple
 from hyperframe.frame import GoAwayFrame
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.ports.etcd.frame_meter import FrameMeter, Misuse
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.outbox import Outbox
+from kvstore.ports.etcd.transport.frame_meter import FrameMeter, Misuse
+from kvstore.ports.etcd.transport.outbox import Outbox
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvstore.ports.etcd.http2")
 
 STREAMS_MAX: Final = 1024
 """A connection may have this many ordinary streams open; clients queue further calls. Each long-lived stream,

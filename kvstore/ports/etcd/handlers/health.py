@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from kvstore.node.features import ETCD_LEVEL
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.messages import Message, ServingStatus, pb
-from kvstore.ports.etcd.methods import Handlers
-from kvstore.ports.etcd.status import NOT_FOUND, Status
+from kvstore.ports.etcd.api.messages import Message, ServingStatus, pb
+from kvstore.ports.etcd.api.methods import Handlers
+from kvstore.ports.etcd.api.status import NOT_FOUND, Status
+from kvstore.ports.etcd.call import EtcdCall
 from kvstore.service.backend import Backend
 
 handlers = Handlers()
 
 
 @handlers.add("Check", is_public=True)
-def check(call: Call, request: Message) -> None:
+def check(call: EtcdCall, request: Message) -> None:
     if request.service:
         raise Status(NOT_FOUND, "unknown service")
     is_ready = not problems_of(call.service.backend)

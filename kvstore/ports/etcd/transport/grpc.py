@@ -13,15 +13,10 @@ from google.protobuf.message import DecodeError
 
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import ReadTimeout
-from kvstore.ports.etcd import not_built
-from kvstore.ports.etcd.call import Call
-from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.http2 import BACKLOG_BYTES, Fields, Http2, Limits, Socket, Stream
-from kvstore.ports.etcd.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
-from kvstore.ports.etcd.messages import Message
-from kvstore.ports.etcd.metadata import credentials_of, timeout_s_of
-from kvstore.ports.etcd.methods import METHODS
-from kvstore.ports.etcd.status import (
+from kvstore.ports.etcd.api import not_built
+from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.api.status import (
     CANCELLED,
     INTERNAL,
     INVALID_ARGUMENT,
@@ -32,6 +27,11 @@ from kvstore.ports.etcd.status import (
     over_limit,
     request_too_large,
 )
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Fields, Http2, Limits, Socket, Stream
+from kvstore.ports.etcd.transport.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
+from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 
 TEXT_CHARS_MAX: Final = 1000
 _FIELD_BYTES: Final = 32
@@ -80,7 +80,7 @@ class _Channel:
         self._stream = stream
         self._head: Fields | None = _HEAD
         """The response headers, or None once they are sent."""
-        self._call: Call | None = None
+        self._call: EtcdCall | None = None
         """None if the stream is refused, or has ended."""
         self._is_started = False
 
@@ -103,7 +103,7 @@ class _Channel:
             token.decode("latin-1") if token else None, connection.client_name, connection.address
         )
         requires_leader = headers.get(b"hasleader") == b"true"
-        call = self._call = Call(connection.port, method, self, credentials, timeout_s, requires_leader)
+        call = self._call = EtcdCall(connection.port, method, self, credentials, timeout_s, requires_leader)
         if method.is_open_ended:
             self._stream.make_lasting()
         if method.streams_requests:
@@ -111,7 +111,7 @@ class _Channel:
         else:
             self._stream.waits_since_s = call.started_s
 
-    def _start(self, call: Call) -> None:
+    def _start(self, call: EtcdCall) -> None:
         self._is_started = True
         if call.method.streams_responses:
             # Some clients wait for the headers before they use a stream.
@@ -132,7 +132,7 @@ class _Channel:
             except Status as refusal:
                 call.fail(refusal)
 
-    def _read_only_request(self, call: Call) -> None:
+    def _read_only_request(self, call: EtcdCall) -> None:
         stream = self._stream
         size = self._next_size(call)
         if len(stream.inbox) > size or (stream.is_input_ended and len(stream.inbox) < size):
@@ -237,7 +237,7 @@ class _Channel:
 
     # ---- messages --------------------------------------------------------------------------------
 
-    def _next_size(self, call: Call) -> int:
+    def _next_size(self, call: EtcdCall) -> int:
         """The bytes of the next message with its prefix, as far as they are known. Raises: Status."""
         inbox = self._stream.inbox
         if len(inbox) < _PREFIX_BYTES:
@@ -249,7 +249,7 @@ class _Channel:
             raise request_too_large()
         return _PREFIX_BYTES + int(length)
 
-    def _parse(self, call: Call, size: int) -> Message:
+    def _parse(self, call: EtcdCall, size: int) -> Message:
         self._stream.waits_since_s = None
         try:
             return call.method.request.FromString(memoryview(self._stream.take(size))[_PREFIX_BYTES:])

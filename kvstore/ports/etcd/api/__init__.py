@@ -1,0 +1,1 @@
+"""Defines etcd's API: its methods, messages, response header and status codes."""
