@@ -9,7 +9,8 @@
 The modules:
 
     limiter                              a rate limiter for one process
-    async_limiter, blocking_limiter      limiters for the cluster's policies; `shared_limits` has their logic
+    async_limiter, blocking_limiter      limiters for the cluster's policies; `base_limiter` asks the cluster
+                                         for both, and `shared_limits` has their logic
     asgi, wsgi, aiohttp_middleware       rate-limiting middleware
     flask_limits, django_limits,         limits that see the framework's user; `request_limiter` has the
     fastapi_limits                       logic of these and of the middlewares

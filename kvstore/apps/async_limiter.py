@@ -5,42 +5,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvstore.apps.contact import ELECTION_S, SILENCE_S, ask
+from kvstore.apps.base_limiter import BaseLimiter
+from kvstore.apps.contact import ELECTION_S, SILENCE_S
 from kvstore.apps.document_file import FilePath
-from kvstore.apps.shared_limits import (
-    Own,
-    Prefetch,
-    RequestKind,
-    SharedLimits,
-    WithoutPolicies,
-    check_cost,
-    copy_of_policies,
-)
+from kvstore.apps.shared_limits import Own, RequestKind, WithoutPolicies, check_cost
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.waiting import AsyncQueues
-from kvstore.client import codec
 from kvstore.client.aio.client import AsyncClient
 from kvstore.client.aio.coalesce import Coalescer
-from kvstore.client.batch import OnOutcome
-from kvstore.client.clock import claim_s
-from kvstore.client.exchange import Event
-from kvstore.client.following import AsyncBackgroundWatch, WatchCallbacks
-from kvstore.client.plan import ApiCall, Plan
-from kvstore.errors import KvError
+from kvstore.client.following import AsyncBackgroundWatch
+from kvstore.client.steps import run_async
 from kvstore.reserved import LIMITS
-from kvstore.rules.limits.matching import Rule
 
 if TYPE_CHECKING:
-    from kvstore.client import Change
     from kvstore.client.arguments import Duration
 
 
-class AsyncLimiter:
+class AsyncLimiter(BaseLimiter):
     """Checks requests against the cluster's policies (`kvctl limit apply`), which all processes share.
 
         limiter = AsyncLimiter(kv)
@@ -63,23 +48,16 @@ class AsyncLimiter:
     ) -> None:
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
-        self._driver = kv._driver
-        self._coalescer = Coalescer(self._driver)
-        self._policies, self._without_policies = copy_of_policies(file), without_policies
-        self._forked()
-        copy = WatchCallbacks(self._on_change, self._forked, self._on_error)
-        self._following = AsyncBackgroundWatch(kv, copy, prefix=LIMITS, snapshot=True)
+        super().__init__(kv._driver, file, without_policies)
+        self._coalescer = Coalescer(kv._driver)
+        self._following = AsyncBackgroundWatch(kv, self._callbacks, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
-        """Create this process's state, at the start and after a fork. A child must not spend its parent's
-        allowances (quota that was charged at the cluster in advance)."""
-        self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
-        self._has_policies = asyncio.Event()
+        super()._forked()
+        self._has_policies: asyncio.Event = asyncio.Event()
         self._queues = AsyncQueues()
         self._tasks = set[asyncio.Task[None]]()
         """The tasks that fetch allowances in the background."""
-        self._wait_until = 0.0
-        """The time until which checks wait for the policies to arrive. 0 until a check has waited."""
 
     async def __aenter__(self) -> AsyncLimiter:
         return self
@@ -144,7 +122,7 @@ class AsyncLimiter:
             check_cost(cost)
         verdict = self._limits.decide_locally(kind, cost)
         if verdict is None:
-            return await self._ask(kind, cost, self._driver.limit(timeout))
+            return await run_async(self._ask(kind, cost, timeout, asyncio.get_running_loop().time()))
         if self._limits.is_low:
             self._prefetch_soon(kind)
             if any(each.is_asking for each in kind.prefetches):
@@ -191,31 +169,10 @@ class AsyncLimiter:
             self._prefetch_soon(kind)
         return verdict
 
-    def _rules(self) -> list[Rule]:
-        """Return the policies that this process knows."""
-        return list(self._policies.documents.values())
-
-    async def _ask(self, kind: RequestKind, cost: int, limit_s: float) -> Verdict:
-        if not self._limits.contact.may_ask(asyncio.get_running_loop().time()):
-            return self._limits.decide_in_outage(kind, cost)
-        prefetch_calls = self._limits.prefetch_calls(kind)
-        for held, call in prefetch_calls:
-            await self._prefetch(held, call)
-        if prefetch_calls and (verdict := self._limits.decide_locally(kind, cost)):
-            return verdict
-        check = codec.pack({**kind.fields, "cost": cost})
-        try:
-            # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
-            async with asyncio.timeout(limit_s):
-                answer = await self._coalescer.combine(self._send, check, ELECTION_S)
-        except (KvError, TimeoutError) as error:
-            if self._limits.contact.is_refusal(error):
-                raise
-            return self._limits.decide_in_outage(kind, cost)
-        return self._limits.settle(kind, cost, answer)
-
-    def _send(self, checks: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event) -> Plan[None]:
-        return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
+    async def _combine(self, check: bytes, limit_s: float) -> Any:
+        # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
+        async with asyncio.timeout(limit_s):
+            return await self._coalescer.combine(self._send, check, ELECTION_S)
 
     async def _wait_for_policies(self) -> None:
         """Wait for the policies, until at most `SILENCE_S` after the first check."""
@@ -226,27 +183,10 @@ class AsyncLimiter:
                 async with asyncio.timeout_at(self._wait_until):
                     await self._has_policies.wait()
 
-    def _on_change(self, change: Change) -> None:
-        self._limits.learn(change)
-        self._has_policies.set()
-
-    def _on_error(self, error: KvError) -> None:
-        self._limits.stop_following()
-        self._has_policies.set()  # checks must not wait for a watch that has failed
-
     def _prefetch_soon(self, kind: RequestKind) -> None:
         for held, call in self._limits.prefetch_calls(kind):
             task = asyncio.get_running_loop().create_task(
-                self._prefetch(held, call), name="kvstore-allowance"
+                run_async(self._prefetch(held, call)), name="kvstore-allowance"
             )
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-
-    async def _prefetch(self, held: Prefetch, call: ApiCall[Mapping[str, Any]]) -> None:
-        answer: Mapping[str, Any] = {}
-        asked_ms = self._limits.clock_ms()
-        try:
-            with suppress(KvError):
-                answer = await self._driver.call_within(call, SILENCE_S)
-        finally:
-            self._limits.granted(held, answer, asked_ms)

@@ -21,6 +21,7 @@ from kvstore.apps.flag_overrides import overridden, overrides
 from kvstore.base.forks import now_s
 from kvstore.client import Resynced, arguments
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
+from kvstore.client.steps import Steps, run, run_async
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.reserved import EXPERIMENTS
 from kvstore.rules.documents import refuse
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.driver import BaseDriver
 
-E = TypeVar("E", threading.Event, asyncio.Event)
+C = TypeVar("C", "Client", "AsyncClient")
 OnOutage = Literal["raise", "default"]
 User = str | int | UUID | None
 
@@ -55,11 +56,11 @@ class _Running(NamedTuple):
     revision: int
 
 
-class _Copy(Generic[E]):
+class _Copy:
     """The local copy of the cluster's experiments, and the state of its watch."""
 
     def __init__(
-        self, new_event: Callable[[], E], file: FilePath | None, on_outage: OnOutage, wait: Duration | None
+        self, is_async: bool, file: FilePath | None, on_outage: OnOutage, wait: Duration | None
     ) -> None:
         if on_outage not in get_args(OnOutage):
             refuse("on_outage", '"raise" or "default"', on_outage)
@@ -67,7 +68,7 @@ class _Copy(Generic[E]):
         self._may_be_empty = on_outage == "default"
         self.expects_outage = self._may_be_empty or file is not None or wait is not None
         """Whether the caller passed `file`, `wait` or `on_outage="default"`."""
-        self._new_event: Callable[[], E] = new_event
+        self._is_async = is_async
         self.experiments = DocumentCopy(EXPERIMENTS, _parse, keeps_last_readable=True, file=file)
         self.callbacks = WatchCallbacks(self.on_change, self.on_fork, self.on_error)
         self.on_fork()
@@ -75,7 +76,7 @@ class _Copy(Generic[E]):
     def on_fork(self) -> None:
         self.is_current = False
         """True once this process has read the experiments, or has fallen back to older ones."""
-        self.answered: E = self._new_event()
+        self.answered: Any = asyncio.Event() if self._is_async else threading.Event()
         """Set when the store has sent the experiments, or has denied access to them."""
         self.is_followed = False
         """Whether `AsyncExperiments.ready` has started the watch in this process."""
@@ -137,11 +138,26 @@ class _Copy(Generic[E]):
             log.warning("%s", message)
 
 
-class _Evaluations:
+class _BaseExperiments(Generic[C]):
     """The methods that `Experiments` and `AsyncExperiments` share."""
 
-    _copy: _Copy[Any]
-    _reporter: Reporter
+    _is_async: bool
+    _watch_type: Callable[..., BackgroundWatch | AsyncBackgroundWatch]
+
+    def __init__(
+        self,
+        kv: C,
+        *,
+        on_exposure: OnExposure | None = None,
+        exposure_once: bool = False,
+        file: FilePath | None = None,
+        on_outage: OnOutage = "raise",
+        wait: Duration | None = None,
+    ) -> None:
+        self._driver: BaseDriver = kv._driver
+        self._reporter = Reporter(on_exposure, exposure_once, is_async=self._is_async)
+        self._copy = _Copy(self._is_async, file, on_outage, wait)
+        self._following = self._watch_type(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
 
     def variant(self, experiment: str, /, user: User = None, **attributes: Any) -> Variant:
         """Return the user's variant of the experiment. The same `user` always gets the same variant.
@@ -182,6 +198,26 @@ class _Evaluations:
             self._expose(flag, user, variant, running.revision)
         return _switch_of(flag, variant, default)
 
+    def close(self) -> None:
+        """Stop the watch. Closing the client also stops it."""
+        self._following.close()
+
+    def _ready(self, timeout: Duration | None) -> Steps[None]:
+        yield from self._wait(_limit_of(timeout, self._copy.expects_outage))
+        if self._copy.expects_outage:
+            self._copy.fall_back()
+        else:
+            self._copy.check_read()
+
+    def _wait(self, limit_s: float | None) -> Steps[None]:
+        if limit_s is not None and not self._copy.is_current:
+            yield self._wait_for_answer(limit_s)
+        while limit_s is None and self._copy.is_worth_waiting(self._driver):
+            yield self._wait_for_answer(POLL_S)
+
+    def _wait_for_answer(self, limit_s: float) -> object:
+        raise NotImplementedError
+
     def _has_experiments(self, *, has_default: bool) -> bool:
         raise NotImplementedError
 
@@ -190,7 +226,7 @@ class _Evaluations:
             self._reporter.report(Exposure(name, user, _private_copy(variant)), revision)
 
 
-class Experiments(_Evaluations):
+class Experiments(_BaseExperiments["Client"]):
     """Evaluates flags and assigns variants to users, without a request to the cluster. It is thread-safe.
 
         experiments = Experiments(kv, on_exposure=track)
@@ -205,30 +241,14 @@ class Experiments(_Evaluations):
     with `on_outage="default"` returns the reason `unavailable`. With these arguments or `wait`, and in
     `is_enabled`, a process waits only until every node has failed once, and at most for `wait` (1 s)."""
 
-    def __init__(
-        self,
-        kv: Client,
-        *,
-        on_exposure: OnExposure | None = None,
-        exposure_once: bool = False,
-        file: FilePath | None = None,
-        on_outage: OnOutage = "raise",
-        wait: Duration | None = None,
-    ) -> None:
-        self._driver = kv._driver
-        self._reporter = Reporter(on_exposure, exposure_once, is_async=False)
-        self._copy = _Copy(lambda: threading.Event(), file, on_outage, wait)
-        self._following = BackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
+    _is_async = False
+    _watch_type = BackgroundWatch
 
     def __enter__(self) -> Experiments:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
-
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
 
     def ready(self, timeout: Duration | None = None) -> None:
         """Wait until all experiments have been read. The first evaluation of each process also waits.
@@ -238,27 +258,20 @@ class Experiments(_Evaluations):
             Unavailable: the store did not answer in time, and neither `file` nor `on_outage` stands in.
             Unauthenticated, Denied: the client has no token, or no grant to read `_experiments/`."""
         self._following.start()
-        self._wait(_limit_of(timeout, self._copy.expects_outage))
-        if self._copy.expects_outage:
-            self._copy.fall_back()
-        else:
-            self._copy.check_read()
+        run(self._ready(timeout))
 
     def _has_experiments(self, *, has_default: bool) -> bool:
         self._following.start()
         if not self._copy.is_current:
-            self._wait(_limit_of(None, has_default or self._copy.expects_outage))
+            run(self._wait(_limit_of(None, has_default or self._copy.expects_outage)))
             self._copy.fall_back(has_default=has_default)
         return self._copy.is_current
 
-    def _wait(self, limit_s: float | None) -> None:
-        if limit_s is not None and not self._copy.is_current:
-            self._copy.answered.wait(limit_s)
-        while limit_s is None and self._copy.is_worth_waiting(self._driver):
-            self._copy.answered.wait(POLL_S)
+    def _wait_for_answer(self, limit_s: float) -> None:
+        self._copy.answered.wait(limit_s)
 
 
-class AsyncExperiments(_Evaluations):
+class AsyncExperiments(_BaseExperiments["AsyncClient"]):
     """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first,
     by `async with` or by `ready`.
 
@@ -267,20 +280,9 @@ class AsyncExperiments(_Evaluations):
 
     An `async def` on_exposure runs as a task of the client's event loop."""
 
-    def __init__(
-        self,
-        kv: AsyncClient,
-        *,
-        on_exposure: OnExposure | None = None,
-        exposure_once: bool = False,
-        file: FilePath | None = None,
-        on_outage: OnOutage = "raise",
-        wait: Duration | None = None,
-    ) -> None:
-        self._driver = kv._driver
-        self._reporter = Reporter(on_exposure, exposure_once, is_async=True)
-        self._copy = _Copy(asyncio.Event, file, on_outage, wait)
-        self._following = AsyncBackgroundWatch(kv, self._copy.callbacks, prefix=EXPERIMENTS, snapshot=True)
+    _is_async = True
+    _watch_type = AsyncBackgroundWatch
+    _following: AsyncBackgroundWatch
 
     async def __aenter__(self) -> AsyncExperiments:
         try:
@@ -294,24 +296,12 @@ class AsyncExperiments(_Evaluations):
         self.close()
         await self._reporter.wait_for_tasks()
 
-    def close(self) -> None:
-        """Stop the watch. Closing the client also stops it."""
-        self._following.close()
-
     async def ready(self, timeout: Duration | None = None) -> None:  # noqa: ASYNC109 - like every call of a client
         """Like `Experiments.ready`. Call it in each process."""
         self._following.start()
         self._reporter.use_running_loop()
         self._copy.is_followed = True
-        limit_s = _limit_of(timeout, self._copy.expects_outage)
-        if limit_s is not None and not self._copy.is_current:
-            await self._wait_for_answer(limit_s)
-        while limit_s is None and self._copy.is_worth_waiting(self._driver):
-            await self._wait_for_answer(POLL_S)
-        if self._copy.expects_outage:
-            self._copy.fall_back()
-        else:
-            self._copy.check_read()
+        await run_async(self._ready(timeout))
 
     async def _wait_for_answer(self, limit_s: float) -> None:
         with suppress(TimeoutError):

@@ -56,6 +56,11 @@ class Keys(NamedTuple):
     is_own: bool = True
     """False if another function has the same name, and so the same keys."""
 
+    def mark(self, made: Callable[..., Any]) -> Callable[..., Any]:
+        """Store these keys on the function's wrapper, where `forget` finds them, and return the wrapper."""
+        setattr(made, _KEYS, self)
+        return made
+
     def of(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> str:
         if self.key is None:
             return key_of(self.name, args, keywords)
@@ -216,15 +221,8 @@ class FunctionNames:
         self._uncached: set[str] = set()
         """The qualified names for which a warning has said that a function is not cached."""
 
-    def give(
-        self,
-        function: Callable[..., Any],
-        made: Callable[..., Any],
-        key: Callable[..., Any] | None,
-        name: str | None,
-    ) -> Keys:
-        """Return the cache keys for `function`, and store them on the wrapper `made`. Raises TypeError for
-        invalid options."""
+    def give(self, function: Callable[..., Any], key: Callable[..., Any] | None, name: str | None) -> Keys:
+        """Return the cache keys for `function`. Raises TypeError for invalid options."""
         check_options(function, key, name)
         keys = (self._derive(function) if name is None else Keys(function, name))._replace(key=key)
         qualified = qualified_name(function)
@@ -235,7 +233,6 @@ class FunctionNames:
             log.warning(
                 "%s runs uncached, because it cannot be told from another one: %s", qualified, _ADVICE
             )
-        setattr(made, _KEYS, keys)
         return keys
 
     def _derive(self, function: Callable[..., Any]) -> Keys:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
@@ -23,12 +23,14 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 
 from kvstore.apps import limit_requests
 from kvstore.client import AsyncClient, Client, codec
+from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coalesce import Coalescer as AsyncCoalescer
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.exchange import Event
-from kvstore.client.plan import Plan, execute
+from kvstore.client.plan import ApiCall, Plan, execute
+from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.rules.limits.limit import RATE_MAX
 from kvstore.rules.limits.policy import STORAGE_NAME
@@ -152,8 +154,84 @@ def _send(
     yield from execute(driver.core, limit_requests.check(checks, on_outcome), limit_s, start)
 
 
-class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
+class _BaseStorage:
+    _runner: Runner
+    _charge: Callable[..., Any]
+    _call: Callable[..., Any]
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return KvError
+
+    def _peek(self, check: Fields) -> Any:
+        return self._call(limit_requests.peek(check))
+
+
+class _Commands(_BaseStorage):
+    """The methods that `limits` calls."""
+
+    @stepwise
+    def incr(self, key: str, expiry: int, amount: int = 1) -> Steps[int]:
+        if amount == 0:
+            return int((yield self.get(key)))
+        return _counted((yield self._charge(_count(key, expiry), amount)))
+
+    @stepwise
+    def get(self, key: str) -> Steps[int]:
+        return _spent((yield self._peek(_window(key))))
+
+    @stepwise
+    def get_expiry(self, key: str) -> Steps[float]:
+        return _wall_s() + _reset_s((yield self._peek(_window(key))))
+
+    @stepwise
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> Steps[bool]:
+        if amount == 0:
+            return True
+        return amount <= limit and bool((yield self._charge(_log(key, limit, expiry), amount))["allowed"])
+
+    @stepwise
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> Steps[tuple[float, int]]:
+        found = yield self._peek(_check(_log(key, max(1, limit), expiry)))
+        count = _spent(found)
+        if found["allowed"] and count:
+            found = yield self._peek(_full(key, count, expiry))
+        return _start_s(found, count, expiry), count
+
+    @stepwise
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> Steps[bool]:
+        if amount == 0:
+            return True
+        return amount <= limit and bool((yield self._charge(_counter(key, limit, expiry), amount))["allowed"])
+
+    @stepwise
+    def get_sliding_window(self, key: str, expiry: int) -> Steps[tuple[int, float, int, float]]:
+        count = _spent((yield self._peek(_weighted(key, expiry))))
+        room_ms = (yield self._peek(_filled(key, count, expiry)))["retry_after_ms"] if count else 0
+        return _windows(count, room_ms / 1000, expiry)
+
+    @stepwise
+    def clear(self, key: str) -> Steps[None]:
+        yield self._call(limit_requests.reset(NAME, key))
+
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        return self.clear(key)
+
+    @stepwise
+    def check(self) -> Steps[bool]:
+        try:
+            yield self._peek(_window(PROBED))
+        except KvError:
+            return False
+        return True
+
+    def reset(self) -> int | None:
+        raise NotImplementedError(NO_RESET)
+
+
+class KvStorage(_Commands, Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     STORAGE_SCHEME = ["kvstore"]
+    _runner = BLOCKING
 
     def __init__(
         self,
@@ -173,61 +251,8 @@ class KvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         check = codec.pack(_check(limit, cost))
         return cast("Fields", self._coalescer.combine(self._send, check, self._driver.timeout_s))
 
-    def _peek(self, check: Fields) -> Fields:
-        return self._driver.call(limit_requests.peek(check), None)
-
-    @property
-    def base_exceptions(self) -> type[Exception]:
-        return KvError
-
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        if amount == 0:
-            return self.get(key)
-        return _counted(self._charge(_count(key, expiry), amount))
-
-    def get(self, key: str) -> int:
-        return _spent(self._peek(_window(key)))
-
-    def get_expiry(self, key: str) -> float:
-        return _wall_s() + _reset_s(self._peek(_window(key)))
-
-    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        if amount == 0:
-            return True
-        return amount <= limit and bool(self._charge(_log(key, limit, expiry), amount)["allowed"])
-
-    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        found = self._peek(_check(_log(key, max(1, limit), expiry)))
-        count = _spent(found)
-        if found["allowed"] and count:
-            found = self._peek(_full(key, count, expiry))
-        return _start_s(found, count, expiry), count
-
-    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        if amount == 0:
-            return True
-        return amount <= limit and bool(self._charge(_counter(key, limit, expiry), amount)["allowed"])
-
-    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        count = _spent(self._peek(_weighted(key, expiry)))
-        room_ms = self._peek(_filled(key, count, expiry))["retry_after_ms"] if count else 0
-        return _windows(count, room_ms / 1000, expiry)
-
-    def clear(self, key: str) -> None:
-        self._driver.call(limit_requests.reset(NAME, key), None)
-
-    def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self.clear(key)
-
-    def check(self) -> bool:
-        try:
-            self._peek(_window(PROBED))
-        except KvError:
-            return False
-        return True
-
-    def reset(self) -> int | None:
-        raise NotImplementedError(NO_RESET)
+    def _call(self, call: ApiCall[Any]) -> Any:
+        return self._driver.call(call, None)
 
 
 class _OfLoop:
@@ -249,8 +274,21 @@ async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
         yield
 
 
-class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
+class AsyncKvStorage(_BaseStorage, aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
     STORAGE_SCHEME = ["async+kvstore"]
+    _runner = ASYNC
+
+    incr = awaited(_Commands.incr)
+    get = awaited(_Commands.get)
+    get_expiry = awaited(_Commands.get_expiry)
+    acquire_entry = awaited(_Commands.acquire_entry)
+    get_moving_window = awaited(_Commands.get_moving_window)
+    acquire_sliding_window_entry = awaited(_Commands.acquire_sliding_window_entry)
+    get_sliding_window = awaited(_Commands.get_sliding_window)
+    clear = awaited(_Commands.clear)
+    clear_sliding_window = awaited(_Commands.clear_sliding_window)
+    check = awaited(_Commands.check)
+    reset = awaited(_Commands.reset)
 
     def __init__(
         self,
@@ -281,58 +319,5 @@ class AsyncKvStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCoun
     async def _charge(self, limit: Fields, cost: int) -> Fields:
         return await (await self._client()).charge(_check(limit, cost))
 
-    async def _peek(self, check: Fields) -> Fields:
-        return await (await self._client()).driver.call(limit_requests.peek(check), None)
-
-    @property
-    def base_exceptions(self) -> type[Exception]:
-        return KvError
-
-    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        if amount == 0:
-            return await self.get(key)
-        return _counted(await self._charge(_count(key, expiry), amount))
-
-    async def get(self, key: str) -> int:
-        return _spent(await self._peek(_window(key)))
-
-    async def get_expiry(self, key: str) -> float:
-        return _wall_s() + _reset_s(await self._peek(_window(key)))
-
-    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        if amount == 0:
-            return True
-        return amount <= limit and bool((await self._charge(_log(key, limit, expiry), amount))["allowed"])
-
-    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        found = await self._peek(_check(_log(key, max(1, limit), expiry)))
-        count = _spent(found)
-        if found["allowed"] and count:
-            found = await self._peek(_full(key, count, expiry))
-        return _start_s(found, count, expiry), count
-
-    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        if amount == 0:
-            return True
-        return amount <= limit and bool((await self._charge(_counter(key, limit, expiry), amount))["allowed"])
-
-    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        count = _spent(await self._peek(_weighted(key, expiry)))
-        room_ms = (await self._peek(_filled(key, count, expiry)))["retry_after_ms"] if count else 0
-        return _windows(count, room_ms / 1000, expiry)
-
-    async def clear(self, key: str) -> None:
-        await (await self._client()).driver.call(limit_requests.reset(NAME, key), None)
-
-    async def clear_sliding_window(self, key: str, expiry: int) -> None:
-        await self.clear(key)
-
-    async def check(self) -> bool:
-        try:
-            await self._peek(_window(PROBED))
-        except KvError:
-            return False
-        return True
-
-    async def reset(self) -> int | None:
-        raise NotImplementedError(NO_RESET)
+    async def _call(self, call: ApiCall[Any]) -> Any:
+        return await (await self._client()).driver.call(call, None)

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Generic, TypeVar, overload
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from kvstore.apps.caches import Cache
 from kvstore.apps.functions import check_keys
 from kvstore.apps.loads import ABSENT, Absent
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
+from kvstore.client.aio.awaited import awaited
 from kvstore.client.clock import claim_s
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
+from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
 from kvstore.errors import Conflict, InvalidArgument, ReadTimeout, Unavailable
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, Change
+    from kvstore.client import AsyncClient, Change, DeleteResult
     from kvstore.client.arguments import Duration
 
 C = TypeVar("C", Client, "AsyncClient")
@@ -108,6 +109,7 @@ class _Copies:
 
 
 class _BaseNearCache(Generic[C]):
+    _runner: Runner
     _watch_type: Callable[..., BackgroundWatch | AsyncBackgroundWatch]
 
     def __init__(self, kv: C, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0) -> None:
@@ -121,6 +123,43 @@ class _BaseNearCache(Generic[C]):
     def close(self) -> None:
         """Stop the watch. Closing the client also stops it."""
         self._following.close()
+
+    @stepwise
+    def _read(self, name: bytes) -> Steps[Any]:
+        item = yield self._kv.get(name)
+        return None if item is None else item.value
+
+    @stepwise
+    def _read_anew(self, name: bytes) -> Steps[Any]:
+        """Read a key while the copies are not known to be current."""
+        copies, kept = self._copies, self._copies.for_outage(name)
+        if kept is ABSENT:
+            value = yield self._read(name)
+            while copies.awaits_first_watch():
+                yield self._runner.sleep(FIRST_WATCH_LOOK_S)
+            load = copies.values.get_or_load if self._runner is BLOCKING else copies.values.get_or_await
+            return (yield load(name, self._read)) if copies.are_current else value
+        if copies.may_ask:
+            try:
+                item = yield self._kv.get(name, timeout=OUTAGE_READ_S)
+            except (Unavailable, ReadTimeout):
+                copies.failed()
+            else:
+                return copies.answered(name, None if item is None else item.value)
+        return kept
+
+    def _write(self, key: str | bytes, call: Callable[[bytes], object]) -> Steps[Any]:
+        name = self._copies.name(key)
+        try:
+            return (yield from self._loads.write(self._runner, [name], partial(call, name)))
+        finally:
+            self._copies.values.delete(name)
+
+    @stepwise
+    def _fill(self, name: bytes, value: bytes) -> Steps[Any]:
+        with suppress(Conflict):
+            yield self._kv.put(name, value, if_absent=True)
+        self._copies.values.delete(name)
 
 
 class NearCache(_BaseNearCache[Client]):
@@ -136,6 +175,7 @@ class NearCache(_BaseNearCache[Client]):
         capacity: the maximum number of cached keys, including keys that do not exist.
         outage: for how many seconds cached values are served while the store is unreachable."""
 
+    _runner = BLOCKING
     _watch_type = BackgroundWatch
 
     def __enter__(self) -> NearCache:
@@ -166,43 +206,16 @@ class NearCache(_BaseNearCache[Client]):
         """Drop the copies in this process. The keys stay in the store."""
         self._copies.values.clear()
 
-    def _read(self, name: bytes) -> bytes | None:
-        item = self._kv.get(name)
-        return None if item is None else item.value
-
-    def _read_anew(self, name: bytes) -> bytes | None:
-        copies, kept = self._copies, self._copies.for_outage(name)
-        if kept is ABSENT:
-            value = self._read(name)
-            while copies.awaits_first_watch():
-                time.sleep(FIRST_WATCH_LOOK_S)
-            return copies.values.get_or_load(name, self._read) if copies.are_current else value
-        if copies.may_ask:
-            try:
-                item = self._kv.get(name, timeout=OUTAGE_READ_S)
-            except (Unavailable, ReadTimeout):
-                copies.failed()
-            else:
-                return copies.answered(name, None if item is None else item.value)
-        return kept
-
-    def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
+    @stepwise
+    def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> Steps[None]:
         """Write the key to the store."""
-        name = self._copies.name(key)
-        try:
-            with self._loads.writing(name):
-                self._kv.put(name, value, ttl=ttl)
-        finally:
-            self._copies.values.delete(name)
+        yield from self._write(key, lambda name: self._kv.put(name, value, ttl=ttl))
 
-    def delete(self, key: str | bytes) -> bool:
+    @stepwise
+    def delete(self, key: str | bytes) -> Steps[bool]:
         """Delete the key from the store. Returns False if it did not exist."""
-        name = self._copies.name(key)
-        try:
-            with self._loads.writing(name):
-                return self._kv.delete(name).deleted > 0
-        finally:
-            self._copies.values.delete(name)
+        result: DeleteResult = yield from self._write(key, self._kv.delete)
+        return result.deleted > 0
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
         """Return the key's value. If the key does not exist, return `load(key)` and write it to the store,
@@ -212,21 +225,22 @@ class NearCache(_BaseNearCache[Client]):
             value = arguments.synchronous(load(key), "load", "use an AsyncNearCache")
             return arguments.octets(value, "what was loaded")
 
-        def put(value: bytes) -> None:
-            with suppress(Conflict):
-                self._kv.put(name, value, if_absent=True)
-            self._copies.values.delete(name)
-
         name = self._copies.name(key)
         found = self.get(name)
-        return self._loads.load_and_put(name, lambda: self.get(name), loaded, put) if found is None else found
+        if found is not None:
+            return found
+        return self._loads.load_and_put(name, partial(self.get, name), loaded, partial(self._fill, name))
 
 
 class AsyncNearCache(_BaseNearCache["AsyncClient"]):
     """`NearCache` for an AsyncClient."""
 
+    _runner = ASYNC
     _watch_type = AsyncBackgroundWatch
     _following: AsyncBackgroundWatch
+
+    put = awaited(NearCache.put)
+    delete = awaited(NearCache.delete)
 
     async def __aenter__(self) -> AsyncNearCache:
         return self
@@ -268,45 +282,6 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         kept = copies.for_outage(name)
         return None if kept is ABSENT else kept, False
 
-    async def _read(self, name: bytes) -> bytes | None:
-        item = await self._kv.get(name)
-        return None if item is None else item.value
-
-    async def _read_anew(self, name: bytes) -> bytes | None:
-        copies, kept = self._copies, self._copies.for_outage(name)
-        if kept is ABSENT:
-            value = await self._read(name)
-            # Poll: threads also use `_Copies`, so it cannot use an asyncio.Event.
-            while copies.awaits_first_watch():  # noqa: ASYNC110
-                await asyncio.sleep(FIRST_WATCH_LOOK_S)
-            return await copies.values.get_or_await(name, self._read) if copies.are_current else value
-        if copies.may_ask:
-            try:
-                item = await self._kv.get(name, timeout=OUTAGE_READ_S)
-            except (Unavailable, ReadTimeout):
-                copies.failed()
-            else:
-                return copies.answered(name, None if item is None else item.value)
-        return kept
-
-    async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """Write the key to the store."""
-        name = self._copies.name(key)
-        try:
-            async with self._loads.writing_async(name):
-                await self._kv.put(name, value, ttl=ttl)
-        finally:
-            self._copies.values.delete(name)
-
-    async def delete(self, key: str | bytes) -> bool:
-        """Delete the key from the store. Returns False if it did not exist."""
-        name = self._copies.name(key)
-        try:
-            async with self._loads.writing_async(name):
-                return (await self._kv.delete(name)).deleted > 0
-        finally:
-            self._copies.values.delete(name)
-
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
@@ -315,13 +290,10 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         async def loaded() -> bytes:
             return arguments.octets(await load(key), "what was loaded")
 
-        async def put(value: bytes) -> None:
-            with suppress(Conflict):
-                await self._kv.put(name, value, if_absent=True)
-            self._copies.values.delete(name)
-
         name = self._copies.name(key)
         found = await self.get(name)
         if found is not None:
             return found
-        return await self._loads.load_and_put_async(name, lambda: self.get(name), loaded, put)
+        return await self._loads.load_and_put_async(
+            name, partial(self.get, name), loaded, partial(self._fill, name)
+        )

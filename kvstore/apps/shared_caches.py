@@ -6,16 +6,18 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from kvstore.apps.cache_outage import CacheOutage
-from kvstore.apps.functions import FunctionCall, FunctionNames, check_keys, qualified_name
+from kvstore.apps.functions import FunctionCall, FunctionNames, Keys, check_keys, qualified_name
 from kvstore.apps.serializers import Outdated, Serializer, TypedJson, check_serializer
 from kvstore.apps.store_loads import loads_of
 from kvstore.client import Item, api_calls, arguments, cached, op
+from kvstore.client.aio.awaited import awaited
 from kvstore.client.following import check_client
 from kvstore.client.op import Operation
 from kvstore.client.plan import ApiCall, is_session_unknown
+from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
 from kvstore.errors import Conflict, KvError, OutcomeUnknown
 from kvstore.reserved import CACHED, CACHES
 from kvstore.rules.documents import check_name
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
     from kvstore.client.arguments import Duration
 
+C = TypeVar("C", "Client", "AsyncClient")
 D = TypeVar("D")
 K = TypeVar("K", bound=str | bytes)
 F = TypeVar("F", bound=Callable[..., Any])
@@ -93,18 +96,23 @@ class _Entries:
         return self.prefix + arguments.octets(key, "key")
 
 
-class _Shared:
-    """The state of `SharedCache` and `AsyncSharedCache`."""
+class _Shared(Generic[C]):
+    """What `SharedCache` and `AsyncSharedCache` share."""
+
+    _runner: Runner
 
     def __init__(
         self,
-        kv: Client | AsyncClient,
+        kv: C,
         name: str,
-        replicated: bool,
-        ttl: Duration | None,
-        on_outage: str,
-        serializer: Serializer | None,
+        *,
+        replicated: bool = False,
+        ttl: Duration | None = None,
+        on_outage: Literal["open", "closed"] = "closed",
+        serializer: Serializer | None = None,
     ) -> None:
+        check_client(kv, is_blocking=self._runner is BLOCKING)
+        self._kv: C = kv
         self._entries = _Entries(name, replicated, ttl)
         self._outage = CacheOutage(kv, name, on_outage)
         self._serializer = TypedJson() if serializer is None else check_serializer(serializer)
@@ -114,119 +122,6 @@ class _Shared:
         self._names: FunctionNames = kv._driver.attached.setdefault(
             (FunctionNames, self._cache), FunctionNames()
         )
-
-    def _load_key(self, key: str | bytes) -> Hashable:
-        return self._cache, arguments.octets(key, "key")
-
-    def _keys_in_progress(self) -> list[Hashable]:
-        keys = self._loads.keys_in_progress()
-        return [key for key in keys if isinstance(key, tuple) and key[0] == self._cache]
-
-
-class SharedCache(_Shared):
-    """A thread-safe cache that is shared by all programs that use the same name.
-
-        pages = SharedCache(kv, "pages")
-        pages.get_or_load("/home", render)
-
-    Entries are kept in the memory of the nodes: `get` returns the last `put`, or nothing if the node that had
-    the entry is gone. Create the cache and set its size with `kvctl cache create pages`. With
-    `replicated=True`, entries are instead the keys `_cached/NAME/KEY`, which survive the loss of a node.
-
-    Args:
-        ttl: the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
-        on_outage: with "open", a read that the store does not answer is a miss, so cached functions run.
-            `put`, `delete`, `forget` and `clear` raise in any case.
-        serializer: has `dumps` and `loads` for the results of cached functions. The default is JSON, with
-            datetimes and dataclasses.
-    """
-
-    def __init__(
-        self,
-        kv: Client,
-        name: str,
-        *,
-        replicated: bool = False,
-        ttl: Duration | None = None,
-        on_outage: Literal["open", "closed"] = "closed",
-        serializer: Serializer | None = None,
-    ) -> None:
-        check_client(kv, is_blocking=True)
-        super().__init__(kv, name, replicated, ttl, on_outage, serializer)
-        self._kv = kv
-
-    @overload
-    def get(self, key: str | bytes) -> bytes | None: ...
-    @overload
-    def get(self, key: str | bytes, default: D) -> bytes | D: ...
-
-    def get(self, key: str | bytes, default: object = None) -> object:
-        """Return the entry's value, or `default` on a miss."""
-        read, found = self._entries.get(key), None
-        if self._outage.may_read():
-            with self._outage.asking() as timeout:
-                found = self._entries.value(self._kv._call(read, timeout))
-        return default if found is None else found
-
-    def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
-        """Return the values of those keys that are cached, with one request to each node. The reads are
-        independent: they do not form a snapshot."""
-        reads = {key: self._entries.get(key) for key in check_keys(keys)}
-        if reads and self._outage.may_read():
-            with self._outage.asking() as timeout:
-                with self._kv.batch(timeout=timeout) as batch:
-                    for read in reads.values():
-                        batch.add(read)
-                return self._entries.values(reads)
-        return {}
-
-    def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """Store a value. `ttl` overrides the cache's TTL."""
-        try:
-            with self._loads.writing(self._load_key(key)):
-                self._kv._call(self._entries.put(key, value, ttl), None)
-        except OutcomeUnknown as error:
-            if not is_session_unknown(error):
-                raise
-            # The leader changed, so the put may be lost. Remove the entry, which may now be an older value.
-            self.delete(key)
-
-    def delete(self, key: str | bytes) -> bool:
-        """Remove an entry, and return whether it existed."""
-        with self._loads.writing(self._load_key(key)):
-            return self._entries.was_there(self._kv._call(self._entries.delete(key), None))
-
-    def clear(self) -> None:
-        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
-        again, which needs the grant `admin`."""
-        entries, call = self._entries, self._kv._driver.call
-        with self._loads.writing(*self._keys_in_progress()):
-            if entries.is_replicated:
-                self._kv.delete_range(entries.prefix)
-            else:
-                with suppress(Conflict):
-                    call(entries.redefine(*call(entries.describe(), None)), None)
-                call(entries.describe(), None)
-
-    def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
-        """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
-        has cached a value first. Concurrent callers in this process share one load."""
-        return self._get_or_load(key, load, None)
-
-    def _get_or_load(
-        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl: Duration | None
-    ) -> bytes:
-        def loaded() -> bytes:
-            value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
-            return arguments.octets(value, "what was loaded")
-
-        def put(value: bytes) -> None:
-            if self._outage.may_fill():
-                # The caller gets the loaded value even if caching it fails.
-                with self._outage.filling() as timeout:
-                    self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
-
-        return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
 
     @overload
     def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
@@ -255,11 +150,131 @@ class SharedCache(_Shared):
             serializer: overrides the cache's serializer."""
         if function is None:
             return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
-        if inspect.iscoroutinefunction(function):
+        if self._runner is BLOCKING and inspect.iscoroutinefunction(function):
             raise TypeError("an `async def` is not awaited here: decorate it with an AsyncSharedCache")
         ttl_s = None if ttl is None else arguments.seconds(ttl, "ttl")
         codec = self._serializer if serializer is None else check_serializer(serializer)
+        keys = self._names.give(function, key, name)
+        return keys.mark(self._wrap(function, keys, codec, ttl_s))
 
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
+        """Return the function that looks up the results of `function`, and calls it on a miss."""
+        raise NotImplementedError
+
+    def _load_key(self, key: str | bytes) -> Hashable:
+        return self._cache, arguments.octets(key, "key")
+
+    @stepwise
+    def _get(self, key: str | bytes, default: object) -> Steps[Any]:
+        read, found = self._entries.get(key), None
+        if self._outage.may_read():
+            with self._outage.asking() as timeout:
+                found = self._entries.value((yield self._kv._call(read, timeout)))
+        return default if found is None else found
+
+    def _write(self, key: str | bytes, build: Callable[[], Operation[Any]]) -> Steps[Any]:
+        return self._loads.write(self._runner, [self._load_key(key)], lambda: self._kv._call(build(), None))
+
+    @stepwise
+    def _fill(self, key: str | bytes, ttl: Duration | None, value: bytes) -> Steps[Any]:
+        if self._outage.may_fill():
+            # The caller gets the loaded value even if caching it fails.
+            with self._outage.filling() as timeout:
+                yield self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
+
+    @stepwise
+    def _remove_all(self) -> Steps[None]:
+        entries, call = self._entries, self._kv._driver.call
+        if entries.is_replicated:
+            yield self._kv.delete_range(entries.prefix)
+            return
+        with suppress(Conflict):
+            settings, revision = yield call(entries.describe(), None)
+            yield call(entries.redefine(settings, revision), None)
+        yield call(entries.describe(), None)
+
+
+class SharedCache(_Shared["Client"]):
+    """A thread-safe cache that is shared by all programs that use the same name.
+
+        pages = SharedCache(kv, "pages")
+        pages.get_or_load("/home", render)
+
+    Entries are kept in the memory of the nodes: `get` returns the last `put`, or nothing if the node that had
+    the entry is gone. Create the cache and set its size with `kvctl cache create pages`. With
+    `replicated=True`, entries are instead the keys `_cached/NAME/KEY`, which survive the loss of a node.
+
+    Args:
+        ttl: the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
+        on_outage: with "open", a read that the store does not answer is a miss, so cached functions run.
+            `put`, `delete`, `forget` and `clear` raise in any case.
+        serializer: has `dumps` and `loads` for the results of cached functions. The default is JSON, with
+            datetimes and dataclasses.
+    """
+
+    _runner = BLOCKING
+
+    @overload
+    def get(self, key: str | bytes) -> bytes | None: ...
+    @overload
+    def get(self, key: str | bytes, default: D) -> bytes | D: ...
+
+    def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the entry's value, or `default` on a miss."""
+        return self._get(key, default)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Return the values of those keys that are cached, with one request to each node. The reads are
+        independent: they do not form a snapshot."""
+        reads = {key: self._entries.get(key) for key in check_keys(keys)}
+        if reads and self._outage.may_read():
+            with self._outage.asking() as timeout:
+                with self._kv.batch(timeout=timeout) as batch:
+                    for read in reads.values():
+                        batch.add(read)
+                return self._entries.values(reads)
+        return {}
+
+    @stepwise
+    def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> Steps[None]:
+        """Store a value. `ttl` overrides the cache's TTL."""
+        try:
+            yield from self._write(key, lambda: self._entries.put(key, value, ttl))
+        except OutcomeUnknown as error:
+            if not is_session_unknown(error):
+                raise
+            # The leader changed, so the put may be lost. Remove the entry, which may now be an older value.
+            yield self.delete(key)
+
+    @stepwise
+    def delete(self, key: str | bytes) -> Steps[bool]:
+        """Remove an entry, and return whether it existed."""
+        return self._entries.was_there((yield from self._write(key, lambda: self._entries.delete(key))))
+
+    @stepwise
+    def clear(self) -> Steps[None]:
+        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
+        again, which needs the grant `admin`."""
+        keys = self._loads.keys_in_progress()
+        own: list[Hashable] = [key for key in keys if isinstance(key, tuple) and key[0] == self._cache]
+        yield from self._loads.write(self._runner, own, self._remove_all)
+
+    def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
+        """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
+        has cached a value first. Concurrent callers in this process share one load."""
+        return self._get_or_load(key, load, None)
+
+    def _get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl: Duration | None
+    ) -> bytes:
+        def loaded() -> bytes:
+            value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
+            return arguments.octets(value, "what was loaded")
+
+        put = functools.partial(self._fill, key, ttl)
+        return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
+
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)
         def made(*args: Any, **keywords: Any) -> Any:
             def load(_: str | bytes) -> str | bytes:
@@ -278,31 +293,26 @@ class SharedCache(_Shared):
                 self.delete(entry)
             return codec.loads(arguments.octets(load(entry), "what was loaded"))
 
-        keys = self._names.give(function, made, key, name)
         return made
 
-    def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
+    @stepwise
+    def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> Steps[bool]:
         """Remove a decorated function's result for these arguments: `pages.forget(load_user, "ann")`."""
-        keys = self._names.keys_to_forget(FunctionCall(cached, args, keywords))
-        return sum(self.delete(key) for key in keys) > 0
+        was_there = False
+        for key in self._names.keys_to_forget(FunctionCall(cached, args, keywords)):
+            was_there = (yield self.delete(key)) or was_there
+        return was_there
 
 
-class AsyncSharedCache(_Shared):
+class AsyncSharedCache(_Shared["AsyncClient"]):
     """`SharedCache` for an AsyncClient."""
 
-    def __init__(
-        self,
-        kv: AsyncClient,
-        name: str,
-        *,
-        replicated: bool = False,
-        ttl: Duration | None = None,
-        on_outage: Literal["open", "closed"] = "closed",
-        serializer: Serializer | None = None,
-    ) -> None:
-        check_client(kv, is_blocking=False)
-        super().__init__(kv, name, replicated, ttl, on_outage, serializer)
-        self._kv = kv
+    _runner = ASYNC
+
+    put = awaited(SharedCache.put)
+    delete = awaited(SharedCache.delete)
+    clear = awaited(SharedCache.clear)
+    forget = awaited(SharedCache.forget)
 
     @overload
     async def get(self, key: str | bytes) -> bytes | None: ...
@@ -311,11 +321,7 @@ class AsyncSharedCache(_Shared):
 
     async def get(self, key: str | bytes, default: object = None) -> object:
         """Return the entry's value, or `default` on a miss."""
-        read, found = self._entries.get(key), None
-        if self._outage.may_read():
-            with self._outage.asking() as timeout:
-                found = self._entries.value(await self._kv._call(read, timeout))
-        return default if found is None else found
+        return await self._get(key, default)
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
         """Like `SharedCache.get_many`."""
@@ -328,33 +334,6 @@ class AsyncSharedCache(_Shared):
                 return self._entries.values(reads)
         return {}
 
-    async def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> None:
-        """Store a value. `ttl` overrides the cache's TTL."""
-        try:
-            async with self._loads.writing_async(self._load_key(key)):
-                await self._kv._call(self._entries.put(key, value, ttl), None)
-        except OutcomeUnknown as error:
-            if not is_session_unknown(error):  # see `SharedCache.put`
-                raise
-            await self.delete(key)
-
-    async def delete(self, key: str | bytes) -> bool:
-        """Remove an entry, and return whether it existed."""
-        async with self._loads.writing_async(self._load_key(key)):
-            return self._entries.was_there(await self._kv._call(self._entries.delete(key), None))
-
-    async def clear(self) -> None:
-        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
-        again, which needs the grant `admin`."""
-        entries, call = self._entries, self._kv._driver.call
-        async with self._loads.writing_async(*self._keys_in_progress()):
-            if entries.is_replicated:
-                await self._kv.delete_range(entries.prefix)
-            else:
-                with suppress(Conflict):
-                    await call(entries.redefine(*await call(entries.describe(), None)), None)
-                await call(entries.describe(), None)
-
     async def get_or_load(
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
     ) -> bytes:
@@ -365,42 +344,16 @@ class AsyncSharedCache(_Shared):
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl: Duration | None
     ) -> bytes:
         async def loaded() -> bytes:
-            value = await load(key)
-            return arguments.octets(value, "what was loaded")
+            return arguments.octets(await load(key), "what was loaded")
 
-        async def put(value: bytes) -> None:
-            if self._outage.may_fill():
-                # The caller gets the loaded value even if caching it fails.
-                with self._outage.filling() as timeout:
-                    await self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
-
+        put = functools.partial(self._fill, key, ttl)
         return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
 
-    @overload
-    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
-    @overload
-    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
-
-    def cached(
-        self,
-        function: Any = None,
-        *,
-        key: Callable[..., Any] | None = None,
-        ttl: Duration | None = None,
-        name: str | None = None,
-        serializer: Serializer | None = None,
-    ) -> Any:
-        """Like `SharedCache.cached`, but decorates an `async def`."""
-        if function is None:
-            return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
-        ttl_s = None if ttl is None else arguments.seconds(ttl, "ttl")
-        codec = self._serializer if serializer is None else check_serializer(serializer)
-
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)
         async def made(*args: Any, **keywords: Any) -> Any:
             async def load(_: str | bytes) -> str | bytes:
-                result = await function(*args, **keywords)
-                return codec.dumps(result)
+                return codec.dumps(await function(*args, **keywords))
 
             if not keys.is_own:
                 return codec.loads(arguments.octets(await load(""), "what was loaded"))
@@ -412,10 +365,4 @@ class AsyncSharedCache(_Shared):
                 await self.delete(entry)
             return codec.loads(arguments.octets(await load(entry), "what was loaded"))
 
-        keys = self._names.give(function, made, key, name)
         return made
-
-    async def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
-        """Remove a decorated function's result for these arguments."""
-        keys = self._names.keys_to_forget(FunctionCall(cached, args, keywords))
-        return any([await self.delete(key) for key in keys])

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.loads import Loads
+from kvstore.client.steps import Runner, Steps
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
@@ -32,7 +33,7 @@ class StoreLoads(Loads[Hashable, bytes]):
         put: Callable[[bytes], None],
     ) -> bytes:
         """Return what `find` reads from the store. If that is None, call `load` and pass its result to
-        `put`."""
+        `put`. This is not written as steps, because `load` may be a cached function."""
         # If a load is running, read the store before waiting for it: another process may have put a newer
         # value.
         if self._is_loading(key) and (found := find()) is not None:
@@ -90,22 +91,12 @@ class StoreLoads(Loads[Hashable, bytes]):
                     self._putting.pop(key, None)
                 putting.set_result(None)
 
-    @contextmanager
-    def writing(self, *keys: Hashable) -> Iterator[None]:
-        """Wraps a put or a delete of the keys."""
+    def write(self, runner: Runner, keys: list[Hashable], call: Callable[[], object]) -> Steps[Any]:
+        """Make a call that puts or deletes the keys, and return its result."""
         for putting in self._outdate(keys):
-            putting.result()  # bounded by the client's timeout
+            yield runner.wait(putting)  # bounded by the client's timeout
         try:
-            yield
-        finally:
-            self._outdate(keys)
-
-    @asynccontextmanager
-    async def writing_async(self, *keys: Hashable) -> AsyncIterator[None]:
-        for putting in self._outdate(keys):
-            await asyncio.wrap_future(putting)
-        try:
-            yield
+            return (yield call())
         finally:
             self._outdate(keys)
 
@@ -113,7 +104,7 @@ class StoreLoads(Loads[Hashable, bytes]):
         with self.lock:
             return {*self._loads, *self._putting}
 
-    def _outdate(self, keys: tuple[Hashable, ...]) -> list[Future[None]]:
+    def _outdate(self, keys: list[Hashable]) -> list[Future[None]]:
         with self.lock:
             for key in keys:
                 self.forget(key)

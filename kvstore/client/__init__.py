@@ -25,6 +25,7 @@ The modules:
     coalesce, sharing        combine concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks
     typed, live, following   values as objects, and copies that a background watch keeps up to date
+    steps                    methods of several calls, written once for a class and its asyncio twin
     namespace, environment   views of a client with a prefix, and `from_env`
     telemetry                debug logs and OpenTelemetry spans
     queues                   the requests of work queues, and the plan of a take

@@ -1,20 +1,17 @@
-"""Keys whose values are objects of one type, stored as JSON: `kv.typed(Settings)`.
-
-Each method is written once, as a generator that yields the result of a client's call and gets its value back.
-`Typed` sends the result straight back, and `AsyncTyped` awaits it first.
-"""
+"""Keys whose values are objects of one type, stored as JSON: `kv.typed(Settings)`."""
 
 # ruff: noqa: ASYNC109 - the timeout of a call covers its retries and is sent to the server.
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvstore.base.forks import now_s
 from kvstore.client import codec
 from kvstore.client.live import AsyncLive, Live
+from kvstore.client.steps import Steps, run, run_async
 from kvstore.client.typed_json import InvalidValue, JsonCodec, codec_of
 from kvstore.errors import Conflict, KeyNotFound
 
@@ -24,8 +21,6 @@ if TYPE_CHECKING:
     from kvstore.client.results import PutResult
 
 T = TypeVar("T")
-R = TypeVar("R")
-Steps = Generator[Any, Any, R]
 
 JSON: Final = "application/json"
 
@@ -101,7 +96,7 @@ class Typed(BaseTyped[T]):
 
     def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
         """Read a key. Returns None if it does not exist, and raises InvalidValue if it does not fit."""
-        return _run(self._get(key, timeout))
+        return run(self._get(key, timeout))
 
     def put(
         self,
@@ -116,7 +111,7 @@ class Typed(BaseTyped[T]):
     ) -> PutResult:
         """Write a value, with the options of `Client.put`. Raises InvalidValue if it does not fit."""
         conditions = {"if_revision": if_revision, "if_absent": if_absent}
-        return _run(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
+        return run(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
 
     def update(
         self,
@@ -136,7 +131,7 @@ class Typed(BaseTyped[T]):
         Raises:
             Conflict: other clients changed the key during every attempt.
         """
-        return _run(self._update(key, change, default, timeout))
+        return run(self._update(key, change, default, timeout))
 
     def live(
         self, key: str | bytes, *, default: T | None = None, on_change: Callable[[T], object] | None = None
@@ -159,7 +154,7 @@ class AsyncTyped(BaseTyped[T]):
 
     async def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
         """Read a key, as `Typed.get` does."""
-        return await _run_awaiting(self._get(key, timeout))
+        return await run_async(self._get(key, timeout))
 
     async def put(
         self,
@@ -174,7 +169,7 @@ class AsyncTyped(BaseTyped[T]):
     ) -> PutResult:
         """Write a value, as `Typed.put` does."""
         conditions = {"if_revision": if_revision, "if_absent": if_absent}
-        return await _run_awaiting(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
+        return await run_async(self._put(key, value, ttl=ttl, lease=lease, timeout=timeout, **conditions))
 
     async def update(
         self,
@@ -185,38 +180,13 @@ class AsyncTyped(BaseTyped[T]):
         timeout: Duration | None = None,
     ) -> T:
         """Change a value, as `Typed.update` does. `change` is a plain function."""
-        return await _run_awaiting(self._update(key, change, default, timeout))
+        return await run_async(self._update(key, change, default, timeout))
 
     def live(
         self, key: str | bytes, *, default: T | None = None, on_change: Callable[[T], object] | None = None
     ) -> AsyncLive[T]:
         """Follow a key, as `Typed.live` does. Use the result with `await` or `async with`."""
         return AsyncLive(*self._live_arguments(key, default, on_change))
-
-
-def _run(steps: Steps[R]) -> R:
-    outcome = None
-    while True:
-        try:
-            outcome = steps.send(outcome)
-        except StopIteration as end:
-            result: R = end.value
-            return result
-
-
-async def _run_awaiting(steps: Steps[R]) -> R:
-    try:
-        call = next(steps)
-        while True:
-            try:
-                outcome = await call
-            except Exception as error:  # noqa: BLE001 - raised in the generator, as a blocking call would
-                call = steps.throw(error)
-            else:
-                call = steps.send(outcome)
-    except StopIteration as end:
-        result: R = end.value
-        return result
 
 
 def _check_plain(function: object, name: str) -> None:

@@ -150,7 +150,8 @@ def members_of(kind):
                 case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
                     members[name] = node
                 case ast.Assign([ast.Name(name)], ast.Call(ast.Name("awaited"))):
-                    members[name] = members_of(getattr(client, kind.__name__.removeprefix("Async")))[name]
+                    twin = kind.__name__.removeprefix("Async")
+                    members[name] = members_of(getattr(client, twin, None) or getattr(apps, twin))[name]
     first = ("put", "get", "get_many", "delete", "incr")
     names = sorted(members, key=lambda name: first.index(name) if name in first else len(first))
     return {name: members[name] for name in names if name == "__init__" or not name.startswith("_")}
@@ -190,6 +191,8 @@ def signature(name, node):
     returned = "" if node.name == "__init__" else f" -> {ast.unparse(node.returns)}"
     if "contextmanager" in decorators:
         returned = re.sub(r"(Async)?Iterator", r"\1ContextManager", returned, count=1)
+    elif "stepwise" in decorators:
+        returned = re.sub(r"Steps\[(.*)\]", r"\1", returned)
     elif isinstance(node, ast.AsyncFunctionDef):
         name = f"async {name}"
     *parts, last = parameters(node) or [""]

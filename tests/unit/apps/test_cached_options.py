@@ -208,5 +208,11 @@ def test_a_default_that_cannot_be_in_a_key_does_not_hinder_forget(cache):
     assert (price(item="tea"), cache.forget(price, "tea"), price(item="tea")) == (0, True, 1)
 
 
+def test_a_stop_iteration_of_a_cached_function_reaches_its_caller(cache):
+    first = cache.cached(lambda names: next(iter(names)), name="first")
+    with pytest.raises(StopIteration):
+        first(())
+
+
 class Unhashable:
     __hash__ = None

@@ -1,0 +1,74 @@
+"""Lets a blocking class and its asyncio twin share a method that makes several calls.
+
+The method is written once, as *steps*: a generator that yields the result of each call and gets its value
+back, as in `item = yield kv.get(key)`. `run` sends the result straight back, and `run_async` awaits it first.
+
+Steps do not suit a path without I/O, which they would slow down. Nor should they call a function that a cache
+has decorated: Python replaces a StopIteration that leaves a generator, and recursion would need more frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from functools import wraps
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Steps = Generator[Any, Any, R]
+
+
+def run(steps: Steps[R]) -> R:
+    outcome = None
+    try:
+        while True:
+            outcome = steps.send(outcome)
+    except StopIteration as end:
+        result: R = end.value
+        return result
+    finally:
+        steps.close()  # runs their `finally` blocks if a Ctrl-C came between two steps
+
+
+async def run_async(steps: Steps[R]) -> R:
+    try:
+        call = next(steps)
+        while True:
+            try:
+                outcome = await call
+            except BaseException as error:  # noqa: BLE001 - raised in the steps, a cancellation too
+                call = steps.throw(error)
+            else:
+                call = steps.send(outcome)
+    except StopIteration as end:
+        result: R = end.value
+        return result
+
+
+class Runner(NamedTuple):
+    """How a class runs its steps, and how these wait. The functions of `ASYNC` return awaitables."""
+
+    run: Callable[[Steps[Any]], Any]
+    sleep: Callable[[float], object]
+    wait: Callable[[Future[Any]], object]
+
+
+# `time.sleep` is looked up at each call, because gevent may replace it later.
+BLOCKING: Final = Runner(run, lambda seconds: time.sleep(seconds), Future.result)
+ASYNC: Final = Runner(run_async, asyncio.sleep, asyncio.wrap_future)
+
+
+def stepwise(steps: Callable[P, Steps[R]]) -> Callable[P, R]:
+    """Turn steps into a method that runs them with its object's `_runner`. The return type is that of the
+    blocking class. The asyncio class wraps a public method with `awaited`, as in `base/__init__.py`."""
+    # `help` and `inspect.signature` show what the caller gets.
+    steps.__annotations__["return"] = steps.__annotations__["return"].removeprefix("Steps[")[:-1]
+
+    @wraps(steps)
+    def method(*args: P.args, **keywords: P.kwargs) -> R:
+        return cast("R", cast("Any", args[0])._runner.run(steps(*args, **keywords)))
+
+    return method
