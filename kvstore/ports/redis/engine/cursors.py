@@ -6,7 +6,7 @@ equal segments, over which deleted records spread evenly, and each read stays wi
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct
 
@@ -14,13 +14,10 @@ from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer
 from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, SLICE_WORK_MAX, Collection, Database
 from kvstore.ports.redis.engine.globs import matcher
-from kvstore.ports.redis.engine.layout import HASH_BYTES, HASHES, Kind
+from kvstore.ports.redis.engine.layout import HASH_BYTES, HASHES
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.records import Row
-from kvstore.ports.redis.engine.replies import CommandError, Reply
-
-Render: TypeAlias = Callable[[bytes, bytes], Sequence[bytes]]
-"""Turns a member and the value of its record into the strings that the reply has for it."""
+from kvstore.ports.redis.engine.replies import CommandError
 
 KEY_SEGMENTS: Final = 128
 """A key scan always has this many segments. After a million deletions, each read skips under 10,000."""
@@ -97,27 +94,6 @@ class Walk(Struct, frozen=True):
 
     def _key_at(self, hash_: int) -> bytes:
         return self.prefix + hash_.to_bytes(HASH_BYTES) if hash_ < HASHES else layout.end_of(self.prefix)
-
-
-def scan_members(database: Database, arguments: Sequence[bytes], kind: Kind, render: Render) -> Work[Reply]:
-    """Runs HSCAN on a collection whose members are stored at `header.members + hashed(member)`."""
-    cursor = parse_cursor(arguments[1])
-    header = database.collection(arguments[0], kind)
-    if header is None:
-        return [b"0", []]
-    options = parse_options(arguments[2:])
-    walk = Walk.of_members(database, header)
-    found: list[bytes] = []
-
-    def take(row: Row) -> None:
-        member = walk.name_of(row[0])
-        if matches(database, options.pattern, member):
-            parts = render(member, row[1])
-            database.count_reply(sum(map(len, parts)), len(parts))
-            found.extend(parts)
-
-    cursor = yield from walk.page(cursor, page_size(header.size, options), take)
-    return [b"%d" % cursor, found]
 
 
 def page_size(size: int, options: ScanOptions) -> int:

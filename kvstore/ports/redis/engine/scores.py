@@ -9,8 +9,9 @@ from hashlib import blake2b
 from typing import Final
 
 from kvstore.ports.redis.engine.database import Collection, Database
-from kvstore.ports.redis.engine.layout import hashed
+from kvstore.ports.redis.engine.layout import Kind, hashed
 from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.replies import Double, Reply
 from kvstore.ports.redis.engine.tree import Tree
 
 SCORE_BYTES: Final = 8
@@ -96,6 +97,23 @@ class SortedSet:
         if len(member) > NAMED_BYTES_MAX:
             member = member[:NAMED_BYTES_MAX] + blake2b(member, digest_size=32).digest()
         return self.header.members + hashed(member)
+
+
+def sorted_set_of(database: Database, name: bytes) -> SortedSet | None:
+    header = database.collection(name, Kind.ZSET)
+    return None if header is None else SortedSet(database, header)
+
+
+def flatten(database: Database, items: list[bytes], has_scores: bool) -> Work[list[Reply]]:
+    """Turns tree items into a reply: each member, followed by its score if `has_scores`."""
+    flat: list[Reply] = []
+    for at, item in enumerate(items):
+        flat.append(item[SCORE_BYTES:])
+        if has_scores:
+            flat.append(Double(unpack_score(item)))
+        if at % 64 == 63:
+            yield from database.pace(8)
+    return flat
 
 
 def pack_score(score: float) -> bytes:

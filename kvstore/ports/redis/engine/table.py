@@ -76,7 +76,7 @@ def declare(
     container, _, subcommand = name.partition("|")
     if subcommand:
         _CONTAINERS.add(container.encode())
-    family = "connection" if handler is None else handler.__module__.rpartition(".")[2]
+    family = handler.__module__.split(".commands.")[-1].split(".")[0] if handler else "connection"
     COMMANDS[name.encode()] = Command(
         name, arity, frozenset(flags.split()), keys, handler, family, 1 + bool(subcommand)
     )

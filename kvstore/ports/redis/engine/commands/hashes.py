@@ -3,14 +3,16 @@
 Each field is one record, keyed by the hash of the field's name. Its value starts with a sequence number, so
 that a small hash can be returned in insertion order. The header's `last` is the latest sequence number."""
 
+from collections.abc import Callable
 from typing import Final
 
-from kvstore.ports.redis.engine import layout, long_doubles, picks
+from kvstore.ports.redis.engine import cursors, layout, long_doubles, picks
 from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, integer, sum_of
-from kvstore.ports.redis.engine.cursors import Render, Walk, scan_members
+from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Pairs, Reply
 from kvstore.ports.redis.engine.table import Arguments, command, wrong_arity
 
@@ -136,7 +138,23 @@ def hvals(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hscan", -3, "readonly")
 def hscan(database: Database, arguments: Arguments) -> Work[Reply]:
-    return scan_members(database, arguments, Kind.HASH, _field_and_value)
+    cursor = cursors.parse_cursor(arguments[1])
+    header = database.collection(arguments[0], Kind.HASH)
+    if header is None:
+        return [b"0", []]
+    options = cursors.parse_options(arguments[2:])
+    walk = Walk.of_members(database, header)
+    found: list[bytes] = []
+
+    def take(row: Row) -> None:
+        member = walk.name_of(row[0])
+        if cursors.matches(database, options.pattern, member):
+            parts = _field_and_value(member, row[1])
+            database.count_reply(sum(map(len, parts)), len(parts))
+            found.extend(parts)
+
+    cursor = yield from walk.page(cursor, cursors.page_size(header.size, options), take)
+    return [b"%d" % cursor, found]
 
 
 @command("hrandfield", -2, "readonly")
@@ -184,7 +202,9 @@ def _field_and_value(field: bytes, stored: bytes) -> tuple[bytes, bytes]:
     return field, stored[_NUMBER_BYTES:]
 
 
-def _read_all(database: Database, name: bytes, render: Render) -> Work[list[bytes]]:
+def _read_all(
+    database: Database, name: bytes, render: Callable[[bytes, bytes], Arguments]
+) -> Work[list[bytes]]:
     header = database.collection(name, Kind.HASH)
     if header is None:
         return []
