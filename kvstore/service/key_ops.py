@@ -91,7 +91,7 @@ def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
 
 
 def uses_of(op: Operation) -> tuple[tuple[bytes, bool]]:
-    """For `Activity.note_all`."""
+    """Return the key and whether it is written, in the form that `Activity.note_all` takes."""
     return ((op.key, type(op) is not Get),)
 
 

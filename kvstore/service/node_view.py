@@ -266,7 +266,7 @@ class NodeView:
         )
 
     def standby(self) -> StandbyRow | None:
-        """By this node's replicas."""
+        """Return the cluster's standby state as this node's own replicas know it."""
         found = self._standby(last_cut(self._host.replicas.values()))
         return None if found is UNSET else found
 

@@ -28,7 +28,7 @@ from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""
 RETURNED_COUNTED_MAX: Final = 10_000
-"""Of the items that have come back, further ones are counted as held."""
+"""At most this many items whose hold has ended are counted as returned. Further ones count as held."""
 
 _Result = TypeVar("_Result", bound=Ok)
 

@@ -31,7 +31,7 @@ KEPT_GROUPS_MAX: Final = 20_000
 WALKS_MAX: Final = 2
 PAGE_PAUSE_S: Final = 0.002
 WALK_SHARE: Final = 0.9
-"""Of the request's time. Then a walk answers with what it has."""
+"""A walk may use this share of the request's time. Then it answers with what it has."""
 
 
 class QuotaRow(TypedDict, total=False):

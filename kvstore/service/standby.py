@@ -72,7 +72,7 @@ class Promotion(msgspec.Struct, frozen=True):
     cut_ms: int
     """The cluster has every write that the source acknowledged before this Unix time."""
     until_ms: int
-    """It has no write that began after this one."""
+    """The cluster has no write that began after this Unix time."""
     whole: bool
     """False if a shard of the standby has lost data with its majority, and got no full copy since."""
 

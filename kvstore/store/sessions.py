@@ -59,7 +59,7 @@ class Session(msgspec.Struct, eq=False):
 
 class EarlierResults(NamedTuple):
     results: dict[int, Result]
-    """By the op's index in the request."""
+    """The result of each op, by the op's index in the request."""
     body_hash: bytes | None
     is_stale: bool
     """The first try is so old that a missing result no longer proves that the op was not applied."""

@@ -156,7 +156,7 @@ class WriteBatch:
         self.hashes: list[tuple[LogIndex, int]] = []
         """The state hashes that the machine will remember, with their indexes."""
         self.events: list[Event] = []
-        """For the machine's journal."""
+        """The events that the machine will add to its journal."""
         self.pending: dict[bytes, bytes | None] = {}
         """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}

@@ -36,7 +36,7 @@ class _Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Dump(msgspec.Struct, frozen=True):
     keys: list[DumpedKey]
-    """In the order of their last changes."""
+    """The keys, in the order of their last changes."""
     is_cut_short: bool
     """The last answer says that `--limit` has left keys out."""
 

@@ -27,7 +27,7 @@ _HOME, _REST_CLEARED = "\x1b[H", "\x1b[J"
 _LINES_AROUND = 5
 """Screen lines needed besides the rows of nodes and shards."""
 _ACTIVITY_ROWS = 5
-"""Of each list, beside the nodes and shards."""
+"""Each activity list gets this many rows on the screen that also shows the nodes and shards."""
 _KEY_WIDTH = 60
 
 

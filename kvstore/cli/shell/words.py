@@ -21,7 +21,7 @@ _ESCAPED_IN_QUOTES = re.compile(r'\\(["\\])')
 
 class Word(NamedTuple):
     text: str
-    """Without quotes and escapes."""
+    """The word with its quotes and escapes resolved."""
     typed: str
     lacks: str
     """What is missing at the end of the line, or an empty string."""

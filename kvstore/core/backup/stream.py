@@ -41,7 +41,7 @@ class Reader:
             what = "is no backup stream; if it is encrypted or compressed, undo that first"
             raise Corrupt(f"the input {what if found else 'is empty'}")
         self.manifest = _manifest_in(blocks.read_part(stream, "first manifest"), "first manifest")
-        """It has no sizes or checksums."""
+        """The stream's first manifest, which has no sizes or checksums yet."""
 
     def blocks_of(self, part: BackupFile) -> Iterator[Block]:
         assert part == self.manifest.parts[len(self._read)], "a stream is read in order"

@@ -45,7 +45,7 @@ class ClaimReader:
         scopes = self._texts(claims, self._scope, is_split=self._splits_scopes)
         if len(tiers := self._texts(claims, self._tier)) > 1:
             self._warn_once(_SEVERAL_TIERS, self._tier)
-        # Whoever reads `scope` splits it, so an item that holds a blank must never get into it.
+        # Readers of `scope` split it at blanks, so an item that contains a blank must be left out.
         words = [each for each in scopes if each.split() == [each]]
         copied = {name: value for name in self._copied for value in _found(claims, name)}
         return Principal(

@@ -74,7 +74,7 @@ class Canvass(NamedTuple):
 
     replies: dict[NodeId, CopiesReply]
     known: set[NodeId]
-    """Without the removed nodes."""
+    """The nodes that the survivors know of, except the removed ones."""
     removed: set[NodeId]
 
 

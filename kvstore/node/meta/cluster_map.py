@@ -84,7 +84,7 @@ class NodeRecord(msgspec.Struct, frozen=True):
     etcd: str = ""
     """The address of the node's etcd port, if it has one. It is announced from feature level 2 on."""
     resp: str = ""
-    """The same for the Redis port."""
+    """The address of the node's Redis port, if it has one."""
     is_final: bool = False
     """A recovery has ordered or confirmed the node's removal, so no other recovery undoes it. It is written
     from feature level 3 on."""
@@ -179,7 +179,7 @@ class ClusterMap:
         self.followers = b""
         """The undecoded `followers` record."""
         self.quotas = b""
-        """The same for `quotas`."""
+        """The undecoded `quotas` record."""
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []

@@ -33,16 +33,16 @@ from kvstore.store.txn.ops import PREPARE, Prepare
 from kvstore.types import META_SHARD, ShardId
 
 COUNT_PAUSE_S: Final = 0.002
-"""Between two pages that the node's meters count."""
+"""The node's meters pause this long between two pages of keys that they count."""
 SURVEY_S: Final = 1.0
 SURVEY_PAUSE_S: Final = 0.01
 RECENT_S: Final = 0.05
 """A Redis command is not held but sent again, so a survey of this age counts as fresh for it."""
 HELD_SHARE: Final = 0.8
-"""Of the time to its deadline. Then a held write is told that it was not applied."""
+"""A write is held for this share of the time to its deadline, and then refused as not applied."""
 
 Growth = Mapping[bytes, Use]
-"""By the prefixes of quotas."""
+"""What a write adds to each quota's use, by the quota's prefix."""
 
 
 class _Held(NamedTuple):
@@ -53,7 +53,7 @@ class _Held(NamedTuple):
 
 
 class _Books:
-    """Of one term in which this node leads a shard."""
+    """The quota accounting of a shard, for one term in which this node leads it."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -62,7 +62,7 @@ class _Books:
         self.charges: dict[object, list[tuple[Ledger, Use]]] = {}
         """What was admitted and is not applied yet, by the call or Redis group."""
         self.failed: dict[object, int] = {}
-        """Those that ended without an answer. They count until this log index is applied."""
+        """For each write that ended without an answer, the log index until which it stays charged."""
         self.held: dict[Call, _Held] = {}
         self.held_bytes = 0
         self.awaited: set[bytes] = set()

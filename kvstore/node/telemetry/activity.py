@@ -24,7 +24,7 @@ THINNING: Final = 64
 """After each so many samples of a window, the mean gap between samples grows by one. So a quiet node counts
 every use, and the work of a busy one grows only with the square root of its load."""
 KEYS_MAX: Final = 512
-"""Of one window. Beyond it, the colder half is forgotten."""
+"""A window tracks this many keys. Beyond that, the less used half is forgotten."""
 KEY_BYTES_MAX: Final = 256
 SLOW_S: Final = 0.1
 SLOW_REQUESTS_MAX: Final = 128

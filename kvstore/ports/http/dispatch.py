@@ -67,7 +67,7 @@ _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """The handlers for `/v1/kv/KEY` without a query string, by method. They skip the search of the routes."""
 BODY_BYTES_MAX: Final = 65_536
-"""For routes that declare no limit of their own."""
+"""This limits the body of routes that declare no limit of their own."""
 
 
 class _Path(NamedTuple):

@@ -85,7 +85,7 @@ class Layout:
 
 
 def name_in(summary_key: bytes) -> bytes:
-    """Of a key that was cut short, this gives the beginning of the name."""
+    """Returns the queue's name. For a truncated key, it returns the beginning of the name."""
     return unquote_to_bytes(summary_key[len(SUMMARIES) :].removesuffix(b"}"))
 
 
