@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvstore.errors import KeyNotFound
+from kvstore.ports.etcd.api.large_messages import LARGE_BYTES
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Handlers
 from kvstore.ports.etcd.call import EtcdCall
@@ -12,7 +13,6 @@ from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.service.keys import STEP_OPS
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
-from kvstore.ports.etcd.transport.large_messages import LARGE_BYTES
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import ReadTimeout
 from kvstore.ports.etcd.api import not_built
+from kvstore.ports.etcd.api.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
 from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.api.status import (
@@ -30,7 +31,6 @@ from kvstore.ports.etcd.api.status import (
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Fields, Http2, Limits, Socket, Stream
-from kvstore.ports.etcd.transport.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 
 TEXT_CHARS_MAX: Final = 1000

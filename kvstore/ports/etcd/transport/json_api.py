@@ -14,6 +14,7 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import Denied, KvError, TooLarge
 from kvstore.ports.etcd.api import not_built, status
+from kvstore.ports.etcd.api.large_messages import LARGE_BYTES, PIECE_BYTES
 from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.api.status import Status, over_limit, request_too_large
@@ -21,7 +22,6 @@ from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.handlers.health import problems_of
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
-from kvstore.ports.etcd.transport.large_messages import LARGE_BYTES, PIECE_BYTES
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 

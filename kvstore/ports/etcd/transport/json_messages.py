@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.ports.etcd.api.large_messages import CONTAINERS
 from kvstore.ports.etcd.api.messages import BOOL, BYTES, INT, STRING, TABLE, UINT, Field, Message, pb
 from kvstore.ports.etcd.api.status import INVALID_ARGUMENT, Status
-from kvstore.ports.etcd.transport.large_messages import CONTAINERS
 
 DEPTH_MAX: Final = 100
 """Messages may be nested this deeply, as in protobuf."""
