@@ -94,7 +94,7 @@ node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
-node.replication.waves: WRITES_MIN
+base.runtime.gathering: WRITES_MIN
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
 node.splits.copy: UNFLUSHED_RECORDS_MAX
@@ -130,14 +130,12 @@ ports.etcd.service.space: GATHERED_OPS_MAX
 service.locks: _ENTER_TRIES_MAX
 service.overview: INTERVAL_S_MAX INTERVAL_S_MIN
 service.ranges: _DELETE_PASSES_MAX
-ports.redis.service.batch: STEPS_MAX
-ports.redis.service.confirmations: _AHEAD_MAX
-ports.redis.service.delivery: STORED_BYTES_MAX
-ports.redis.service.dispatch: PARCEL_BYTES_MAX
-ports.redis.service.group: TASKS_MAX
-ports.redis.service.overlay: SCAN_BYTES_MAX
-ports.redis.service.parcel: BATCHES_MAX
-ports.redis.service.script_store: _LOOKUPS_MAX
+ports.redis.service.wire: COMMANDS_MAX PIPELINES_MAX
+ports.redis.service.leader.confirmations: _AHEAD_MAX
+ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
+ports.redis.service.leader.group_commit: REQUESTS_MAX
+ports.redis.service.execution.overlay: SCAN_BYTES_MAX
+ports.redis.service.origin.script_store: _LOOKUPS_MAX
 ports.redis.service.scripts: START_S_MAX IDLE_S_MAX
 service.standby: ROWS_MAX
 store.counters.apply: LOOK_MS_MIN

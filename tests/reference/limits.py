@@ -417,18 +417,18 @@ GROUPS = {
         ("its reply", "redis.reply_bytes_max", REFUSED),
         (
             "the names of the keys that it reads, its writes and its reply",
-            "ports.redis.service.steps:STEP_BYTES_MAX",
+            "ports.redis.service.execution.executor:COMMAND_BYTES_MAX",
             REFUSED,
         ),
         ("its time if it writes, with the wait for its turn", "timeouts.request_s", REFUSED),
         (
             "the same after its connection has broken",
-            "ports.redis.service.group:ABANDONED_S_MAX",
+            "ports.redis.service.leader.group_commit:ABANDONED_S_MAX",
             "it is undone",
         ),
         (
             "its time if it only reads, unless `timeouts.request_s` is longer",
-            "ports.redis.service.reader:READ_S_MAX",
+            "ports.redis.service.routing:READ_S_MAX",
             REFUSED,
         ),
         (
@@ -441,24 +441,28 @@ GROUPS = {
             "ports.redis.engine.arguments:OPTION_WORDS_MAX",
             REFUSED,
         ),
-        ("keys that a blocking command waits for", "ports.redis.service.steps:WAITED_KEYS_MAX", REFUSED),
+        (
+            "keys that a blocking command waits for",
+            "ports.redis.service.execution.executor:WAITED_KEYS_MAX",
+            REFUSED,
+        ),
         ("blocked commands of a shard", "limits.waiting_reads_max", "`TRYAGAIN`"),
         (
             "their memory, with about 1 KiB for each key",
-            "ports.redis.service.tasks:WAITERS_BYTES_MAX",
+            "ports.redis.service.leader.pending:WAITERS_BYTES_MAX",
             "`TRYAGAIN`",
         ),
         (
             "a node's time to confirm a blocked client",
-            "ports.redis.service.confirmations:CONFIRM_S_MAX",
+            "ports.redis.service.leader.confirmations:CONFIRM_S_MAX",
             "the next waiter is served first",
         ),
         (
             "groups of writes that wait at a shard's leader",
-            "ports.redis.service.leader:QUEUE_TASKS_MAX",
+            "ports.redis.service.leader.sequencer:QUEUE_REQUESTS_MAX",
             "`TRYAGAIN`",
         ),
-        ("their size", "ports.redis.service.leader:QUEUE_BYTES_MAX", "`TRYAGAIN`"),
+        ("their size", "ports.redis.service.leader.sequencer:QUEUE_BYTES_MAX", "`TRYAGAIN`"),
         (
             "keys of a command or MULTI in database 16, and commands of a MULTI",
             "limits.batch_ops_max",
@@ -466,7 +470,7 @@ GROUPS = {
         ),
         (
             "cursors of `SCAN` in database 16, per node",
-            "ports.redis.service.window_scans:CURSORS_MAX",
+            "ports.redis.service.origin.native_scans:CURSORS_MAX",
             "the oldest becomes invalid",
         ),
         (

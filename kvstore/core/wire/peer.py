@@ -418,7 +418,7 @@ class ForwardRedis(msgspec.Struct, frozen=True, array_like=True, tag=35):
     id: RequestId
     shard: ShardId
     parcel: bytes
-    """See `ports/redis/service/parcel.py`."""
+    """See `ports/redis/service/wire.py`."""
     timeout_ms: Annotated[int, Meta(ge=0)]
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep, spawn
 from kvstore.errors import Fatal, KvError
-from kvstore.node.replication.calls import Answer, Call
+from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
@@ -82,6 +82,5 @@ class Overdue:
     def _propose(self, replica: Replica, op: commands.Op) -> Promise[Answer]:
         promise: Promise[Answer] = Promise()
         command, deadline = commands.encode(None, [op]), self._host.runtime.now() + WRITE_S
-        # `is_forwarded` keeps the call from being forwarded to a new leader.
-        self._host.propose(replica, Call(replica.shard, command, deadline, promise.settle, is_forwarded=True))
+        self._host.propose(replica, pinned_call(replica.shard, command, deadline, promise.settle))
         return promise

@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.scatter import Scatter
@@ -65,6 +66,7 @@ _Outcomes = dict[Generation, Renewal | KvError | None]
 class _RenewRequest(NamedTuple):
     """The leases of one keepalive request that have the same home shard."""
 
+    home: ShardId
     leases: list[Generation]
     deadline: float
     deliver: Callable[[list[Renewal | KvError | None]], None]
@@ -74,7 +76,7 @@ class Leases:
     def __init__(self, router: Router, runtime: Runtime) -> None:
         self._router = router
         self._runtime = runtime
-        self._renewals: dict[ShardId, list[_RenewRequest]] = {}
+        self._renewals = Gatherer(runtime, self._send_renewals)
 
     def home_of(self, lease_id: bytes) -> ShardId:
         return self._router.shard_of(HOME_PREFIX + lease_id)
@@ -146,17 +148,17 @@ class Leases:
         scatter = Scatter([self.home_of(lease_id) for lease_id, _ in leases], found.resolve)
 
         def enqueue(shard: ShardId, positions: list[int]) -> None:
-            if not self._renewals:
-                self._runtime.call_soon(self._send_renewals)
             some, deliver = [leases[each] for each in positions], partial(scatter.deliver, positions)
-            self._renewals.setdefault(shard, []).append(_RenewRequest(some, deadline, deliver))
+            self._renewals.add(_RenewRequest(shard, some, deadline, deliver))
 
         scatter.start(enqueue)
         return await found
 
-    def _send_renewals(self) -> None:
-        renewals, self._renewals = self._renewals, {}
-        for parts in renewals.values():
+    def _send_renewals(self, requests: list[_RenewRequest]) -> None:
+        by_home: dict[ShardId, list[_RenewRequest]] = {}
+        for request in requests:
+            by_home.setdefault(request.home, []).append(request)
+        for parts in by_home.values():
             spawn(self._renew_all(parts))
 
     async def _renew_all(self, parts: list[_RenewRequest]) -> None:

@@ -24,7 +24,7 @@ from kvstore.core.wire import peer
 from kvstore.node.moves.driver import DesiredNodesOf
 from kvstore.node.moves.steps import is_left_out, next_incarnation
 from kvstore.node.repair.lineage import supersedes
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
@@ -98,5 +98,5 @@ class Orphans:
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S
-        # `is_forwarded` prevents forwarding: a commit by another leader would not prove that we still lead.
-        self._host.propose(replica, Call(shard, _NO_OP, deadline, committed, is_forwarded=True))
+        # The call is pinned: a commit by another leader would not prove that we still lead.
+        self._host.propose(replica, pinned_call(shard, _NO_OP, deadline, committed))

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from kvstore.base.runtime.gathering import Waves
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Transport
 from kvstore.core.placement import SHARDS_MAX, ShardMap
@@ -32,7 +33,6 @@ from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
-from kvstore.node.replication.waves import Waves
 from kvstore.store import commands
 from kvstore.store.ops import Packed
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
@@ -68,7 +68,7 @@ class Router:
         self.hear_leader = self._leaders.set_hint
         self._parked: dict[ShardId, list[Call]] = {}
         """Calls that wait until their shard has a reachable leader."""
-        self._waves = Waves(host, self.dispatch)
+        self._waves: Waves[Call] = Waves(host, self.dispatch)
         self.read_indexes = ReadIndexes(host, transport, self._leaders)
         self._forwarder = Forwarder(
             host, clocks, transport, self._leaders, self.dispatch, self._park, self._hear_sealed

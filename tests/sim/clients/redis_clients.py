@@ -290,8 +290,8 @@ class LeavingClient(RedisCaller):
         """The leader, if the command rests there. A copy that is still on its way may rightly pop."""
         shard = self.cluster.shard_of(prefix_of(0).decode())
         process = self.cluster.leader_of(shard)
-        leader = process and process.redis.service._runner._leaders.get(shard)
-        task = leader and leader._waiters.behind(prefix_of(0) + layout.key_of(key.encode()), None)
+        leader = process and process.redis.service._routing._sequencers.get(shard)
+        task = leader and leader._waiters.next_after(prefix_of(0) + layout.key_of(key.encode()), None)
         if not task or task.must_be_stored:
             return None
         is_held = any(call.payload.held_until_s > process.runtime.now() + 1 for call in task.calls)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from kvstore.core.wire import peer
-from kvstore.ports.redis.service.batch import Batch, Multi, Watch
+from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
@@ -54,7 +54,7 @@ class Sent:
 
     def _send(self) -> None:
         self.batch_count += 1
-        batch = Batch(self._database, 2, self._steps[len(self.replies) :])
+        batch = Pipeline(self._database, 2, self._steps[len(self.replies) :])
         self.end_wait = self._process.redis.service.run(context_of(self._process), batch, self._on_replies)
 
     def _on_replies(self, replies: list[bytes]) -> None:

@@ -28,8 +28,8 @@ from kvstore.node.watch import Interest
 from kvstore.ports.etcd.service.queues import Place
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.ports.redis.engine.replies import CommandError
-from kvstore.ports.redis.service.batch import Batch, Multi, Watch
 from kvstore.ports.redis.service.subscriptions import Subscriptions
+from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
 from kvstore.service.key_ops import Get
 from kvstore.service.locks import Terms
 from kvstore.service.scans import Freshness, KeyRange
@@ -105,12 +105,12 @@ def redis_replies(service: Service, context: Any, *steps: Any, database: int = 3
     """Those that come at once. A batch that passes the checks is only noted, as the reply `sent`."""
     replies: list[bytes] = []
 
-    def note(dispatch: Any, batch: Batch, deadline: float, done: Any) -> None:
-        done([b"-sent" if batch.may_publish else b"-sent without messages"] * len(batch.steps))
+    def note(dispatch: Any, batch: Pipeline, deadline: float, done: Any) -> None:
+        done([b"-sent" if batch.may_publish else b"-sent without messages"] * len(batch.commands))
 
-    with patch("kvstore.ports.redis.service.dispatch.Dispatch.run", note):
+    with patch("kvstore.ports.redis.service.origin.sender.Sender.run", note):
         if steps:
-            service.redis.run(context, Batch(database, 2, list(steps)), replies.extend)
+            service.redis.run(context, Pipeline(database, 2, list(steps)), replies.extend)
         else:
             service.redis.revision(context, database, lambda _, error: replies.append(error), [KEY])
     return replies
@@ -123,7 +123,7 @@ def in_redis(*steps: Any, database: int = 3) -> Call:
 
 async def browsed(work: Any) -> Any:
     with patch(
-        "kvstore.ports.redis.service.dispatch.Dispatch.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
+        "kvstore.ports.redis.service.origin.sender.Sender.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
     ):
         return await work
 
@@ -135,7 +135,7 @@ async def subscribe(service: Service, context: Any) -> Any:
         return redis_error(error.reply.text) or error
 
 
-PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "QueueReads", "Window", "WindowScans"}
+PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "QueueReads", "NativeSender", "NativeScans"}
 """Classes that take a context, and that only operations call."""
 OF_EXTENSIONS = {"Documents", "Caches", "Experiments", "RateLimits"}
 """`tests/unit/extensions/test_grants.py` has a case for each of their operations."""
@@ -452,6 +452,6 @@ def test_no_port_checks_a_grant_or_reaches_past_the_service() -> None:
     root = Path(kvstore.__file__).parent
     forbidden = re.compile(r"caller\.(read|write|lock|cache|use|rights)|router\.(read|write|wait|dispatch)")
     files = [*root.glob("ports/**/*.py"), *root.glob("extensions/*/http.py")]
-    files = [path for path in files if path.parent.name != "service"]
+    files = [path for path in files if "service" not in path.relative_to(root).parts]
     assert len(files) > 15
     assert [path.name for path in files if forbidden.search(path.read_text())] == []

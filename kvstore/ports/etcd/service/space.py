@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ETCD
@@ -20,7 +21,8 @@ from kvstore.types import ShardId
 
 GATHERED_OPS_MAX: Final = 64
 
-_Write = tuple[commands.Op, Promise[Result]]
+_Write = tuple[commands.Op, Promise[Result], float]
+"""An op, the promise of its result, and its deadline."""
 
 
 class Space:
@@ -32,8 +34,7 @@ class Space:
         principal = f"etcd port of {backend.view.me}".encode()
         self._identities = Identities(backend, principal, backend.config.sessions.window)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
-        self._gathered: list[_Write] = []
-        self._gathered_deadline = 0.0
+        self._gatherer = Gatherer(backend.runtime, self._send_gathered)
         self.is_open = False
 
     @property
@@ -72,7 +73,7 @@ class Space:
         """Returns the op's result, which may be a failed one. The op is sent again if the shard's leader
         changes, and is applied at most once."""
         promise: Promise[Result] = Promise()
-        self._send([(op, promise)], deadline)
+        self._send([(op, promise, deadline)], deadline)
         return promise
 
     def write_with_others(self, op: commands.Op, deadline: float) -> Promise[Result]:
@@ -80,27 +81,23 @@ class Space:
         command, because an identity costs each replica more than a put does. They also share the latest of
         their deadlines, and wait together if a transaction has locked a key of one of them."""
         promise: Promise[Result] = Promise()
-        if not self._gathered:
-            self._backend.runtime.call_soon(self._send_gathered)
-        self._gathered.append((op, promise))
-        self._gathered_deadline = max(self._gathered_deadline, deadline)
+        self._gatherer.add((op, promise, deadline))
         return promise
 
-    def _send_gathered(self) -> None:
-        gathered, deadline = self._gathered, self._gathered_deadline
-        self._gathered, self._gathered_deadline = [], 0.0
+    def _send_gathered(self, gathered: list[_Write]) -> None:
+        deadline = max(deadline for _, _, deadline in gathered)
         for start in range(0, len(gathered), GATHERED_OPS_MAX):
             self._send(gathered[start : start + GATHERED_OPS_MAX], deadline)
 
     def _send(self, writes: list[_Write], deadline: float) -> None:
         identity = self._identities.take()
-        command = commands.encode(identity, [op for op, _ in writes])
+        command = commands.encode(identity, [op for op, _, _ in writes])
         # Stop resending before the shard could forget the result of an earlier attempt.
         deadline = min(deadline, self._backend.runtime.now() + self._resend_s_max)
 
         def on_answer(answer: Answer | None, error: BaseException | None) -> None:
             self._identities.release(identity)
-            for position, (_, promise) in enumerate(writes):
+            for position, (_, promise, _) in enumerate(writes):
                 promise.settle(None if answer is None else answer.result.results[position], error)
 
         self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)

@@ -21,11 +21,11 @@ from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encod
 from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
-from kvstore.ports.redis.resp.pipeline import Pipeline
+from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import Subscriber
 from kvstore.ports.redis.resp.transactions import Transaction
-from kvstore.ports.redis.service.batch import WINDOW
 from kvstore.ports.redis.service.checks import is_admitted
+from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.types import ShardId
 
@@ -115,7 +115,7 @@ class Connection:
         """What the client has said about itself."""
         self.opened_s = self.active_s = port.now()
         self.last_command = "NULL"
-        self.pipeline = Pipeline(self)
+        self.pipeline = CommandQueue(self)
         self.transaction = Transaction(self)
         self.subscriber = Subscriber(self)
         self.is_open = True
@@ -364,7 +364,7 @@ class Connection:
                     if not isinstance(reply, Answered):
                         self.pipeline.add_reply(await self.encoded(reply))
             elif not command.flags.isdisjoint(_ALONE) or (
-                self.database == WINDOW and name_of_command == "publish"
+                self.database == NATIVE_DB and name_of_command == "publish"
             ):
                 await self._run_alone(command, words)
             else:

@@ -10,9 +10,9 @@ from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply, Sta
 from kvstore.ports.redis.engine.table import Arguments, quoted, wrong_arity
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
 from kvstore.ports.redis.resp.server import REDIS_VERSION
-from kvstore.ports.redis.service.batch import WINDOW
 from kvstore.ports.redis.service.checks import ANY_USER, is_admitted, may_see
 from kvstore.ports.redis.service.subscriptions import Kind
+from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
@@ -76,7 +76,7 @@ def database_of(word: bytes) -> int:
     database = integer(word)
     if not -(1 << 31) <= database < 1 << 31:
         raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
-    if not 0 <= database <= WINDOW:
+    if not 0 <= database <= NATIVE_DB:
         raise CommandError("ERR DB index is out of range")
     return database
 

@@ -12,7 +12,14 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import lookup
-from kvstore.ports.redis.service.batch import STEPS_MAX, WINDOW, Batch, Multi, Step, distinct_commands
+from kvstore.ports.redis.service.wire import (
+    COMMANDS_MAX,
+    NATIVE_DB,
+    CommandOrMulti,
+    Multi,
+    Pipeline,
+    distinct_commands,
+)
 from kvstore.store.redis.space import prefix_of
 
 if TYPE_CHECKING:
@@ -26,13 +33,13 @@ SCRIPT_WORDS_MAX: Final = 32
 """A script's channels are unknown until it runs. So receivers are counted for this many of its arguments."""
 
 
-class Pipeline:
+class CommandQueue:
     """Has at most one batch under way."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._port = connection.port
-        self._steps: list[Step] = []
+        self._commands: list[CommandOrMulti] = []
         self._replies: deque[bytes | None] = deque()
         """The replies from the first step on, with None in the place of each step's."""
         self._byte_count = 0
@@ -43,24 +50,24 @@ class Pipeline:
 
     @property
     def is_empty(self) -> bool:
-        return not self._steps
+        return not self._commands
 
     @property
     def is_full(self) -> bool:
-        return len(self._replies) >= STEPS_MAX or self._byte_count >= FULL_BYTES
+        return len(self._replies) >= COMMANDS_MAX or self._byte_count >= FULL_BYTES
 
     @property
     def is_blocked(self) -> bool:
         return self.blocked_in is not None
 
-    def add(self, step: Step, byte_count: int) -> None:
-        self._steps.append(step)
+    def add(self, command: CommandOrMulti, byte_count: int) -> None:
+        self._commands.append(command)
         self._replies.append(None)
         self._byte_count += byte_count
 
     def add_reply(self, encoded: bytes) -> None:
         """Send a reply after those of the steps so far."""
-        if self._steps:
+        if self._commands:
             self._replies.append(encoded)
         else:
             self._connection.write(encoded)
@@ -68,31 +75,31 @@ class Pipeline:
     async def finish(self) -> None:
         """Run the steps in the connection's database, and write all replies."""
         connection = self._connection
-        while self._steps and connection.is_open:
-            replies = await self.run(connection.database, self._steps)
+        while self._commands and connection.is_open:
+            replies = await self.run(connection.database, self._commands)
             # After large replies the other steps have not run, so that a slow reader holds them up.
-            self._steps = self._steps[len(replies) :]
+            self._commands = self._commands[len(replies) :]
             self._write(replies)
-            if self._steps:
+            if self._commands:
                 await connection.pause()
                 self._refuse_unauthorized()
         self._replies.clear()
-        self._steps, self._byte_count = [], 0
+        self._commands, self._byte_count = [], 0
 
-    async def run(self, database: int, steps: list[Step]) -> list[bytes]:
+    async def run(self, database: int, commands: list[CommandOrMulti]) -> list[bytes]:
         """Return the replies to the first steps: at least one, unless the connection is closed."""
         connection, port = self._connection, self._port
         connection.flush()
         receivers: dict[bytes, int] = {}
         if not port.subscriptions.is_empty:
-            receivers = await port.subscriptions.receivers(self._channels_of(steps))
+            receivers = await port.subscriptions.receivers(self._channels_of(commands))
         if not connection.is_open:
             return []
         context = connection.new_context()
-        batch = Batch(database, connection.protocol, steps, receivers)
+        pipeline = Pipeline(database, connection.protocol, commands, receivers)
         answer: Promise[list[bytes]] = Promise()
         self._answer = answer
-        self._cancel = port.service.run(context, batch, answer.resolve)
+        self._cancel = port.service.run(context, pipeline, answer.resolve)
         if connection.is_ending:
             self.end_wait()
         replies = await answer
@@ -101,7 +108,8 @@ class Pipeline:
             port.subscriptions.on_counted(database)
         activity, seconds = port.backend.activity, port.now() - context.started_s
         activity.note_all(
-            range(len(replies)), lambda at: () if replies[at][:1] == b"-" else _uses_of(database, steps[at])
+            range(len(replies)),
+            lambda at: () if replies[at][:1] == b"-" else _uses_of(database, commands[at]),
         )
         if not self.is_blocked:
             port.durations.observe(seconds)
@@ -109,7 +117,7 @@ class Pipeline:
                 # Other codes are not shown, because a script can put a value in their place.
                 error = next((reply for reply in replies if reply[:1] == b"-"), None)
                 status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
-                name, key = _summary_of(database, steps[: len(replies)])
+                name, key = _summary_of(database, commands[: len(replies)])
                 activity.note_slow("redis", name, status, seconds, context.caller.name, key)
         return replies
 
@@ -120,7 +128,7 @@ class Pipeline:
 
     def cancel(self) -> None:
         """The connection is closed."""
-        self._steps, self._replies = [], deque()
+        self._commands, self._replies = [], deque()
         if self._cancel and self._answer and not self._answer.is_done:
             self._cancel()
             self._answer.resolve([])
@@ -136,23 +144,25 @@ class Pipeline:
 
     def _refuse_unauthorized(self) -> None:
         """The steps have waited for the client, and grants may have changed meanwhile."""
-        steps, replies = iter(self._steps), self._replies
-        self._steps, self._replies = [], deque()
+        commands, replies = iter(self._commands), self._replies
+        self._commands, self._replies = [], deque()
         for reply in replies:
             if reply is None:
-                step = next(steps)
+                command = next(commands)
                 try:
-                    self._connection.authorize(distinct_commands(step))
+                    self._connection.authorize(distinct_commands(command))
                 except CommandError as error:
                     self.add_reply(encode(error.reply, self._connection.protocol))
                 else:
-                    self.add(step, 0)
+                    self.add(command, 0)
             else:
                 self.add_reply(reply)
 
-    def _channels_of(self, steps: list[Step]) -> Iterator[bytes]:
+    def _channels_of(self, commands: list[CommandOrMulti]) -> Iterator[bytes]:
         bytes_max, byte_count = self._port.backend.limits.key_bytes_max, 0
-        for words in (words for step in steps if _may_publish(step) for words in _commands_of(step)):
+        for words in (
+            words for command in commands if _may_publish(command) for words in _commands_of(command)
+        ):
             name = words[0].lower()
             if name == b"publish":
                 yield words[1]
@@ -162,30 +172,30 @@ class Pipeline:
                 byte_count += sum(map(len, guesses))
 
 
-def _uses_of(database: int, step: Step) -> Iterator[tuple[bytes, bool]]:
+def _uses_of(database: int, command: CommandOrMulti) -> Iterator[tuple[bytes, bool]]:
     """The first keys of a step in the form of `Activity`, and whether each is written."""
-    prefix = b"" if database == WINDOW else prefix_of(database)
-    for words in islice(_commands_of(step), SAMPLED_MAX):
+    prefix = b"" if database == NATIVE_DB else prefix_of(database)
+    for words in islice(_commands_of(command), SAMPLED_MAX):
         with suppress(CommandError):
-            command = lookup(words)
-            yield from ((prefix + key, "write" in command.flags) for key in command.keys(words)[:SAMPLED_MAX])
+            spec = lookup(words)
+            yield from ((prefix + key, "write" in spec.flags) for key in spec.keys(words)[:SAMPLED_MAX])
 
 
-def _summary_of(database: int, steps: list[Step]) -> tuple[str, bytes | None]:
+def _summary_of(database: int, commands: list[CommandOrMulti]) -> tuple[str, bytes | None]:
     """The name of a batch, and its key if it is a single command with one key."""
-    first = steps[0]
-    if len(steps) > 1 or isinstance(first, Multi):
-        return "pipeline" if len(steps) > 1 else "exec", None
+    first = commands[0]
+    if len(commands) > 1 or isinstance(first, Multi):
+        return "pipeline" if len(commands) > 1 else "exec", None
     uses = list(_uses_of(database, first))
     return lookup(first).name, uses[0][0] if len(uses) == 1 else None
 
 
-def _may_publish(step: Step) -> bool:
-    return any(words[0].lower().startswith((b"publish", b"eval")) for words in distinct_commands(step))
+def _may_publish(command: CommandOrMulti) -> bool:
+    return any(words[0].lower().startswith((b"publish", b"eval")) for words in distinct_commands(command))
 
 
-def _commands_of(step: Step) -> Iterator[list[bytes]]:
-    if isinstance(step, Multi):
-        yield from (words for words in step.commands if not isinstance(words, bytes))
+def _commands_of(command: CommandOrMulti) -> Iterator[list[bytes]]:
+    if isinstance(command, Multi):
+        yield from (words for words in command.commands if not isinstance(words, bytes))
     else:
-        yield step
+        yield command

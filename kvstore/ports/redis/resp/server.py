@@ -21,9 +21,9 @@ from kvstore.ports.redis.engine.replies import (
 )
 from kvstore.ports.redis.engine.table import COMMANDS, NO_KEYS, Arguments, Command
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
-from kvstore.ports.redis.service.batch import WINDOW
 from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.subscriptions import Kind
+from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
@@ -61,7 +61,7 @@ _GROUPS: Final = {
 @handles("flushall")
 async def flush_all(connection: Connection, arguments: Arguments) -> Reply | Answered:
     """Flushes one database after the other, and stops at the first error."""
-    for database in range(WINDOW):
+    for database in range(NATIVE_DB):
         for reply in await connection.pipeline.run(database, [[b"flushall", *arguments]]):
             if reply == encode(OK, connection.protocol):
                 continue
@@ -156,7 +156,7 @@ async def role(connection: Connection, arguments: Arguments) -> Reply:
 async def _key_counts(connection: Connection) -> dict[str, object]:
     """Of the databases that the caller may use."""
     counts: dict[str, object] = {}
-    for database in range(WINDOW):
+    for database in range(NATIVE_DB):
         if not may_use(connection.caller, database):
             continue
         for reply in await connection.pipeline.run(database, [[b"dbsize"]]):
@@ -185,7 +185,7 @@ async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
     settings = {
         b"appendfsync": b"always",
         b"appendonly": b"yes",
-        b"databases": b"%d" % WINDOW,
+        b"databases": b"%d" % NATIVE_DB,
         b"maxclients": b"%d" % config.limits.connections_max,
         b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",

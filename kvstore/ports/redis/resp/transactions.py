@@ -21,8 +21,8 @@ from kvstore.ports.redis.engine.table import Arguments, Command, lookup
 from kvstore.ports.redis.resp.greeting import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.resp.server import with_key_count
-from kvstore.ports.redis.service.batch import WINDOW, Multi, Watch
 from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.wire import NATIVE_DB, Multi, Watch
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
@@ -128,7 +128,7 @@ class Transaction:
             and self._first_write_place < place
             and lookup(words).name == "info"
             and b"keyspace" in map(bytes.lower, words)
-            and connection.database != WINDOW
+            and connection.database != NATIVE_DB
             and may_use(connection.caller, connection.database)
         )
 
@@ -216,8 +216,8 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
                 continue
             transaction.grow(len(key) + ARGUMENT_BYTES)
             # The keys of the window lie in different shards.
-            if revision is None or database == WINDOW:
-                revision = await _revision(connection, [key] if database == WINDOW else keys)
+            if revision is None or database == NATIVE_DB:
+                revision = await _revision(connection, [key] if database == NATIVE_DB else keys)
             transaction.watches[database, key] = revision
     except CommandError:
         transaction.is_watch_broken = True

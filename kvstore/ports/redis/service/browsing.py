@@ -1,6 +1,7 @@
-"""Lists and reads the keys of a Redis database in bounded pages, for callers that do not speak RESP.
+"""Lists and reads the keys of a Redis database in bounded pages, for the web console.
 
-It sends ordinary commands, so it sees what Redis' clients see. A page takes several, and is no snapshot.
+It sends ordinary commands, so it sees what Redis clients see. A page takes several commands, so it is not a
+snapshot.
 """
 
 from __future__ import annotations
@@ -14,20 +15,22 @@ from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, KeyNotFound, KvError, TooLarge, Unavailable
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.globs import PATTERN_BYTES_MAX
-from kvstore.ports.redis.service.batch import Batch, Command, Step
 from kvstore.ports.redis.service.service import Redis
+from kvstore.ports.redis.service.wire import Command, CommandOrMulti, Pipeline
 from kvstore.reserved import REDIS
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 
 ROWS_MAX: Final = 50
-"""Keys in a page. A page of members has about as many, but a hash, set or zset of up to 128 comes whole."""
+"""A page has at most this many keys, or about as many members. A hash, set or zset of up to 128 members is
+returned whole."""
 MATCHED_KEYS_MAX: Final = 1000
-"""The keys that one page compares with a pattern."""
+"""One page compares at most this many keys with the pattern."""
 STRING_BYTES_MAX: Final = 1 << 20
 PART_BYTES_MAX: Final = 1024
 PARTS_MAX: Final = 41
-"""Of a member. These are the id of a stream's entry, and 20 fields with their values."""
+"""A member is shown with at most this many parts: the id of a stream entry, and 20 fields with their
+values."""
 _PREVIEW_BYTES: Final = 200
 _SIZE_COMMANDS: Final = {
     "string": b"strlen",
@@ -44,14 +47,14 @@ class Summary(NamedTuple):
     type: str
     ttl_ms: int | None
     size: int
-    """The bytes of a string, or the members of a collection."""
+    """The length of a string in bytes, or the number of members of a collection."""
     value: bytes | None
-    """The beginning of a string."""
+    """The first bytes of a string. It is None for a collection."""
 
 
 class Member(NamedTuple):
     parts: list[tuple[bytes, int]]
-    """The beginning and the size of each of the first parts."""
+    """The first bytes and the full size of each part that is shown, such as a hash's field and its value."""
     part_count: int
 
 
@@ -62,7 +65,8 @@ class Content(NamedTuple):
 
 
 class Browser:
-    """A cursor is empty for the first page, and None after the last."""
+    """Reads a database in pages. Pass an empty cursor for the first page. The last page returns the cursor
+    None."""
 
     def __init__(self, backend: Backend, redis: Redis) -> None:
         self._backend = backend
@@ -84,7 +88,7 @@ class Browser:
         return found, None if cursor == b"0" else cursor
 
     async def read(self, context: Context, database: int, key: bytes, cursor: bytes = b"") -> Content:
-        """Raises: KeyNotFound."""
+        """Returns the key's summary and, for a collection, one page of its members. Raises: KeyNotFound."""
         self._authorize(context, database)
         self._backend.guard.check_bytes("the key", "key_bytes_max", len(key))
         bytes_max = min(STRING_BYTES_MAX, self._backend.config.redis.reply_bytes_max // 2)
@@ -110,7 +114,7 @@ class Browser:
     async def _summaries(
         self, context: Context, database: int, keys: list[bytes], value_bytes: int
     ) -> list[Summary]:
-        """Leaves out the keys that are absent."""
+        """Returns the type, TTL and size of each key, and leaves out the keys that do not exist."""
         types = await self._run(context, database, [[b"type", key] for key in keys])
         present = [(key, kind.decode()) for key, kind in zip(keys, types, strict=True) if kind != b"none"]
         commands: list[Command] = []
@@ -146,12 +150,13 @@ class Browser:
             rows = _rows(await run(b"zrange", at, at + count - 1, b"withscores"), 2)
         return rows, b"%d" % (at + count) if at + count < summary.size else None
 
-    async def _run(self, context: Context, database: int, commands: Sequence[Step]) -> list[Any]:
-        """Returns the decoded replies. Raises: the first of them that is an error."""
+    async def _run(self, context: Context, database: int, commands: Sequence[CommandOrMulti]) -> list[Any]:
+        """Runs the commands and returns their decoded replies. The first error reply is raised as a
+        `KvError`."""
         replies: list[bytes] = []
         while len(replies) < len(commands):
             answer: Promise[list[bytes]] = Promise()
-            self._redis.run(context, Batch(database, 2, list(commands[len(replies) :])), answer.resolve)
+            self._redis.run(context, Pipeline(database, 2, list(commands[len(replies) :])), answer.resolve)
             replies += await answer
             for reply in replies:
                 if reply.startswith(b"-"):
@@ -161,7 +166,7 @@ class Browser:
 
 
 async def _decoded(reply: BytesIO, slices: Slices) -> Any:
-    """Reads one value in RESP2, which is neither null nor an error."""
+    """Decodes one RESP2 value, which must be neither null nor an error."""
     await slices.pause()
     line = reply.readline()
     mark, text = line[:1], line[1:-2]

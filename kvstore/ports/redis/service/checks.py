@@ -1,8 +1,8 @@
 """Decides which Redis commands a caller may send. Failed checks raise `CommandError`, with Redis' codes.
 
-The service checks every step. A connection also checks each command when it arrives, as Redis does for those
-that it queues. A command's keys and sizes are checked where it runs. The window checks `read` and `write`
-itself.
+The service checks every command before it is sent to a shard. A connection also checks each command when it
+arrives, as Redis does inside a MULTI. Keys and sizes are checked where the command runs. Grants on the keys
+of the native database are checked in `origin/native.py`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
-from kvstore.ports.redis.service.batch import WINDOW, Multi, Step, distinct_commands
+from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, distinct_commands
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.rules.access.grants import ADMIN, PUBSUB
 from kvstore.rules.access.tokens import token_in
 from kvstore.service.backend import Backend
 
 ANY_USER: Final = b"default"
-"""The name that clients send with a password if they were given no name."""
+"""Redis clients send this user name if they were configured with only a password."""
 
 
 class Checks:
@@ -32,7 +32,8 @@ class Checks:
         self._guard = backend.guard
 
     def check_level(self) -> None:
-        """Clients retry after LOADING, and a new cluster raises its level just after it begins to serve."""
+        """Raises LOADING if the cluster's feature level is too low for Redis. Clients retry after that error,
+        which helps with a new cluster: it raises its level just after it starts serving."""
         if (level := self._backend.view.feature_level()) < REDIS_LEVEL:
             raise CommandError(
                 f"LOADING the Redis port needs feature level {REDIS_LEVEL}, and the cluster has {level}: "
@@ -54,16 +55,18 @@ class Checks:
         if is_admitted(caller) and (not _is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
             return (authorization, *before[1:]) if is_token else before
         with suppress(Unauthenticated):
-            self._guard.admit(caller)  # Logs the refusal.
+            self._guard.admit(caller)  # This writes the failed login to the log.
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
-    def check_step(self, caller: Caller, database: int, step: Step) -> None:
-        """In the mode `observe`, the connection has logged what is missing."""
+    def check_command(self, caller: Caller, database: int, command_or_multi: CommandOrMulti) -> None:
+        """Raises `CommandError` if the caller lacks a grant for the command, or for any command of a MULTI.
+        If authentication only observes, nothing is checked here: the connection has logged the missing
+        grants."""
         if not _is_restricted(caller):
             return
-        if isinstance(step, Multi):
-            self.check(caller, database, COMMANDS[b"watch" if step.watches else b"exec"])
-        for words in distinct_commands(step):
+        if isinstance(command_or_multi, Multi):
+            self.check(caller, database, COMMANDS[b"watch" if command_or_multi.watches else b"exec"])
+        for words in distinct_commands(command_or_multi):
             self.check(caller, database, lookup(words))
 
     def check(self, caller: Caller, database: int, command: Command) -> None:
@@ -76,7 +79,7 @@ class Checks:
                 caller.use(ADMIN)
             elif "pubsub" in flags:
                 caller.use(PUBSUB)
-            elif database != WINDOW and (command.family != "connection" or command.name == "watch"):
+            elif database != NATIVE_DB and (command.family != "connection" or command.name == "watch"):
                 caller.database(database)
         except Unauthenticated:
             raise CommandError("NOAUTH Authentication required.") from None
@@ -88,7 +91,7 @@ class Checks:
 
 
 def is_admitted(caller: Caller) -> bool:
-    """Whether the caller may send other commands than those that authenticate."""
+    """Whether the caller may send any commands besides those that log in, such as AUTH and HELLO."""
     return bool(caller.name) or not _is_restricted(caller)
 
 
@@ -101,7 +104,7 @@ def may_use(caller: Caller, database: int) -> bool:
 
 
 def may_see(caller: Caller, other: Caller) -> bool:
-    """Whether the caller may know of the other's connection."""
+    """Whether the caller may see the other user's connection, for example in CLIENT LIST."""
     return caller.is_observed or caller.rights.is_admin or caller.name == other.name
 
 

@@ -1,7 +1,7 @@
-"""How published messages lie in the record `p` of a database.
+"""The format in which published messages are stored: in the record `p` of the publisher's database.
 
-Each write of that record holds the messages of one group of commands, in the order of their publication. A
-subscriber's node follows the record's changes, so it gets a message after the writes that came before it.
+Each write of that record holds the messages of one group commit, in the order of their publication. A
+subscriber's node watches the record, so it gets a message after the writes that came before it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 from kvstore.store.redis.space import prefix_of
 
 Message = tuple[bytes, bytes]
-"""The channel and the payload."""
+"""A published message is its channel and its payload."""
 
 RECORD: Final = b"p"
 
@@ -22,5 +22,5 @@ unpack: Final = msgspec.msgpack.Decoder(list[Message]).decode
 
 
 def key_of(database: int) -> bytes:
-    """The store's key of the record."""
+    """Returns the store's key of the record that holds the database's messages."""
     return prefix_of(database) + RECORD

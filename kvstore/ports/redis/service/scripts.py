@@ -23,11 +23,11 @@ IDLE_S_MAX: Final = 300.0
 
 class Interpreter(Protocol):
     ready: Promise[None]
-    """Resolved when it has started, or has been killed. No request may come before."""
+    """Resolves when the interpreter has started, or has been killed. Do not call `ask` before that."""
     is_alive: bool
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
-        """One request at a time. Once it is dead, the answer is `Killed`."""
+        """Sends a request; only one may be open at a time. A dead interpreter answers `Killed`."""
 
     def kill(self, reason: str) -> None: ...
 
@@ -40,7 +40,8 @@ class Scripts:
         self._hosted: dict[ShardId, _Timed] = {}
 
     def ask(self, shard: ShardId, request: LuaRequest) -> Promise[LuaAnswer]:
-        """The promise never fails. The caller may abandon a script, and begin another."""
+        """Sends a request to the shard's interpreter, starting one if needed. The promise never fails. A
+        script that the caller has abandoned is killed when the next one starts."""
         timed = self._hosted.get(shard)
         if timed is not None and isinstance(request, Resume):
             return timed.ask(request)
@@ -51,7 +52,8 @@ class Scripts:
         return spawn(self._start_and_ask(shard, request))
 
     def overrun(self, shard: ShardId) -> str | None:
-        """Why the script that waits for one of its commands must stop, if it must."""
+        """Returns an error text if the shard's script, which is waiting for a Redis command, is out of
+        time."""
         return self._hosted[shard].overrun()
 
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
@@ -73,7 +75,7 @@ class Scripts:
 
 
 class _Timed:
-    """An interpreter, and the deadline of its script."""
+    """Wraps an interpreter, and kills it when its script runs too long or when it has been idle for long."""
 
     def __init__(self, runtime: Runtime, interpreter: Interpreter, ms_max: int) -> None:
         self.interpreter = interpreter

@@ -1,4 +1,4 @@
-"""The operations on Redis' databases."""
+"""The entry point of the Redis service: it checks the caller's grants, and sends the commands on."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from msgspec.structs import replace
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.ports.redis.engine.replies import CommandError, encode
-from kvstore.ports.redis.service.batch import WINDOW, Batch
 from kvstore.ports.redis.service.checks import Checks, may_publish
-from kvstore.ports.redis.service.dispatch import Dispatch, EndWait, reply_for
-from kvstore.ports.redis.service.runner import Runner
-from kvstore.ports.redis.service.script_store import ScriptStore
+from kvstore.ports.redis.service.error_replies import reply_for
+from kvstore.ports.redis.service.origin.native import NativeSender
+from kvstore.ports.redis.service.origin.script_store import ScriptStore
+from kvstore.ports.redis.service.origin.sender import EndWait, Sender
+from kvstore.ports.redis.service.routing import Routing
 from kvstore.ports.redis.service.scripts import Interpreter, Scripts
-from kvstore.ports.redis.service.window import Window
+from kvstore.ports.redis.service.wire import NATIVE_DB, Pipeline
 from kvstore.reserved import REDIS
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -27,41 +28,43 @@ class Redis:
     def __init__(self, backend: Backend, start_interpreter: Callable[[], Interpreter | None]) -> None:
         self._backend = backend
         self._checks = Checks(backend)
-        runner = self._runner = Runner(backend, Scripts(backend, start_interpreter))
-        self.on_forwarded = runner.on_forwarded
-        dispatch = Dispatch(backend, runner)
-        self._script_store = ScriptStore(backend, dispatch)
-        self._window = Window(backend, dispatch)
+        routing = self._routing = Routing(backend, Scripts(backend, start_interpreter))
+        self.on_forwarded = routing.on_forwarded
+        sender = Sender(backend, routing)
+        self._script_store = ScriptStore(backend, sender)
+        self._native = NativeSender(backend, sender)
 
-    def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
-        """Runs the first steps of a batch, each at most once, and calls `done` with their encoded replies.
+    def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:
+        """Runs the first commands of a pipeline, each at most once, and calls `done` with their encoded
+        replies.
 
-        There is at least one reply. The steps without one have not run, and belong into the next batch.
-        Failures are replies too."""
+        There is at least one reply, and failures are replies too. The commands without a reply have not run,
+        and the caller must send them again."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
-            batch = self._permitted(context, batch)
+            pipeline = self._permitted(context, pipeline)
         except KvError as error:
-            done([reply_for(error)] * len(batch.steps))
+            done([reply_for(error)] * len(pipeline.commands))
             return _nothing_to_end
         except CommandError as error:
-            done([encode(error.reply, batch.protocol)])
+            done([encode(error.reply, pipeline.protocol)])
             return _nothing_to_end
-        if batch.database == WINDOW:
-            return self._window.run(context, batch, done)
-        return self._script_store.run(batch, context.deadline, done)
+        if pipeline.database == NATIVE_DB:
+            return self._native.run(context, pipeline, done)
+        return self._script_store.run(pipeline, context.deadline, done)
 
-    def _permitted(self, context: Context, batch: Batch) -> Batch:
-        """The steps before the first that the caller may not run. Raises `CommandError` if there are none."""
-        for count, step in enumerate(batch.steps):
+    def _permitted(self, context: Context, pipeline: Pipeline) -> Pipeline:
+        """Cuts the pipeline before the first forbidden command. Raises `CommandError` if that is its first
+        one."""
+        for count, command in enumerate(pipeline.commands):
             try:
-                self._checks.check_step(context.caller, batch.database, step)
+                self._checks.check_command(context.caller, pipeline.database, command)
             except CommandError:
                 if not count:
                     raise
-                batch = replace(batch, steps=batch.steps[:count])
+                pipeline = replace(pipeline, commands=pipeline.commands[:count])
                 break
-        return batch if may_publish(context.caller) else replace(batch, may_publish=False)
+        return pipeline if may_publish(context.caller) else replace(pipeline, may_publish=False)
 
     def revision(
         self,
@@ -70,16 +73,16 @@ class Redis:
         done: Callable[[int | None, bytes | None], None],
         keys: Sequence[bytes],
     ) -> None:
-        """Reads the revision for the `Watch` of each key; in the window, of a single one. `done` gets it, or
-        an encoded error."""
-        router, home = self._backend.router, keys[0] if database == WINDOW else prefix_of(database)
+        """Reads the revision from which WATCH watches these keys. `done` gets it, or an encoded error. In the
+        native database pass only one key, because each may be in another shard."""
+        router, key = self._backend.router, keys[0] if database == NATIVE_DB else prefix_of(database)
 
         def on_looked_up(replies: list[bytes]) -> None:
             if replies[0].startswith(b"-"):
                 done(None, replies[0])
             else:
-                shard = router.shard_of(home)
-                router.read_then(shard, ("revision",), "linearizable", context.deadline, on_read, None, home)
+                shard = router.shard_of(key)
+                router.read_then(shard, ("revision",), "linearizable", context.deadline, on_read, None, key)
 
         def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
             if answer is not None:
@@ -87,8 +90,8 @@ class Redis:
             elif error is not None:
                 done(None, reply_for(error))
 
-        # This checks the grants. It also deletes the keys that are overdue, or that would count as a change.
-        self.run(context, Batch(database, 2, [[b"exists", *keys]]), on_looked_up)
+        # EXISTS checks the grants. It also deletes expired keys, whose later removal would count as a change.
+        self.run(context, Pipeline(database, 2, [[b"exists", *keys]]), on_looked_up)
 
 
 def _nothing_to_end(wants_reply: bool = False, /) -> None:

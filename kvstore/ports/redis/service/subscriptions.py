@@ -1,8 +1,8 @@
 """Delivers published messages to the subscribers on this node.
 
-Channels belong to no database, but a message is written to the database of its publisher (`messages.py`). So
-a node with subscribers follows that record of every database, each by a tail (`node/watch/tail.py`). Tails
-go on through splits and changes of leader, and neither lose nor repeat a change.
+Channels belong to no database, but a message is stored in a record of its publisher's database
+(`messages.py`). So a node with subscribers watches that record in every database, each with a `Tail`. Tails
+continue through splits and changes of leader, and neither lose nor repeat a change.
 
 `present` checks the grant. The port ends a subscription whose grant is removed later.
 """
@@ -33,14 +33,14 @@ from kvstore.store.kv.ops import Item
 from kvstore.store.redis.space import PREFIXES
 
 PATTERNS_MAX: Final = 10_000
-"""Distinct patterns on one node. Each message is compared with all of them."""
+"""A node accepts this many distinct patterns, because each message is compared with all of them."""
 HELD_BYTES_MAX: Final = 64 << 20
-"""Memory for the subscriptions of one node. Each counts as its name and `_SUBSCRIPTION_BYTES`."""
+"""A node's subscriptions may use this much memory. Each counts as its name plus `_SUBSCRIPTION_BYTES`."""
 _SUBSCRIPTION_BYTES: Final = 400
 _DATABASE_OF: Final = {messages.key_of(database): database for database in range(len(PREFIXES))}
 
 Revisions = Sequence[int]
-"""A revision for each database."""
+"""One revision for each database, indexed by the database's number."""
 
 
 class Kind(Enum):
@@ -55,16 +55,18 @@ class Subscriber(Protocol):
     def on_message(self, encoded: bytes) -> None: ...
 
     def on_messages_lost(self) -> None:
-        """Messages were forgotten before this node read them. The subscriber must unsubscribe from all."""
+        """Called if messages were compacted before this node read them. The subscriber must then unsubscribe
+        from everything."""
 
 
 class Subscriptions:
-    """It is the `Reader` and the `Outlet` of its tails."""
+    """The subscriptions of this node. It receives the events of its tails, as their `Reader` and `Outlet`."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, Revisions]]] = {kind: {} for kind in Kind}
-        """By channel or pattern. A subscriber gets the messages after its revisions."""
+        """The subscribers of each channel or pattern, each with the revisions after which it gets
+        messages."""
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
         self._held_bytes = 0
         self._tails: list[Tail] = []
@@ -74,7 +76,8 @@ class Subscriptions:
         self._delivered_to: list[int] = []
         """For each database, the revision up to which the subscribers have its messages."""
         self._counted: dict[int, object] = {}
-        """The databases in which a PUBLISH has counted receivers, with a token for the last time."""
+        """The databases in which a PUBLISH has counted this node's subscribers. Each count stores a new
+        token, so that `catch_up` can tell whether another came while it waited."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -87,7 +90,7 @@ class Subscriptions:
     async def present(self, context: Context) -> Revisions:
         """Return the revisions after which a new subscription begins. They are read linearizably, so a
         subscriber gets no message whose PUBLISH was answered before it asked. Raises: CommandError."""
-        Checks(self._backend).check_step(context.caller, 0, [b"subscribe", b""])
+        Checks(self._backend).check_command(context.caller, 0, [b"subscribe", b""])
         router = self._backend.router
         try:
             found = await read_revisions(
@@ -114,7 +117,7 @@ class Subscriptions:
             raise CommandError(f"ERR the channel has {longest} bytes, key_bytes_max is {limit}")
 
     def add(self, subscriber: Subscriber, kind: Kind, name: bytes, after: Revisions) -> None:
-        """The subscription must be new, and have passed `check`. `after` comes from `present`."""
+        """Adds a subscription, which must be new and have passed `check`. `after` comes from `present`."""
         if kind is Kind.PATTERN and name not in self._matchers:
             self._matchers[name] = globs.matcher(name)
         self._subscribers[kind].setdefault(name, {})[subscriber] = after
@@ -144,8 +147,9 @@ class Subscriptions:
             self._undelivered.clear()
 
     async def catch_up(self, deadline: float) -> None:
-        """Wait until the messages whose receivers this node has counted are delivered, or until `deadline`.
-        Call it before a client unsubscribes."""
+        """Waits until this node has delivered the messages for which PUBLISH counted its subscribers, or
+        until `deadline`. Call it before a client unsubscribes, so that a client that was counted gets the
+        message."""
         router, runtime = self._backend.router, self._backend.runtime
         for database, token in list(self._counted.items()):
             key = messages.key_of(database)
@@ -175,7 +179,7 @@ class Subscriptions:
         return len(self._subscribers[kind].get(name, ()))
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
-        """How often this node would deliver a message, for each channel that it would deliver at all."""
+        """Returns the number of matching subscriptions on this node for each channel that has any."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
@@ -190,7 +194,7 @@ class Subscriptions:
         return counts
 
     def on_counted(self, database: int) -> None:
-        """Call this when a batch with `receivers` has been answered."""
+        """Call this when a pipeline that carried counts from `receivers` has been answered."""
         if database < len(PREFIXES):
             self._counted[database] = object()
 

@@ -1,8 +1,8 @@
-"""Deletes what Redis commands leave behind: members of dropped collections, and keys of flushed databases.
+"""Deletes in the background the members of deleted collections, and the keys of flushed databases.
 
 Records in the shard say what is left to do (`store/redis/space.py`), so the work goes on after a change of
-leader, a split or a restore. The leader proposes one slice at a time. No command writes these keys meanwhile:
-a collection's id is never used again, and the commands of a database wait while it is being flushed.
+leader, a split or a restore. The leader proposes one *slice* of deletions at a time. No command writes these
+keys meanwhile: a collection's id is never reused, and a database's commands wait while it is being flushed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.base.runtime.turns import SLICE_S
 from kvstore.errors import Fatal
 from kvstore.node.features import REDIS_LEVEL
-from kvstore.node.replication.calls import Answer, Call
+from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
@@ -32,13 +32,13 @@ from kvstore.types import ShardId, Term
 LOOK_EVERY_S: Final = 0.5
 SLICE_KEYS_MAX: Final = 1000
 SLICE_BYTES_MAX: Final = 1 << 20
-"""Of the deleted values, which move into the history."""
+"""One slice deletes at most this many bytes of values, because they are copied into the history."""
 SKIPPED_MAX: Final = 10_000
-"""Of the deleted records that one step of a scan passes, at 0.2 microseconds each."""
+"""One scan may skip this many tombstones, at 0.2 microseconds each, before its range is halved."""
 HALVINGS_MAX: Final = 256
 
 _Change = tuple[bytes, Record | None, int]
-"""A key, what to write, and the bytes that this deletes."""
+"""A key, its new record or None to delete it, and the number of bytes that this deletes."""
 
 
 class RedisSweeps:
@@ -47,11 +47,11 @@ class RedisSweeps:
         self._router = router
         self._look_at = 0.0
         self._clean_at: dict[bytes, tuple[ShardId, int]] = {}
-        """By a database's prefix: the shard and revision at which it last had nothing to delete."""
+        """For each database's prefix, the shard and revision at which it last had nothing to delete."""
         self._sweeps: dict[bytes, _Sweep] = {}
 
     def sweep(self) -> None:
-        """Called on each tick."""
+        """Starts a sweep of each database that this node leads and that has changed. Called on each tick."""
         now = self._host.runtime.now()
         if now < self._look_at or self._host.features.level < REDIS_LEVEL:
             return
@@ -71,7 +71,8 @@ class RedisSweeps:
         if self._sweeps.get(sweep.prefix) is not sweep:
             return
         is_led = self._host.replicas.get(replica.shard) is replica and replica.led_term == sweep.term
-        # A slice of an earlier leader may end a flush. Then the keys that we see may be written again.
+        # Wait for the entries of earlier terms. One of them may end a flush, after which clients write new
+        # keys that we must not delete.
         if is_led and machine.applied_term == sweep.term and machine.seal is None and not machine.is_closed:
             now = self._host.runtime.now
             until = now() + SLICE_S
@@ -83,8 +84,9 @@ class RedisSweeps:
                 if writes:
                     command = commands.encode(None, [WriteShrink(sweep.term, 0, {}, writes, [])])
                     done = partial(self._on_answer, sweep)
-                    # No deadline: a slice that was given up could be applied after the end of its flush.
-                    call = Call(replica.shard, command, math.inf, done, is_direct=True, is_forwarded=True)
+                    # There is no deadline: a slice that timed out could still be applied after its flush has
+                    # ended.
+                    call = pinned_call(replica.shard, command, math.inf, done, is_direct=True)
                     self._host.propose(replica, call)
                     return
                 if not sweep.has_ended:
@@ -106,9 +108,9 @@ class RedisSweeps:
 
 
 class _Sweep:
-    """One pass over a database. It remembers where it stands, because deleted records slow every scan that
-    starts before them. It ends when it has caught up: if it went on with each newly dropped collection, it
-    would never come back to older ones."""
+    """One pass over a database. It remembers its position, because tombstones slow every scan that starts
+    before them. It ends at the last deleted collection, so that the next pass finds those that sort
+    earlier."""
 
     def __init__(self, replica: Replica, term: Term, prefix: bytes) -> None:
         self.replica = replica
@@ -118,11 +120,11 @@ class _Sweep:
         self.has_ended = False
         self._dropped_from = prefix + DROPPED
         self._bounds: dict[bytes, list[bytes]] = {}
-        """By the prefix of a range that is deleted in part: where its pieces end, in descending order, and
-        then its last deleted key."""
+        """For each partly deleted range, by its prefix: the ends of its remaining pieces in descending order,
+        followed by the last key that was deleted."""
 
     def next_slice(self, is_late: Callable[[], bool]) -> dict[bytes, Record | None]:
-        """May be empty before the sweep has ended."""
+        """Returns the next deletions. The result may be empty although the sweep has not ended."""
         machine = self.replica.machine
         is_flushing = machine.head(keys.HEAD + self.prefix + FLUSHING) is not None
         writes: dict[bytes, Record | None] = {}
@@ -162,10 +164,10 @@ class _Sweep:
             yield dropped, None, 0
 
     def _rest_of(self, machine: Machine, prefix: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """The keys with this prefix and their heads, from the last one that was yielded before.
+        """Yields the keys with this prefix and their stored values, continuing where the last call stopped.
 
-        A scan cannot pause among deleted records, so a range with many is halved. None means that a slice may
-        end here."""
+        A scan cannot be interrupted while it skips tombstones, so a range with many is halved. None is
+        yielded between the pieces, where the caller may end its slice."""
         bounds = self._bounds.setdefault(prefix, [prefix_end(prefix) or b"", prefix])
         while len(bounds) > 1:
             start, end = keys.HEAD + bounds[-1], keys.HEAD + bounds[-2]

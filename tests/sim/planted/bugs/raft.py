@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime import gathering
 from kvstore.core.raft import candidate, leader, quorum, replication, rounds
 from kvstore.core.raft.core import Core
 from kvstore.core.raft.messages import AppendReply, HardState
@@ -15,7 +16,6 @@ from kvstore.core.raft.rounds import confirm_rounds
 from kvstore.core.wal import HardStateRecord
 from kvstore.core.wal.segment import Segment
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.replication import waves
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
@@ -192,7 +192,7 @@ def rest_without_a_quorum() -> Iterator[None]:
     sign="it is held up",
 )
 def wave_without_an_end() -> Iterator[None]:
-    with patch.object(waves, "HOLD_S", 3600.0):
+    with patch.object(gathering, "HOLD_S", 3600.0):
         yield
 
 

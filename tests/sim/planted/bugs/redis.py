@@ -13,11 +13,13 @@ from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.commands import scripts
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.replies import Error
-from kvstore.ports.redis.service import delivery, runner, script_store, steps
-from kvstore.ports.redis.service.confirmations import Confirmations
-from kvstore.ports.redis.service.leader import Leader
-from kvstore.ports.redis.service.overlay import Overlay
-from kvstore.ports.redis.service.snapshot import Snapshot
+from kvstore.ports.redis.service import routing
+from kvstore.ports.redis.service.execution.executor import Executor
+from kvstore.ports.redis.service.execution.overlay import Overlay
+from kvstore.ports.redis.service.execution.snapshot import Snapshot
+from kvstore.ports.redis.service.leader.confirmations import Confirmations
+from kvstore.ports.redis.service.leader.sequencer import Sequencer
+from kvstore.ports.redis.service.origin import script_store, sender
 from kvstore.ports.redis.service.subscriptions import Subscriptions
 from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
@@ -53,8 +55,8 @@ def redis_term_not_checked() -> Iterator[None]:
 
     with (
         patch.object(apply, "_is_void", in_any_term),
-        patch.object(Leader, "check_term", lambda leader: not leader._has_ended),
-        patch.object(steps.Steps, "_check_term"),
+        patch.object(Sequencer, "check_term", lambda leader: not leader._has_ended),
+        patch.object(Executor, "_check_term"),
     ):
         yield
 
@@ -76,12 +78,12 @@ def redis_kept_replies_not_used() -> Iterator[None]:
     sign="^wrong",
 )
 def redis_no_read_round() -> Iterator[None]:
-    confirm = Leader._confirm
+    confirm = Sequencer._commit_or_verify
 
     async def at_once(leader, group):
         return group.op(leader._term) is None or await confirm(leader, group)
 
-    with patch.object(Leader, "_confirm", at_once):
+    with patch.object(Sequencer, "_commit_or_verify", at_once):
         yield
 
 
@@ -92,7 +94,7 @@ def redis_no_read_round() -> Iterator[None]:
     sign="not linearizable",
 )
 def redis_reads_are_stale() -> Iterator[None]:
-    read = runner.read
+    read = routing.read
 
     def stale(backend, replica, call):
         read_then = backend.router.read_then
@@ -103,7 +105,7 @@ def redis_reads_are_stale() -> Iterator[None]:
         ):
             read(backend, replica, call)
 
-    with patch.object(runner, "read", stale):
+    with patch.object(routing, "read", stale):
         yield
 
 
@@ -136,7 +138,7 @@ def redis_overdue_key_is_read() -> Iterator[None]:
     sign="^wrong",
 )
 def redis_doubt_is_refusal() -> Iterator[None]:
-    with patch.object(delivery, "OutcomeUnknown", errors.Unavailable):
+    with patch.object(sender, "OutcomeUnknown", errors.Unavailable):
         yield
 
 
@@ -147,7 +149,7 @@ def redis_doubt_is_refusal() -> Iterator[None]:
     sign="^wrong",
 )
 def redis_cancelled_wait_pops() -> Iterator[None]:
-    with patch.object(delivery.Delivery, "end_wait"):
+    with patch.object(sender.Sender, "_end_request"), patch.object(sender, "_is_abandoned", lambda _: False):
         yield
 
 
@@ -187,7 +189,7 @@ def redis_flushed_script_stays_cached() -> Iterator[None]:
     find = script_store._Sources._find
 
     async def cached(sources, sha):
-        cache = vars(sources._dispatch).setdefault("cache", {})
+        cache = vars(sources._sender).setdefault("cache", {})
         cache[sha] = cache.get(sha) or await find(sources, sha)
         return cache[sha]
 

@@ -291,7 +291,7 @@ def _expire_by_the_proposer_s_opinion(patch: pytest.MonkeyPatch) -> None:
         return [0, batch.revision, 1, False]
 
     patch.setitem(OPS, commands.EXPIRE, DeclaredOp(Expire, apply_expire))
-    patch.setattr(node_expiry, "Call", lambda *args, is_forwarded: Call(*args, identified=True))
+    patch.setattr(node_expiry, "pinned_call", lambda *args: Call(*args, identified=True))
 
 
 def test_pitfall_03_a_leader_that_slept_expires_nothing_that_was_renewed() -> None:

@@ -13,10 +13,10 @@ from kvstore.base.runtime.promises import sleep
 from kvstore.node import settings_of
 from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.table import COMMANDS
-from kvstore.ports.redis.service import steps
-from kvstore.ports.redis.service.batch import Batch
-from kvstore.ports.redis.service.overlay import Overlay
-from kvstore.ports.redis.service.reader import READ_S_MAX
+from kvstore.ports.redis.service.execution import executor
+from kvstore.ports.redis.service.execution.overlay import Overlay
+from kvstore.ports.redis.service.routing import READ_S_MAX
+from kvstore.ports.redis.service.wire import Pipeline
 from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, multi
 from tests.sim.stages.script import N1, N2, N3
 
@@ -91,7 +91,7 @@ def test_a_client_that_leaves_takes_no_other_read_and_no_short_write_with_it(scr
 
 def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
     def alive_count() -> int:
-        return sum(isinstance(each, Overlay | Batch) for each in gc.get_objects())
+        return sum(isinstance(each, Overlay | Pipeline) for each in gc.get_objects())
 
     gc.collect()
     gc.disable()
@@ -128,7 +128,7 @@ def test_a_multi_is_undone_to_the_first_value_and_a_command_in_it_to_the_last(sc
 
 def test_a_script_is_stopped_as_soon_as_the_keys_that_it_has_read_are_too_large(script) -> None:
     source = b"for n = 1, 1e9 do redis.call('EXISTS', string.rep('k', 1000) .. n) end"
-    with patch.object(steps, "STEP_BYTES_MAX", 10_000):
+    with patch.object(executor, "COMMAND_BYTES_MAX", 10_000):
         assert b"keys, writes and reply together" in script.say(N1, [b"EVAL", source, b"0"])
 
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.core.wire import peer
-from kvstore.ports.redis.service.confirmations import CONFIRM_S_MAX
+from kvstore.ports.redis.service.leader.confirmations import CONFIRM_S_MAX
 from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.types import ShardId
@@ -120,12 +120,12 @@ def test_a_waiter_behind_a_slow_link_is_served(script) -> None:
 
 
 def test_the_keys_of_a_wait_are_bounded(script) -> None:
-    with patch("kvstore.ports.redis.service.steps.WAITED_KEYS_MAX", 2):
+    with patch("kvstore.ports.redis.service.execution.executor.WAITED_KEYS_MAX", 2):
         assert b"the limit is 2" in script.say(N2, "BLPOP a b c 0")
 
 
 def test_the_memory_of_waiters_is_bounded_and_comes_back(script) -> None:
-    with patch("kvstore.ports.redis.service.tasks.WAITERS_BYTES_MAX", 2000):
+    with patch("kvstore.ports.redis.service.leader.pending.WAITERS_BYTES_MAX", 2000):
         first = script.block(N2, "BLPOP a b 0")
         assert script.say(N2, "BLPOP c 0").startswith(b"-TRYAGAIN the commands that wait")
         first.end_wait(False)

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.wire import peer
-from kvstore.ports.redis.service import window_scans
-from kvstore.ports.redis.service.batch import WINDOW
+from kvstore.ports.redis.service.origin import native_scans
+from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.store import commands
 from kvstore.store.txn.ops import PREPARE
 from kvstore.types import NodeId, ShardId
@@ -31,7 +31,7 @@ def script():
 
 def test_an_append_whose_answer_is_lost_happens_once(script) -> None:
     script.hold(lambda source, target, message: (source, target) == (N1, N2))
-    sent = script.begin(N2, "APPEND k x", database=WINDOW)
+    sent = script.begin(N2, "APPEND k x", database=NATIVE_DB)
     script.run(0.1)
     assert (sent.is_done, script.get(N3, "k").body) == (False, b"x")
     script.kill(N1)
@@ -41,11 +41,11 @@ def test_an_append_whose_answer_is_lost_happens_once(script) -> None:
 def test_steps_that_meet_a_split_go_to_the_children_and_a_multi_over_both_does_nothing(script) -> None:
     split_stages.copy_ahead(script)
     split_stages.seal(script)
-    appends = script.begin(N1, *(f"APPEND {key} {tail}" for tail in "ab" for key in KEYS), database=WINDOW)
-    both = script.begin(N1, multi(*(f"APPEND {key} m" for key in KEYS)), database=WINDOW)
+    appends = script.begin(N1, *(f"APPEND {key} {tail}" for tail in "ab" for key in KEYS), database=NATIVE_DB)
+    both = script.begin(N1, multi(*(f"APPEND {key} m" for key in KEYS)), database=NATIVE_DB)
     assert script.replies(appends) == [b":1\r\n"] * 12 + [b":2\r\n"] * 12
     assert script.replies(both)[0].startswith(b"-CROSSSLOT")
-    assert script.say(N2, f"MGET {' '.join(KEYS)}", WINDOW) == b"*12\r\n" + bulk("ab") * 12
+    assert script.say(N2, f"MGET {' '.join(KEYS)}", NATIVE_DB) == b"*12\r\n" + bulk("ab") * 12
 
 
 def test_steady_writes_over_http_do_not_starve_a_command_on_their_key(script) -> None:
@@ -54,7 +54,7 @@ def test_steady_writes_over_http_do_not_starve_a_command_on_their_key(script) ->
         writes.append(script.send((N1, N2)[turn % 2], "POST", "/v1/kv/k?op=incr"))
         script.run(0.0002)
         if turn == 100:
-            sent = script.begin(N3, "INCRBY k 1000000", database=WINDOW)
+            sent = script.begin(N3, "INCRBY k 1000000", database=NATIVE_DB)
         if sent is not None and sent.is_done:
             break
         assert turn < 1500, "the command starves"
@@ -64,9 +64,9 @@ def test_steady_writes_over_http_do_not_starve_a_command_on_their_key(script) ->
 
 
 def test_a_key_is_absent_from_its_deadline_on(script) -> None:
-    assert script.say(N2, "SET k v PX 30", WINDOW) == OK
+    assert script.say(N2, "SET k v PX 30", NATIVE_DB) == OK
     script.run(0.04)
-    assert (script.say(N3, "GET k", WINDOW), script.get(N2, "k").status) == (NIL, 404)
+    assert (script.say(N3, "GET k", NATIVE_DB), script.get(N2, "k").status) == (NIL, 404)
 
 
 def test_a_delete_that_is_done_in_part_says_so(script) -> None:
@@ -78,15 +78,15 @@ def test_a_delete_that_is_done_in_part_says_so(script) -> None:
     script.hold(
         lambda _source, _target, message: isinstance(message, peer.ForwardRedis) and message.shard == shard
     )
-    assert script.say(origin, f"DEL {' '.join(KEYS)}", WINDOW).startswith(b"-ERR outcome unknown")
+    assert script.say(origin, f"DEL {' '.join(KEYS)}", NATIVE_DB).startswith(b"-ERR outcome unknown")
 
 
 def test_the_oldest_cursor_is_forgotten(script, monkeypatch) -> None:
-    monkeypatch.setattr(window_scans, "CURSORS_MAX", 2)
-    script.replies(script.begin(N1, "MSET a 1 b 2", database=WINDOW))
-    cursors = [script.say(N2, "SCAN 0 COUNT 1", WINDOW).split()[2].decode() for _ in range(3)]
-    assert script.say(N2, f"SCAN {cursors[0]}", WINDOW).startswith(b"-ERR invalid cursor")
-    assert script.say(N2, f"SCAN {cursors[1]}", WINDOW) == b"*2\r\n" + bulk("0") + b"*1\r\n" + bulk("b")
+    monkeypatch.setattr(native_scans, "CURSORS_MAX", 2)
+    script.replies(script.begin(N1, "MSET a 1 b 2", database=NATIVE_DB))
+    cursors = [script.say(N2, "SCAN 0 COUNT 1", NATIVE_DB).split()[2].decode() for _ in range(3)]
+    assert script.say(N2, f"SCAN {cursors[0]}", NATIVE_DB).startswith(b"-ERR invalid cursor")
+    assert script.say(N2, f"SCAN {cursors[1]}", NATIVE_DB) == b"*2\r\n" + bulk("0") + b"*1\r\n" + bulk("b")
 
 
 def commit_only_in_shard_1(script: RedisScript, coordinator: NodeId) -> str:
@@ -116,7 +116,7 @@ def test_a_read_that_pauses_misses_no_transaction_that_was_seen_before_it() -> N
     key, process = commit_only_in_shard_1(script, N3), script.process(N2)
     pause = Promise()
     with patch.object(process.api.service.backend.turns, "next", return_value=pause) as pauses:
-        read = script.begin(N2, multi(*[f"GET {{{key}}}other"] * 600, f"GET {key}"), database=WINDOW)
+        read = script.begin(N2, multi(*[f"GET {{{key}}}other"] * 600, f"GET {key}"), database=NATIVE_DB)
         script.run_until(lambda: pauses.called, 1.0, "the read pauses")
     script.mend()
     script.run_until(lambda: not script.replica(N2).machine.intents.locks, 4.0, "the decision arrives")
@@ -133,8 +133,8 @@ def test_nor_does_a_read_at_a_replica_that_has_lost_touch() -> None:
     )
     script.process(N1).node.ask_transfer(ShardId(0), N3)
     script.run(0.05)
-    assert script.say(N2, f"DEL {script.cluster.key_in(0)}", WINDOW) == b":0\r\n"
-    read = script.begin(N2, f"GET {commit_only_in_shard_1(script, N1)}", database=WINDOW)
+    assert script.say(N2, f"DEL {script.cluster.key_in(0)}", NATIVE_DB) == b":0\r\n"
+    read = script.begin(N2, f"GET {commit_only_in_shard_1(script, N1)}", database=NATIVE_DB)
     script.run(0.05)
     script.mend()
     assert script.replies(read) == [bulk("1")]

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.core.wire import peer
 from kvstore.ports.redis.engine.table import COMMANDS
-from kvstore.ports.redis.service import leader
-from kvstore.ports.redis.service.batch import Multi
+from kvstore.ports.redis.service.leader import sequencer
+from kvstore.ports.redis.service.wire import Multi
 from kvstore.store.machine import Machine
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages import split_stages
@@ -41,7 +41,7 @@ def test_the_batches_of_one_turn_share_an_entry_and_keep_their_order(script) -> 
 
 def test_many_small_writes_are_cut_into_entries_that_are_quick_to_apply(script) -> None:
     before = script.machine().applied
-    with patch("kvstore.ports.redis.service.steps.FULL_RECORDS", 10):
+    with patch("kvstore.ports.redis.service.execution.executor.FULL_RECORDS", 10):
         assert script.replies(script.begin(N2, *(f"SET k{n} 1" for n in range(35)))) == [OK] * 35
     assert script.machine().applied == before + 4
 
@@ -124,20 +124,20 @@ def test_a_first_copy_that_arrives_after_the_answer_to_the_second_does_nothing(s
 
 def test_a_group_is_void_and_runs_again_if_a_key_that_it_read_expires_first(script) -> None:
     script.say(N1, "SET n 41 PX 500")
-    replica, ask = script.replica(N1), leader.Leader._ask
+    replica, ask = script.replica(N1), sequencer.Sequencer._call_replica
     held: list[object] = []
 
     def late(self, payload, consistency):
         if held:
             return ask(self, payload, consistency)
-        held.append(promise := leader.Promise())
+        held.append(promise := sequencer.Promise())
         script.world.after(
             1.0, lambda: ask(self, payload, consistency).on_done(lambda it: promise.resolve(it.result()))
         )
         return promise
 
     before = replica.machine.applied
-    with patch.object(leader.Leader, "_ask", late):
+    with patch.object(sequencer.Sequencer, "_call_replica", late):
         assert script.say(N2, "INCR n") == b":1\r\n"
     assert replica.machine.applied == before + 3, "the expiry, the void group, and the group again"
     assert script.say(N3, "TTL n") == b":-1\r\n"
@@ -242,7 +242,7 @@ def test_a_large_stored_answer_is_freed_at_once(script) -> None:
 
 
 def test_a_full_queue_refuses_at_once(script) -> None:
-    with patch.object(leader, "QUEUE_TASKS_MAX", 0):
+    with patch.object(sequencer, "QUEUE_REQUESTS_MAX", 0):
         assert script.say(N2, "SET a 1").startswith(b"-TRYAGAIN shard 0 has too many")
 
 
@@ -317,7 +317,7 @@ def test_a_long_read_sees_one_revision(script) -> None:
     script.say(N1, [b"HSET", b"h", *(word for field in fields for word in (field, b"old"))])
     expected = script.say(N2, "HGETALL h")
     turns = script.process(N2).api.service.backend.turns
-    with patch.object(turns, "next", lambda: leader.sleep(script.process(N2).runtime, 0.3)):
+    with patch.object(turns, "next", lambda: sequencer.sleep(script.process(N2).runtime, 0.3)):
         read = script.begin(N2, "HGETALL h")
         script.run(0.05)
         script.say(

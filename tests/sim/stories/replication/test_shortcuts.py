@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.base.runtime.gathering import HOLD_S, WRITES_MIN
 from kvstore.core.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
 from kvstore.core.wire import peer
-from kvstore.node.replication.waves import HOLD_S, WRITES_MIN
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.base.runtime.gathering import WRITES_MIN
 from kvstore.core.wire import peer
-from kvstore.node.replication.waves import WRITES_MIN
 from kvstore.store import commands
 from tests.support.host_group import N1, N2, HostGroup, result_of
 

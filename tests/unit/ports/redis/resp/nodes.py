@@ -8,7 +8,7 @@ from kvstore.ports.redis.engine.outcomes import Blocked, finish
 from kvstore.ports.redis.engine.replies import encode
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.ports.redis.service import messages
-from kvstore.ports.redis.service.batch import Multi
+from kvstore.ports.redis.service.wire import Multi
 from kvstore.store import commands
 from tests.support.api_node import ApiNode
 from tests.support.redis_calls import PortClient
@@ -35,7 +35,7 @@ class MemoryService:
         wait = []
 
         def run():
-            replies = [self.error or self._run(batch, step) for step in batch.steps[: self.steps_max]]
+            replies = [self.error or self._run(batch, step) for step in batch.commands[: self.steps_max]]
             if isinstance(replies[0], Blocked):
                 wait.append(encode(replies[0].reply, batch.protocol))
                 self.waits.append(wait)
@@ -68,7 +68,7 @@ class MemoryService:
 class PortNode(ApiNode):
     def __init__(self, **options):
         super().__init__(**options)
-        self.redis = MemoryService(self.router)
+        self.redis.service = self.redis = MemoryService(self.router)
         self.port = RedisPort(self.api.service.backend, self.redis)
 
     def client(self, certificate_name=""):

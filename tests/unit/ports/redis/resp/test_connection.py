@@ -28,7 +28,7 @@ def test_the_help_that_an_unknown_subcommand_points_to_exists(client):
 def test_a_pipeline_is_one_batch_with_its_errors_and_transactions_in_place(node, client):
     replies = client.send("SET a 1", "NOPE", "MULTI", "INCR a", "EXEC", "GET a")
     assert replies == ["+OK", UNKNOWN, "+OK", "+QUEUED", [2], b"2"]
-    assert [len(batch.steps) for batch in node.redis.batches] == [3]
+    assert [len(batch.commands) for batch in node.redis.batches] == [3]
     assert node.metric('kv_redis_commands_total{command="incr"}') == 1
     assert node.metric('kv_redis_errors_total{code="ERR"}') == 1
 
@@ -53,7 +53,7 @@ def test_a_long_pipeline_is_read_in_several_turns_and_stays_one_batch(node, clie
 def test_batches_are_bounded_in_steps_and_bytes(node, client):
     assert client.send(*["INCR a"] * 2001) == list(range(1, 2002))
     client.send(*[["SET", "a", "x" * 600_000]] * 3)
-    assert [len(batch.steps) for batch in node.redis.batches] == [1000, 1000, 1, 2, 1]
+    assert [len(batch.commands) for batch in node.redis.batches] == [1000, 1000, 1, 2, 1]
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -4,14 +4,14 @@ import tracemalloc
 
 import pytest
 
-from kvstore.ports.redis.service.batch import Watch
+from kvstore.ports.redis.service.wire import Watch
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
 
 
 def watches_of_exec(node, client):
     assert client.send("MULTI", "EXEC") == ["+OK", []]
-    return node.redis.batches[-1].steps[-1].watches
+    return node.redis.batches[-1].commands[-1].watches
 
 
 def test_watch_notes_the_revision_after_the_earlier_commands_and_keeps_the_first(node, client):

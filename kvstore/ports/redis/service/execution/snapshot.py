@@ -23,7 +23,8 @@ from kvstore.store.redis.ops import Record
 
 
 class Snapshot:
-    """Keys are those of the store. Reads raise `Fatal` if the tablet fails."""
+    """Takes the store's full keys, with the database's prefix. Reads raise `Fatal` if the storage engine
+    fails."""
 
     def __init__(self, router: Router, replica: Replica) -> None:
         self._router = router
@@ -32,13 +33,18 @@ class Snapshot:
         self.revision = self._followed_to = replica.machine.revision
         self.writes: dict[bytes, Record | None] = {}
         self._replaced: dict[bytes, bytes | int | None] = {}
-        """The heads at `revision` of the keys that have changed since. A large one stays in the history, and
-        here is the revision that replaced it."""
+        """For each key that has changed since `revision`, its *head* (stored value and metadata) at that
+        revision. A large head is not copied: the entry is then the revision under which the history has
+        it."""
         self._differing: SortedSet | None = None
-        """All keys that were ever in `writes` or `_replaced`. The first scan makes it."""
+        """All keys that were ever in `writes` or `_replaced`, sorted. It is built when the first scan needs
+        it."""
 
     def catch_up(self) -> None:
-        """Call this after every pause. Raises: Unavailable if the replica has changed too much."""
+        """Remembers the old versions of the keys that have changed. Call this after every yield to the event
+        loop.
+
+        Raises: Unavailable if the replica was removed, split or restored, or has compacted those changes."""
         machine, replica = self.machine, self.replica
         is_there = self._router.hosts(replica) and replica.machine is machine and machine.seal is None
         if not is_there or machine.is_closed or machine.compacted > self._followed_to + 1:
@@ -54,7 +60,7 @@ class Snapshot:
         self._followed_to = machine.revision
 
     def head(self, key: bytes) -> bytes | None:
-        """The key's head at `revision`, without `writes`."""
+        """Returns the stored value and metadata of the key at `revision`, ignoring the uncommitted writes."""
         if key not in self._replaced:
             return self.machine.head(keys.HEAD + key)
         head = self._replaced[key]
@@ -71,7 +77,8 @@ class Snapshot:
             self._differing.add(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
-        """Finish with the iterator before the next write or pause."""
+        """Yields the records in a range of keys. The iterator is invalid after a write or a yield to the
+        event loop."""
         if self._differing is None:
             self._differing = SortedSet([*self.writes, *self._replaced])
         stored = self.machine.engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=reverse)
@@ -92,7 +99,7 @@ class Snapshot:
             return revision_of(head) > since
         if not self.machine.compacted - 1 <= since <= self.revision:
             return True
-        # Every deletion leaves a version marker, and the newest sorts first.
+        # The key is absent now. Every deletion leaves a marker in the history, so look for one after `since`.
         return any(self.machine.engine.scan(keys.markers_of(key), keys.marker(key, since)))
 
 

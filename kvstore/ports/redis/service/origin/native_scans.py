@@ -1,4 +1,4 @@
-"""SCAN, KEYS and DBSIZE in the window. They read all shards, in the order of the keys."""
+"""SCAN, KEYS and DBSIZE for the native database. They read all shards, in the order of the keys."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from kvstore.service.ranges import Ranges
 from kvstore.service.scans import Freshness, KeyRange, Scan
 
 CURSORS_MAX: Final = 4096
-"""A cursor must be a number, so the node remembers the key behind it. The oldest is forgotten first."""
+"""A node remembers this many cursors, and drops the oldest first. A Redis cursor must be a number, so it
+cannot hold the key at which the scan continues."""
 _LITERAL_START: Final = re.compile(rb"[^*?\[\\]*")
 
 
-class WindowScans:
+class NativeScans:
     COMMANDS: Final = (b"scan", b"keys", b"dbsize")
 
     def __init__(self, backend: Backend) -> None:
@@ -68,7 +69,8 @@ class WindowScans:
         return b"".join([b"*%d\r\n" % count, *pieces])
 
     def _open(self, context: Context, pattern: bytes, start: bytes) -> Scan:
-        """Reads only below the pattern's literal start, so a grant for that prefix is enough."""
+        """Opens a scan of the keys that begin with the pattern's literal prefix, so a grant for that is
+        enough."""
         literal = _LITERAL_START.match(pattern)
         keys = KeyRange.of(literal[0] if literal else b"", start)
         return self._ranges.scan(context, keys, Freshness(), keys_only=True)
@@ -84,7 +86,7 @@ class WindowScans:
         return found
 
     def _remember(self, start: bytes) -> int:
-        """The number is random, so that another node, or this one after a restart, refuses it."""
+        """Returns a new cursor for `start`. It is random, so that another or a restarted node refuses it."""
         cursor = int.from_bytes(self._backend.fresh_bytes(6)) or 1
         self._starts[cursor] = start
         if len(self._starts) > CURSORS_MAX:

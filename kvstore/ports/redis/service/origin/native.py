@@ -1,7 +1,7 @@
-"""The window, database 16: Redis' commands on the store's ordinary keys.
+"""Runs Redis commands on the native database, number 16, whose keys are the store's ordinary keys.
 
-This checks the caller's grants, and sends each step to the shard of its keys. The leader runs it there like
-a step of any database, so it is atomic and happens once. MGET, DEL and EXISTS are taken apart by key.
+This checks the caller's grants, and sends each command to the shard of its keys. The leader runs it there
+like any other command, so it is atomic and happens once. MGET, DEL and EXISTS are split up by key.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from kvstore.errors import Denied, KvError, OutcomeUnknown, TooLarge, Unavailabl
 from kvstore.ports.redis.engine import native
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import Arguments, lookup
-from kvstore.ports.redis.service.batch import STEPS_MAX, Batch, Multi, Step
-from kvstore.ports.redis.service.dispatch import Dispatch, EndWait, reply_for
-from kvstore.ports.redis.service.steps import error_reply
-from kvstore.ports.redis.service.window_scans import WindowScans
+from kvstore.ports.redis.service.error_replies import error_reply, reply_for
+from kvstore.ports.redis.service.origin.native_scans import NativeScans
+from kvstore.ports.redis.service.origin.sender import EndWait, Sender
+from kvstore.ports.redis.service.wire import COMMANDS_MAX, CommandOrMulti, Multi, Pipeline
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.types import ShardId
@@ -30,9 +30,10 @@ _CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
 
 
 class _Part(msgspec.Struct):
-    """What runs in one shard: a step, or its share for one key."""
+    """A command that runs in one shard: a whole command, or the share of one key in a command that was
+    split."""
 
-    step: Step
+    command: CommandOrMulti
     keys: Arguments
     reply: bytes = b""
 
@@ -40,29 +41,29 @@ class _Part(msgspec.Struct):
 class _Plan(msgspec.Struct):
     parts: list[_Part]
     by_key: bytes | None = None
-    """The command of each part, if the step was taken apart."""
+    """If the command was split by key, the name of the command that each part runs, such as GET for MGET."""
     refusal: bytes | None = None
 
 
-class Window:
-    def __init__(self, backend: Backend, dispatch: Dispatch) -> None:
+class NativeSender:
+    def __init__(self, backend: Backend, sender: Sender) -> None:
         self._backend = backend
         self._guard = backend.guard
         self._router = backend.router
-        self._dispatch = dispatch
-        self._scans = WindowScans(backend)
-        self._homes: dict[ShardId, bytes] = {}
-        """A key of each shard. Batches with the same home travel together."""
+        self._sender = sender
+        self._scans = NativeScans(backend)
+        self._routing_keys: dict[ShardId, bytes] = {}
+        """One routing key for each shard. Pipelines with the same routing key can share a request."""
         limits = backend.limits
-        self._parts_max = max(1, min(limits.answer_bytes_max // limits.value_bytes_max, STEPS_MAX))
-        """How many parts are under way at once. Each may answer with a value of the largest size."""
+        self._parts_max = max(1, min(limits.answer_bytes_max // limits.value_bytes_max, COMMANDS_MAX))
+        """At most this many parts run at once, because each may return a value of the largest size."""
 
-    def run(self, context: Context, batch: Batch, done: Callable[[list[bytes]], None]) -> EndWait:
-        """See `Redis.run`."""
+    def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:
+        """Runs the first commands of a pipeline for the native database. See `Redis.run`."""
         is_cancelled = False
 
         async def answer() -> None:
-            replies = await self._run(context, batch)
+            replies = await self._run(context, pipeline)
             if not is_cancelled:
                 done(replies)
 
@@ -73,25 +74,25 @@ class Window:
         detach(answer())
         return cancel
 
-    async def _run(self, context: Context, batch: Batch) -> list[bytes]:
+    async def _run(self, context: Context, pipeline: Pipeline) -> list[bytes]:
         plans: list[_Plan] = []
         key_count = 0
-        for step in batch.steps:
-            if not isinstance(step, Multi) and step[0].lower() in self._scans.COMMANDS:
+        for command in pipeline.commands:
+            if not isinstance(command, Multi) and command[0].lower() in self._scans.COMMANDS:
                 if plans:
                     break
-                return [await self._scan(context, step, batch.protocol)]
-            plan = self._plan(context, step)
+                return [await self._scan(context, command, pipeline.protocol)]
+            plan = self._plan(context, command)
             key_count += sum(len(part.keys) or 1 for part in plan.parts)
             if plans and key_count > self._parts_max:
                 break
             plans.append(plan)
         parts = [part for plan in plans for part in plan.parts]
-        # Only a single step that was taken apart needs several rounds.
+        # This loops more than once only for a single command that was split into many parts.
         bytes_max, byte_count = self._backend.config.redis.reply_bytes_max, 0
         for at in range(0, len(parts), self._parts_max):
             some = parts[at : at + self._parts_max]
-            await self._run_parts(context, batch, some)
+            await self._run_parts(context, pipeline, some)
             byte_count += sum(len(part.reply) for part in some)
             if byte_count > bytes_max or any(part.reply.startswith(b"-") for part in some):
                 break
@@ -106,42 +107,41 @@ class Window:
 
     # ---- checks ----------------------------------------------------------------------------------
 
-    def _plan(self, context: Context, step: Step) -> _Plan:
+    def _plan(self, context: Context, command: CommandOrMulti) -> _Plan:
         try:
-            keys = self._checked_keys(context, step)
+            keys = self._checked_keys(context, command)
         except (CommandError, KvError) as error:
             return _Plan([], refusal=_refusal(error))
-        if not isinstance(step, Multi) and (by_key := _BY_KEY.get(step[0].lower().decode())):
+        if not isinstance(command, Multi) and (by_key := _BY_KEY.get(command[0].lower().decode())):
             return _Plan([_Part([by_key, key], [key]) for key in keys], by_key)
-        return _Plan([_Part(step, keys)])
+        return _Plan([_Part(command, keys)])
 
-    def _checked_keys(self, context: Context, step: Step) -> Arguments:
-        """A MULTI is refused as a whole."""
-        is_multi = isinstance(step, Multi)
-        keys = [watch.key for watch in step.watches] if isinstance(step, Multi) else []
-        commands = step.commands if isinstance(step, Multi) else [step]
-        self._guard.check_count(
-            "the MULTI", "batch_ops_max", len(keys) + len(commands), "commands and watches"
-        )
+    def _checked_keys(self, context: Context, command: CommandOrMulti) -> Arguments:
+        """Checks grants and limits, and returns the command's keys. One failed check refuses a whole
+        MULTI."""
+        is_multi = isinstance(command, Multi)
+        keys = [watch.key for watch in command.watches] if isinstance(command, Multi) else []
+        inner = command.commands if isinstance(command, Multi) else [command]
+        self._guard.check_count("the MULTI", "batch_ops_max", len(keys) + len(inner), "commands and watches")
         for key in keys:
             self._check_key(context, key, writes=False, reads=True)
-        for words in commands:
+        for words in inner:
             if isinstance(words, bytes):
                 continue
-            command = lookup(words)
-            if not native.runs_in_a_shard(command):
+            spec = lookup(words)
+            if not native.runs_in_a_shard(spec):
                 raise CommandError(
-                    f"ERR '{command.name}' is not allowed in {'a MULTI of ' * is_multi}database "
+                    f"ERR '{spec.name}' is not allowed in {'a MULTI of ' * is_multi}database "
                     "16, which holds the store's ordinary keys"
                 )
-            own = command.keys(words)
+            own = spec.keys(words)
             keys += own
             self._guard.check_count(
                 "the MULTI" if is_multi else "the command", "batch_ops_max", len(keys), "keys"
             )
-            writes, reads = "write" in command.flags, native.reveals(command, words)
+            writes, reads = "write" in spec.flags, native.reveals(spec, words)
             for at, key in enumerate(own):
-                self._check_key(context, key, writes and (command.name, at) != ("copy", 0), reads)
+                self._check_key(context, key, writes and (spec.name, at) != ("copy", 0), reads)
         return keys
 
     def _check_key(self, context: Context, key: bytes, writes: bool, reads: bool) -> None:
@@ -155,8 +155,9 @@ class Window:
 
     # ---- shards ----------------------------------------------------------------------------------
 
-    async def _run_parts(self, context: Context, batch: Batch, parts: list[_Part]) -> None:
-        """Runs the parts of each shard in their order."""
+    async def _run_parts(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
+        """Runs the parts and stores their replies in them. Shards work in parallel, and each keeps the
+        order."""
         by_shard: dict[ShardId, list[_Part]] = {}
         for part in parts:
             keys = part.keys or [b"-"]
@@ -164,16 +165,18 @@ class Window:
             if others:
                 part.reply = _CROSS_SLOT
             else:
-                self._homes.setdefault(shard, keys[0])
+                self._routing_keys.setdefault(shard, keys[0])
                 by_shard.setdefault(shard, []).append(part)
-        await gather([spawn(self._run_in(context, batch, *each)) for each in by_shard.items()])
+        await gather([spawn(self._run_in(context, pipeline, *each)) for each in by_shard.items()])
 
-    async def _run_in(self, context: Context, batch: Batch, shard: ShardId, parts: list[_Part]) -> None:
+    async def _run_in(self, context: Context, pipeline: Pipeline, shard: ShardId, parts: list[_Part]) -> None:
         while parts:
             answer: Promise[list[bytes]] = Promise()
-            steps = [part.step for part in parts]
-            self._dispatch.run(
-                Batch(batch.database, batch.protocol, steps, home=self._homes[shard]),
+            commands = [part.command for part in parts]
+            self._sender.run(
+                Pipeline(
+                    pipeline.database, pipeline.protocol, commands, routing_key=self._routing_keys[shard]
+                ),
                 context.deadline,
                 answer.resolve,
             )
@@ -185,13 +188,14 @@ class Window:
                     part.reply = reply_for(Unavailable("the command did not run before its deadline"))
                 return
             if parts and self._router.shard_map.is_sealed(shard):
-                # A child has refused the keys of its sibling.
-                await self._run_parts(context, batch, parts)
+                # The shard has split, and its child refused the keys of the other child. Route the parts
+                # again.
+                await self._run_parts(context, pipeline, parts)
                 return
 
 
 def _joined(plan: _Plan, bytes_max: int) -> bytes:
-    """Parts without a reply have not run."""
+    """Combines the replies of the parts into the reply of the command. A part without a reply has not run."""
     replies = [part.reply for part in plan.parts]
     if plan.by_key is None:
         return plan.refusal or replies[0]

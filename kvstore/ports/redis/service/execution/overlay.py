@@ -1,4 +1,8 @@
-"""The `Records` on which commands run: a snapshot of the replica, and the effects of the commands so far."""
+"""The data on which commands run: a snapshot of the replica, with the commands' uncommitted writes on top.
+
+The overlay records the revision of each key that is read. These *guards* go into the op, which is applied
+only if they still hold. A *mark* is a position in the list of effects, back to which they can be undone.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,8 @@ from kvstore.ports.redis.engine.native import CROSS_SLOT
 from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.service import messages
-from kvstore.ports.redis.service.batch import WINDOW, Batch
-from kvstore.ports.redis.service.parcel import NotRun
-from kvstore.ports.redis.service.snapshot import Snapshot, has_attributes, record_of, revision_of
+from kvstore.ports.redis.service.execution.snapshot import Snapshot, has_attributes, record_of, revision_of
+from kvstore.ports.redis.service.wire import NATIVE_DB, NotRun, Pipeline
 from kvstore.service.backend import Backend
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.quotas.use import Use, use_of
@@ -22,23 +25,25 @@ from kvstore.store.redis.space import prefix_of
 
 SCAN_BYTES_MAX: Final = 1 << 20
 ENTRY_BYTES: Final = 20
-"""The most that a write, a guard or a message takes in the log beside its strings."""
+"""An upper bound on the overhead of one write, guard or message in the log, besides its key and value."""
 CLOCK_DOUBT_MS: Final = 50
-"""A follower's shard clock lags behind the leader's. So a key this close to its deadline is read there."""
+"""A follower's clock lags behind the leader's, so a key that expires within this time is read at the
+leader."""
 
 _UNGUARDED: Final = layout.MEMBERS + layout.ORDER
-"""Members change only together with their collection's header."""
+"""A collection's members need no guards, because they change only together with its header, which has one."""
 
 
 class Stopped(BaseException):
-    """The step cannot run now. It is no `Exception`, so that no command or script takes it for its own."""
+    """The command cannot run now. This is not an `Exception`, so that commands and scripts do not catch
+    it."""
 
     def __init__(self, reason: NotRun) -> None:
         self.reason = reason
 
 
 class Overlay:
-    """Serves the batches of one group, or of one read, in turn. `select` names the current one."""
+    """The engine's `Records` for one group commit or one read. Call `select` before each pipeline."""
 
     def __init__(self, backend: Backend, replica: Replica, *, is_writable: bool) -> None:
         self._backend = backend
@@ -46,40 +51,45 @@ class Overlay:
         self.snapshot = Snapshot(backend.router, replica)
         self._writes = self.snapshot.writes
         self.guards: dict[bytes, int] = {}
-        """The revisions of the keys that were read."""
+        """The revision of each key that was read. The op is void if one of them has changed when it is
+        applied."""
         self.byte_count = 0
-        """Of all guards, writes and messages so far."""
+        """The size of all guards, writes and messages so far, including writes that were later replaced."""
         self._replaced_bytes = 0
-        """Of those among them that were overwritten or undone."""
+        """The part of `byte_count` that was later overwritten or undone."""
         self._effects: list[tuple[bytes, Record | bool | None]] = []
-        """In their order: a written key with its earlier write, or False if it had none; or the key of a
-        record of messages with True."""
+        """The undo log. A write is its key and the overlay's previous record for it, or False if there was
+        none. A published message is the key of its database's message record and True."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """The effects before this place have been merged, and those of the current step have these keys."""
+        """`merge` has already compacted the undo log up to `_merged_to`, and has seen these keys in this
+        command."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
-        """Those that the window's commands have read or written."""
+        """The keys of the native database that were read or written, as an ordered set."""
         self._prepared: set[bytes] | None = None
-        """The keys that transactions were about to write at the snapshot's revision. Such a write may be
-        visible in other shards already, and the snapshot lacks it even after the lock is gone."""
+        """The keys that transactions had locked for writing when the snapshot was taken. Such a transaction
+        may already be visible in other shards, and the snapshot lacks its writes even after the lock is
+        gone."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
         self.now_ms = self.wall_ms = 0
         self.read_clocks()
 
-    def select(self, batch: Batch) -> None:
-        self._prefix = b"" if batch.database == WINDOW else prefix_of(batch.database)
-        self._receivers, self._may_publish = batch.receivers, batch.may_publish
+    def select(self, pipeline: Pipeline) -> None:
+        self._prefix = b"" if pipeline.database == NATIVE_DB else prefix_of(pipeline.database)
+        self._receivers, self._may_publish = pipeline.receivers, pipeline.may_publish
         if not self._prefix and not self._is_writable and self._prepared is None:
-            # A read selects its first batch before any pause. A group has its guards instead.
+            # A read gets here before it first yields, so these are the locks at the snapshot. A group commit
+            # does not need them, because its guards detect such writes.
             locks = self.snapshot.machine.intents.locks
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
     def read_clocks(self) -> None:
-        """Call this between steps only."""
+        """Advances the time that commands see. Call this only between commands, so that each sees a single
+        time."""
         runtime, replica = self._backend.runtime, self.snapshot.replica
         heard_ms = self._backend.router.clock_of(replica.shard) or 0
         self.now_ms = max(self.now_ms, heard_ms, replica.stamp_ms(runtime.now()), replica.machine.clock_ms)
@@ -139,7 +149,8 @@ class Overlay:
             self._replaced_bytes += _bytes_of(stored, before)
 
     def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
-        """Only ordinary keys can lie in another shard, or be locked by a transaction."""
+        """Checks a key of the native database. Only those can be in another shard, or locked by a
+        transaction."""
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
             raise CommandError(CROSS_SLOT)
         lock = self.snapshot.machine.intents.locks.get(key)
@@ -153,7 +164,7 @@ class Overlay:
         if not self._may_publish:
             raise CommandError("NOPERM this user has no permissions to access one of the channels")
         if not self._prefix:
-            raise CommandError(f"ERR database {WINDOW} carries no messages: publish in another database")
+            raise CommandError(f"ERR database {NATIVE_DB} carries no messages: publish in another database")
         stored = self._prefix + messages.RECORD
         self._effects.append((stored, True))
         self._published.setdefault(stored, []).append((channel, message))
@@ -189,20 +200,20 @@ class Overlay:
 
     # ---- for the leader --------------------------------------------------------------------------
 
-    def begin_step(self) -> int:
-        """Returns the mark that undoes the step."""
+    def begin_command(self) -> int:
+        """Returns the mark with which `undo` reverts the command that starts now."""
         self._merged_to = len(self._effects)
         self._merged_keys.clear()
         return self._merged_to
 
     @property
     def held_bytes(self) -> int:
-        """At least the size of the guards, writes and messages in the log."""
+        """An upper bound on the size that the guards, writes and messages will have in the log."""
         return self.byte_count - self._replaced_bytes
 
-    def hides_a_key(self, mark: int) -> bool:
-        """Whether the step since `mark` has deleted a key that an earlier step has created. One op for both
-        would leave no trace of an ordinary key, which WATCH must see."""
+    def deletes_new_key(self, mark: int) -> bool:
+        """Whether the command since `mark` deleted a key that an earlier command created in this overlay. If
+        both went into one op, the key would leave no trace in the store, and WATCH would miss the change."""
         return any(
             isinstance(before, tuple) and self._writes[key] is None and self.snapshot.head(key) is None
             for key, before in dict(reversed(self._effects[mark:])).items()
@@ -223,7 +234,7 @@ class Overlay:
         return has_changed and grown >= 0
 
     def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
-        """What the effects since `mark` add to each key under these prefixes, or take from it."""
+        """Yields how the effects since `mark` change the quota usage of each key under these prefixes."""
         for key, before in dict(reversed(self._effects[mark:])).items():
             if before is not True and key.startswith(prefixes):
                 old, new = (
@@ -233,12 +244,14 @@ class Overlay:
                 yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
 
     def all_writes(self) -> dict[bytes, Record | None]:
-        """The messages come last, so that subscribers get them after the writes."""
+        """Returns the writes for the op. Published messages come last, so subscribers get them after the
+        writes."""
         published = {key: (messages.pack(each), None) for key, each in self._published.items() if each}
         return self._writes | published if published else self._writes
 
     def keeps(self) -> list[bytes]:
-        """The ordinary keys that were put, and not deleted before that: see `Write.keeps`."""
+        """Returns the native database's keys that were overwritten without being deleted first, and so keep
+        the attributes that other ports gave them (`Write.keeps`)."""
         if not self.ordinary_keys:
             return []
         deleted = {key for key, before in self._effects if before is None}
@@ -249,7 +262,8 @@ class Overlay:
         ]
 
     def are_guards_current(self) -> bool:
-        """Whether the replica still has the keys as the commands saw them, and no transaction writes them."""
+        """Whether the keys that the commands read are unchanged, and no transaction is about to write
+        them."""
         machine = self.snapshot.machine
         if machine.intents.is_blocked(self.guards, ()):
             return False

@@ -1,8 +1,8 @@
-"""Lets every database use the loaded scripts, which lie in database 0.
+"""Lets every database use the loaded Lua scripts, which are stored as records of database 0.
 
-There they are records like any other. Another database may lie in another shard. So the node that takes a
-batch for it sends SCRIPT to database 0, loads the scripts of EVAL there, and turns EVALSHA into EVAL. It
-reads each script linearizably, once for a batch: no node can go on using a script after SCRIPT FLUSH.
+Another database may be in another shard. So the origin sends its SCRIPT commands to database 0, loads the
+scripts of EVAL there, and turns EVALSHA into EVAL. It reads each script linearizably, once for each pipeline,
+so that no node goes on using a script after SCRIPT FLUSH.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from kvstore.base.runtime.turns import Slices
 from kvstore.errors import KvError, TooLarge, Unavailable
 from kvstore.ports.redis.engine import stored_scripts
 from kvstore.ports.redis.engine.commands.scripts import has_valid_key_count
-from kvstore.ports.redis.service.batch import WINDOW, Batch, Multi, Step, distinct_commands
-from kvstore.ports.redis.service.dispatch import PARCEL_BYTES_MAX, Dispatch, EndWait, reply_for
+from kvstore.ports.redis.service.error_replies import reply_for
+from kvstore.ports.redis.service.origin.sender import REQUEST_BYTES_MAX, EndWait, Sender
+from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, Pipeline, distinct_commands
 from kvstore.service.backend import Backend
 from kvstore.store.kv.ops import Item
 from kvstore.store.redis.space import prefix_of
@@ -28,21 +29,21 @@ _WITH_SOURCE: Final = {b"evalsha": b"eval", b"evalsha_ro": b"eval_ro"}
 _EVALS: Final = frozenset({*_WITH_SOURCE, *_WITH_SOURCE.values()})
 _USING_STORE: Final = _EVALS | {b"script"}
 _LOOKUPS_MAX: Final = 16
-"""No further step joins a batch once it has needed this many scripts."""
+"""Once a pipeline has needed this many scripts, its remaining commands are left for the next pipeline."""
 
 
 class ScriptStore:
-    def __init__(self, backend: Backend, dispatch: Dispatch) -> None:
+    def __init__(self, backend: Backend, sender: Sender) -> None:
         self._backend = backend
-        self._dispatch = dispatch
+        self._sender = sender
 
-    def run(self, batch: Batch, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
-        """As `Dispatch.run`."""
-        if batch.database in (0, WINDOW) or not any(map(_needs_store, batch.steps)):
-            return self._dispatch.run(batch, deadline, done)
-        first: list[Step]
-        if first := list(takewhile(_is_script_command, batch.steps)):
-            return self._dispatch.run(replace(batch, database=0, steps=first), deadline, done)
+    def run(self, pipeline: Pipeline, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
+        """Like `Sender.run`, but first fetches or stores the scripts that the commands need."""
+        if pipeline.database in (0, NATIVE_DB) or not any(map(_needs_store, pipeline.commands)):
+            return self._sender.run(pipeline, deadline, done)
+        first: list[CommandOrMulti]
+        if first := list(takewhile(_is_script_command, pipeline.commands)):
+            return self._sender.run(replace(pipeline, database=0, commands=first), deadline, done)
         is_wanted = True
         end_run: EndWait | None = None
 
@@ -58,51 +59,53 @@ class ScriptStore:
             if is_wanted:
                 done(replies)
 
-        def on_steps(steps: list[Step] | None, error: BaseException | None) -> None:
+        def on_prepared(commands: list[CommandOrMulti] | None, error: BaseException | None) -> None:
             nonlocal end_run
-            if steps is not None:
-                end_run = self._dispatch.run(replace(batch, steps=steps), deadline, on_replies)
+            if commands is not None:
+                end_run = self._sender.run(replace(pipeline, commands=commands), deadline, on_replies)
             elif error is not None:
-                on_replies([reply_for(error)] * (1 if isinstance(error, TooLarge) else len(batch.steps)))
+                on_replies(
+                    [reply_for(error)] * (1 if isinstance(error, TooLarge) else len(pipeline.commands))
+                )
 
-        then(_Sources(self._backend, self._dispatch, deadline).put_into(batch.steps), on_steps)
+        then(_Sources(self._backend, self._sender, deadline).put_into(pipeline.commands), on_prepared)
         return end_wait
 
 
 class _Sources:
-    """The scripts of one batch."""
+    """Fetches and stores the scripts of one pipeline, each at most once."""
 
-    def __init__(self, backend: Backend, dispatch: Dispatch, deadline: float) -> None:
+    def __init__(self, backend: Backend, sender: Sender, deadline: float) -> None:
         self._router = backend.router
         self._bytes_max = backend.config.redis.write_bytes_max
-        self._dispatch = dispatch
+        self._sender = sender
         self._deadline = deadline
         self._found: dict[bytes, bytes | None] = {}
         self._byte_count = 0
         self._slices = Slices(backend.turns)
 
-    async def put_into(self, steps: list[Step]) -> list[Step]:
-        """Returns the first steps, at least one, with their scripts' sources. Raises: NotApplied."""
-        prepared: list[Step] = []
-        for step in takewhile(lambda step: not _is_script_command(step), steps):
+    async def put_into(self, commands: list[CommandOrMulti]) -> list[CommandOrMulti]:
+        """Returns the first commands, at least one, with EVALSHA turned into EVAL. Raises: NotApplied."""
+        prepared: list[CommandOrMulti] = []
+        for command in takewhile(lambda command: not _is_script_command(command), commands):
             try:
-                prepared.append(await self._prepared(step))
+                prepared.append(await self._prepared(command))
             except KvError:
                 if not prepared:
                     raise
                 break
-            if self._byte_count >= PARCEL_BYTES_MAX or len(self._found) >= _LOOKUPS_MAX:
+            if self._byte_count >= REQUEST_BYTES_MAX or len(self._found) >= _LOOKUPS_MAX:
                 break
         return prepared
 
-    async def _prepared(self, step: Step) -> Step:
-        if isinstance(step, Multi):
-            return replace(step, commands=[await self._in_multi(words) for words in step.commands])
-        return await self._with_source(step) if _is_eval(step) else step
+    async def _prepared(self, command: CommandOrMulti) -> CommandOrMulti:
+        if isinstance(command, Multi):
+            return replace(command, commands=[await self._in_multi(words) for words in command.commands])
+        return await self._with_source(command) if _is_eval(command) else command
 
     async def _in_multi(self, words: list[bytes] | bytes) -> list[bytes] | bytes:
-        """SCRIPT LOAD and EXISTS run before the MULTI, and their replies take their place. SCRIPT FLUSH must
-        not run unless the MULTI does, so it is refused."""
+        """Prepares one command of a MULTI. SCRIPT LOAD and EXISTS run now, and are replaced by their replies.
+        SCRIPT FLUSH must not run unless the MULTI does, so it stays in the MULTI, where it is refused."""
         await self._slices.pause()
         if _is_eval(words):
             return await self._with_source(words)
@@ -118,22 +121,22 @@ class _Sources:
             return words
         source = await self._find(script.lower()) if len(script) == stored_scripts.SHA_BYTES else None
         if source is None:
-            # The database has no scripts of its own, so it answers NOSCRIPT.
+            # The script is unknown. The EVALSHA goes on unchanged, and its database answers NOSCRIPT.
             return words
         self._byte_count += len(source)
-        if self._byte_count > self._bytes_max + PARCEL_BYTES_MAX:
+        if self._byte_count > self._bytes_max + REQUEST_BYTES_MAX:
             raise TooLarge("with its scripts' sources, the MULTI is larger than redis.write_bytes_max")
         return [_WITH_SOURCE[name.lower()], source, *rest]
 
     async def _load(self, source: bytes) -> None:
-        """If the script is refused, EVAL says why."""
+        """Stores the script in database 0. An error is ignored here, because the EVAL will report it."""
         sha = stored_scripts.sha_of(source)
         if await self._find(sha) is None:
             await self._run_in_store([b"script", b"load", source])
 
     async def _run_in_store(self, words: list[bytes]) -> bytes:
         replies: Promise[list[bytes]] = Promise()
-        self._dispatch.run(Batch(0, 2, [words]), self._deadline, replies.resolve)
+        self._sender.run(Pipeline(0, 2, [words]), self._deadline, replies.resolve)
         [reply] = await replies
         if reply.startswith((b"-TRYAGAIN", b"-ERR outcome unknown")):
             raise Unavailable("database 0, which keeps the scripts, did not answer in time")
@@ -154,14 +157,14 @@ class _Sources:
         return self._found[sha]
 
 
-def _needs_store(step: Step) -> bool:
-    return any(words[0].lower() in _USING_STORE for words in distinct_commands(step))
+def _needs_store(command: CommandOrMulti) -> bool:
+    return any(words[0].lower() in _USING_STORE for words in distinct_commands(command))
 
 
 def _is_eval(words: list[bytes] | bytes) -> TypeGuard[list[bytes]]:
-    """In a MULTI, bytes are a reply that the connection has made."""
+    """Whether this is EVAL or one of its variants. Bytes are a reply that the connection put into a MULTI."""
     return isinstance(words, list) and len(words) > 2 and words[0].lower() in _EVALS
 
 
-def _is_script_command(step: Step | bytes) -> TypeGuard[list[bytes]]:
-    return isinstance(step, list) and len(step) > 1 and step[0].lower() == b"script"
+def _is_script_command(command: CommandOrMulti | bytes) -> TypeGuard[list[bytes]]:
+    return isinstance(command, list) and len(command) > 1 and command[0].lower() == b"script"

@@ -1,0 +1,130 @@
+"""Gathers small writes, so that under load they share log entries, frames and syncs.
+
+A log entry costs several times as much as one write in it. There are two rules, and a single caller waits for
+neither. `Gatherer` collects while each turn of the event loop brings more. `Waves` holds new writes
+back while many earlier ones are unanswered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
+
+from kvstore.base.runtime.protocols import Runtime
+
+GATHER_S = 0.005
+"""Work is postponed for at most this long because more keeps arriving."""
+WRITES_MIN = 8
+"""A wave with fewer unanswered writes than this does not hold back new writes."""
+HOLD_S = 0.02
+"""A wave holds back new writes for at most this long, in case one of its shards is slow."""
+
+_Done = Callable[[Any, BaseException | None], None]
+
+
+class _Write(Protocol):
+    done: _Done | None
+
+
+class _Passes(Protocol):
+    """What sends the writes on: the host or a `Gatherer`. Each pass takes all that have arrived."""
+
+    @property
+    def runtime(self) -> Runtime: ...
+
+    pass_count: int
+
+
+T = TypeVar("T")
+W = TypeVar("W", bound=_Write)
+
+
+def when_quiet(
+    runtime: Runtime, count: Callable[[], int], then: Callable[[], None], until: float, seen_count: int = 1
+) -> None:
+    """Call `then` once a turn of the event loop has not raised `count()`, or at `until`. Schedule this
+    function with `call_soon` when the first piece of work arrives."""
+    if (new_count := count()) > seen_count and runtime.now() < until:
+        runtime.call_soon(when_quiet, runtime, count, then, until, new_count)
+    else:
+        then()
+
+
+class Gatherer(Generic[T]):
+    """Passes the items of one turn of the event loop to `send` together. For up to `wait_s` it also takes
+    those of the following turns, as long as each brings more."""
+
+    def __init__(self, runtime: Runtime, send: Callable[[list[T]], object], wait_s: float = 0.0) -> None:
+        self.runtime = runtime
+        self.pass_count = 0
+        self._send = send
+        self._wait_s = wait_s
+        self._items: list[T] = []
+
+    def add(self, item: T) -> None:
+        if not self._items:
+            until = self.runtime.now() + self._wait_s
+            self.runtime.call_soon(when_quiet, self.runtime, self._items.__len__, self._run_pass, until)
+        self._items.append(item)
+
+    def _run_pass(self) -> None:
+        self.pass_count += 1
+        items, self._items = self._items, []
+        self._send(items)
+
+
+class _Wave:
+    __slots__ = ("ends_at", "open_count", "pass_count")
+
+    def __init__(self, ends_at: float, pass_count: int) -> None:
+        self.ends_at = ends_at
+        self.pass_count = pass_count
+        """The number of passes when the wave began. New writes join the wave until the next pass."""
+        self.open_count = 0
+
+
+class Waves(Generic[W]):
+    """Clients that are answered at different times would keep causing many small entries. So while many
+    writes of a wave are unanswered, new ones are held until they outnumber the unanswered ones two to one."""
+
+    def __init__(self, passes: _Passes, dispatch: Callable[[W], None]) -> None:
+        self._passes = passes
+        self._dispatch = dispatch
+        self._wave = _Wave(0.0, 0)
+        self._waiting: list[W] = []
+
+    def admit(self, write: W) -> None:
+        wave, passes = self._wave, self._passes
+        if wave.pass_count == passes.pass_count and not self._waiting:
+            self._send(write)
+            return
+        self._waiting.append(write)
+        left_s = wave.ends_at - passes.runtime.now()
+        if left_s <= 0 or not self._holds_up(wave):
+            self._release(wave)
+        elif len(self._waiting) == 1:
+            passes.runtime.call_later(left_s, self._release, wave)
+
+    def _holds_up(self, wave: _Wave) -> bool:
+        return wave.open_count >= WRITES_MIN and 2 * wave.open_count > len(self._waiting)
+
+    def _release(self, wave: _Wave) -> None:
+        """Start the next wave with the waiting writes, unless a newer wave has already replaced `wave`."""
+        if wave is self._wave:
+            self._wave = _Wave(self._passes.runtime.now() + HOLD_S, self._passes.pass_count)
+            waiting, self._waiting = self._waiting, []
+            for write in waiting:
+                self._send(write)
+
+    def _send(self, write: W) -> None:
+        assert write.done is not None, "a write cannot be answered before it is dispatched"
+        self._wave.open_count += 1
+        write.done = partial(self._on_answer, self._wave, write.done)
+        self._dispatch(write)
+
+    def _on_answer(self, wave: _Wave, done: _Done, answer: Any, error: BaseException | None) -> None:
+        wave.open_count -= 1
+        if self._waiting and not self._holds_up(wave):
+            self._release(wave)
+        done(answer, error)

@@ -1,0 +1,27 @@
+"""Encodes the errors of the service and of the store as Redis error replies."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.errors import DiskFull, NotApplied, OutcomeUnknown, ReadOnly
+from kvstore.ports.redis.engine.database import READ_ONLY
+from kvstore.ports.redis.engine.replies import Error, encode
+
+OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+
+
+def error_reply(text: str) -> bytes:
+    """Encodes an error reply. `text` begins with Redis' error code, such as `ERR`."""
+    return encode(Error(text.encode()), 2)
+
+
+def reply_for(error: BaseException) -> bytes:
+    if isinstance(error, DiskFull):
+        return error_reply(OOM)
+    if isinstance(error, ReadOnly):
+        return error_reply(READ_ONLY)
+    if isinstance(error, OutcomeUnknown):
+        return error_reply(f"ERR outcome unknown: {error}")
+    code = "TRYAGAIN" if isinstance(error, NotApplied) and error.retryable else "ERR"
+    return error_reply(f"{code} {error}")

@@ -1,0 +1,93 @@
+"""Confirms that a blocked client is still connected, before an element is popped for it.
+
+A node that is frozen or cut off keeps its links for seconds, and cannot report that a client has gone. So the
+leader answers the blocked request with `Waiting`, which makes the origin resend it at once. The group commit
+waits for that, so blocked clients are still served in order and before the next command. If the origin stays
+silent, its client is skipped, and is tried again when the request is resent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Final
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.service.leader.pending import PendingRequest, Wait
+from kvstore.types import NodeId
+
+CONFIRM_S_MAX: Final = 0.2
+"""The leader waits this long for an origin to confirm a client. The shard's Redis writes wait too, so an
+origin that stayed silent is not waited for again."""
+_AHEAD_MAX: Final = 255
+
+
+class Confirmations:
+    """Asks origins whether their blocked clients are still connected. `ask` sends the question, `Waiting`."""
+
+    def __init__(self, runtime: Runtime, me: NodeId, ask: Callable[[PendingRequest], None]) -> None:
+        self._runtime = runtime
+        self._me = me
+        self._ask = ask
+        self._commit_number = 0
+        self._ahead_count = 0
+        """This many later waiters are asked in advance, to save round trips. It doubles with each round
+        trip."""
+        self._silent: set[NodeId] = set()
+        self._awaited: tuple[PendingRequest, Promise[None]] | None = None
+
+    def close(self) -> None:
+        """Drops the reference to the sequencer, so that it is freed without the garbage collector."""
+        self._ask = lambda pending: None
+
+    def begin_commit(self) -> None:
+        self._commit_number += 1
+        self._ahead_count = 0
+
+    def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
+        """Returns whether the blocked request may be served now. `later` are the next waiters for the same
+        key."""
+        origin = pending.request.origin
+        if self._must_ask(pending) and not wait.is_skipped:
+            is_awaited = origin not in self._silent
+            for each in (pending, *islice(later, self._ahead_count if is_awaited else 0)):
+                if self._must_ask(each) and each.calls:
+                    self._ask(each)
+            if is_awaited:
+                self._ahead_count = min(2 * self._ahead_count + 1, _AHEAD_MAX)
+                yield from self._await(pending)
+            if self._must_ask(pending):
+                wait.is_skipped = True
+                self._silent.add(origin)
+        return pending.wait is wait and not pending.request.ends_early and not self._must_ask(pending)
+
+    def on_resent(self, pending: PendingRequest, wait: Wait) -> None:
+        self._silent.discard(pending.request.origin)
+        # A late confirmation also counts for the next group commit. Otherwise a client behind a slow link
+        # would never be served.
+        wait.confirmed_for_commit = self._commit_number + wait.is_skipped
+        wait.is_skipped = False
+        self.stop_awaiting(pending)
+
+    def stop_awaiting(self, pending: PendingRequest) -> None:
+        if self._awaited is not None and self._awaited[0] is pending:
+            self._runtime.call_soon(self._awaited[1].resolve, None)
+
+    def _must_ask(self, pending: PendingRequest) -> bool:
+        """Whether the origin must confirm the client first. That is not needed for a request that has only
+        just arrived, or for a read of a stream, which removes nothing."""
+        wait, request = pending.wait, pending.request
+        if wait is None or request.ends_early or request.origin == self._me or pending.is_in_commit:
+            return False
+        return wait.kind != Kind.STREAM and wait.confirmed_for_commit < self._commit_number
+
+    def _await(self, pending: PendingRequest) -> Work[None]:
+        answered: Promise[None] = Promise()
+        timer = self._runtime.call_later(CONFIRM_S_MAX, answered.resolve, None)
+        self._awaited = pending, answered
+        yield answered
+        self._awaited = None
+        timer.cancel()

@@ -1,0 +1,230 @@
+"""A group commit runs the queued requests in turn on one overlay, and turns their effects into one op."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvstore.node.replication.calls import Stage
+from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Work
+from kvstore.ports.redis.engine.replies import NULL_ARRAY, encode
+from kvstore.ports.redis.service.error_replies import error_reply
+from kvstore.ports.redis.service.execution.executor import FULL_S, Executor
+from kvstore.ports.redis.service.leader.confirmations import Confirmations
+from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
+from kvstore.ports.redis.service.wire import NotRun, Pipeline, Ran, Replies, Waiting, pack
+from kvstore.service.backend import Backend
+from kvstore.store.redis.ops import KeptReplies, Write, WriteShrink
+from kvstore.store.results import OK
+from kvstore.types import Term
+
+REQUESTS_MAX: Final = 1000
+ABANDONED_S_MAX: Final = 1.0
+"""A write whose client has disconnected may still run this long, because some clients send and do not
+wait."""
+_ANSWER_MARGIN_S: Final = 0.1
+"""A command is stopped this long before its deadline, so that the client still learns that nothing was
+written."""
+_WAITERS_PER_TURN: Final = 200
+"""The leader yields to the event loop after looking at this many blocked commands."""
+
+
+class GroupCommit:
+    """Runs requests and collects their answers. `is_wanted` tells whether an answer can still be
+    delivered."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        executor: Executor,
+        waiters: Waiters,
+        confirmations: Confirmations,
+        is_wanted: Callable[[PendingRequest], bool],
+    ) -> None:
+        self._now = backend.runtime.now
+        self._request_s = backend.config.timeouts.request_s
+        self._confirmations = confirmations
+        self.executor = executor
+        self._overlay = executor.overlay
+        self._waiters = waiters
+        self._waiters_max = backend.limits.waiting_reads_max
+        self._is_wanted = is_wanted
+        self.requests: list[PendingRequest] = []
+        """The requests that are part of this group commit, from the queue or woken from the waiters."""
+        self.answers: dict[PendingRequest, bytes | None] = {}
+        """The encoded answer of each finished request. It is None if the shard no longer knows whether it
+        ran."""
+        self.stored: dict[PendingRequest, bytes] = {}
+        """The answers that the shard must keep for resent requests, including those that it already has."""
+        self._replayed: set[PendingRequest] = set()
+        self.woken_keys: dict[bytes, None] = {}
+        """The keys whose waiters were tried. If this group commit is void, the next one must try them
+        again."""
+
+    @property
+    def _is_full(self) -> bool:
+        return len(self.requests) >= REQUESTS_MAX or self.executor.is_full
+
+    def run(self, queue: deque[PendingRequest], on_taken: Callable[[PendingRequest], None]) -> Work[None]:
+        """Runs queued requests until the group commit is full. Requests that arrive meanwhile wait for the
+        next one, because the snapshot may be older than they are."""
+        arrived_count = len(queue)
+        self._confirmations.begin_commit()
+        yield from self._wake()
+        for _ in range(arrived_count):
+            if self._is_full:
+                return
+            pending = queue.popleft()
+            on_taken(pending)
+            if not pending.is_in_commit and self._is_wanted(pending):
+                self._take(pending)
+                if not self._replay(pending):
+                    yield from self._run_request(pending)
+
+    def op(self, term: Term) -> Write | None:
+        """Returns the op that holds the effects and the answers to store, or None if there is nothing to
+        write."""
+        writes = self._overlay.all_writes()
+        replies = [
+            (pending.identity, packed)
+            for pending, packed in self.stored.items()
+            if pending not in self._replayed
+        ]
+        if not writes and not replies:
+            return None
+        op_type, overlay = WriteShrink if self.executor.is_disk_full else Write, self._overlay
+        return op_type(term, overlay.snapshot.revision, overlay.guards, writes, replies, overlay.keeps())
+
+    def _take(self, pending: PendingRequest) -> None:
+        pending.is_in_commit = True
+        pending.set_stage(Stage.PROPOSED)
+        self.requests.append(pending)
+
+    def _replay(self, pending: PendingRequest) -> bool:
+        """If an earlier copy of the request was applied, takes its stored answer and returns True."""
+        result = self._overlay.snapshot.machine.first_result(pending.identity)
+        if result is None:
+            return False
+        self.answers[pending] = None
+        if result[0] == OK:
+            self.answers[pending] = self.stored[pending] = KeptReplies(*result).packed
+            self._replayed.add(pending)
+        return True
+
+    def _finish(self, pending: PendingRequest, replies: list[Replies], mark: int) -> None:
+        packed = self.answers[pending] = pack(Ran(replies))
+        if pending.must_be_stored or self._overlay.mark() > mark:
+            self.stored[pending] = packed
+
+    def _overrun(self, pending: PendingRequest | None, ran_s: float) -> str | None:
+        """Returns the error with which a command must stop after running for `ran_s`, if it must. `pending`
+        is None for a woken blocking command, which has no fixed deadline."""
+        if ran_s >= self._request_s:
+            return self._too_long("ERR")
+        if pending is None or ran_s < FULL_S:
+            return None
+        if pending.request.ends_early and ran_s >= ABANDONED_S_MAX:
+            return "ERR the client has left; nothing was written"
+        if all(call.deadline - _ANSWER_MARGIN_S <= self._now() for call in pending.calls):
+            # If most of the time went by in the queue, trying again may succeed.
+            return self._too_long("ERR" if ran_s >= self._request_s / 2 else "TRYAGAIN")
+        return None
+
+    def _too_long(self, code: str) -> str:
+        return f"{code} the command ran past timeouts.request_s, {self._request_s:g} s; nothing was written"
+
+    def _run_request(self, pending: PendingRequest) -> Work[None]:
+        request, mark = pending.request, self._overlay.mark()
+        pipeline = request.pipelines[0]
+        self.executor.overrun = partial(self._overrun, pending)
+        if pending.wait is not None:
+            # A blocked command is queued again only when it has timed out.
+            self._finish(pending, [[encode(pending.wait.reply, pipeline.protocol)]], mark)
+        elif request.has_waited and request.ends_early:
+            self._finish(pending, [[encode(NULL_ARRAY, pipeline.protocol)]], mark)
+        elif request.has_waited and request.held_until_s <= self._now():
+            # This copy is late, so its origin may have been frozen and not know that the client has gone.
+            # Make it resend the request before anything is popped.
+            command = pipeline.commands[0]
+            assert isinstance(command, list), "nothing blocks inside a MULTI"
+            self.answers[pending], pending.must_be_stored = pack(Waiting(command)), False
+        elif request.may_wait:
+            outcome = yield from self.executor.run_blocking(pipeline)
+            if not isinstance(outcome, Blocked):
+                self._finish(pending, [outcome], mark)
+            elif self._waiters.is_full:
+                refusal = f"TRYAGAIN the commands that wait already take {WAITERS_BYTES_MAX} bytes"
+                self._finish(pending, [[error_reply(refusal)]], mark)
+            elif self._waiters.count < self._waiters_max:
+                self._waiters.add(pending, Wait(request, outcome))
+            else:
+                refusal = (
+                    f"TRYAGAIN {self._waiters_max} commands wait already, which is limits.waiting_reads_max"
+                )
+                self._finish(pending, [[error_reply(refusal)]], mark)
+            yield from self._after_command(mark) or ()
+        else:
+            replies: list[Replies] = []
+            for pipeline in request.pipelines:
+                replies.append((yield from self.executor.run(pipeline, self._after_command)))
+            self._finish(pending, replies, mark)
+
+    def _after_command(self, mark: int) -> Work[None] | None:
+        """Serves the blocked commands whose keys were just written. As in Redis, they precede the next
+        command."""
+        if not self._waiters.count:
+            return None
+        self._waiters.note_written(self._overlay.keys_written(mark))
+        return self._wake() if self._waiters.ready else None
+
+    def _wake(self) -> Work[None]:
+        ready = self._waiters.ready
+        while ready:
+            key = next(iter(ready))
+            del ready[key]
+            self.woken_keys[key] = None
+            if not (yield from self._serve_waiters_of(key)):
+                ready[key] = None
+                return
+
+    def _serve_waiters_of(self, key: bytes) -> Work[bool]:
+        """Tries the key's blocked commands in order. Returns False if the group commit filled up before the
+        end."""
+        pending, seen = None, 0
+        while (record := self._overlay.snapshot.get(key)) and (
+            pending := self._waiters.next_after(key, pending)
+        ):
+            wait = pending.wait
+            assert wait is not None
+            if pending not in self.answers and wait.kind in (None, record[0][0]) and self._is_wanted(pending):
+                if len(self.requests) >= REQUESTS_MAX or self.executor.has_no_bytes_left:
+                    return False
+                if (
+                    yield from self._confirmations.confirm(
+                        pending, wait, self._waiters.all_after(key, pending)
+                    )
+                ):
+                    yield from self._serve(pending, wait)
+            if (seen := seen + 1) % _WAITERS_PER_TURN == 0:
+                yield PAUSE
+        return True
+
+    def _serve(self, pending: PendingRequest, wait: Wait) -> Work[None]:
+        mark = self._overlay.mark()
+        if not self._replay(pending):
+            pipeline: Pipeline = msgspec.structs.replace(
+                pending.request.pipelines[0], commands=[wait.command]
+            )
+            overrun, self.executor.overrun = self.executor.overrun, partial(self._overrun, None)
+            outcome = yield from self.executor.run_blocking(pipeline)
+            self.executor.overrun = overrun
+            if isinstance(outcome, Blocked | NotRun):
+                return
+            self._finish(pending, [outcome], mark)
+            self._waiters.note_written(self._overlay.keys_written(mark))
+        if not pending.is_in_commit:
+            self._take(pending)

@@ -1,0 +1,150 @@
+"""The requests that a leader has not answered yet, and the index of the blocked ones by key."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from typing import Final
+
+from sortedcontainers import SortedKeyList
+
+from kvstore.base.runtime.protocols import Timer
+from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Blocked
+from kvstore.ports.redis.engine.table import lookup
+from kvstore.ports.redis.service.wire import Multi, Request
+from kvstore.store.redis.space import prefix_of
+
+_AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
+"""The type of key that each family of blocking commands waits for. A key of another type does not wake
+them."""
+WAITERS_BYTES_MAX: Final = 128 << 20
+"""The blocked commands of one shard may use this much memory."""
+_KEY_BYTES: Final = 1000
+_PLACE_BYTES: Final = 150
+"""Estimates of memory: each awaited key costs `_KEY_BYTES`, and `_PLACE_BYTES` more for each of its
+waiters."""
+
+
+class PendingRequest:
+    """A request at the leader. Each copy that has arrived has its own router call, and all get the same
+    answer."""
+
+    def __init__(self, request: Request, number: int) -> None:
+        assert request.identity is not None, "a request that only reads needs no leader"
+        self.request = request
+        self.identity = request.identity
+        self.id = request.identity.session, request.identity.sequence
+        self.order = request.began_s, number
+        self.calls: list[Call] = []
+        self.must_be_stored = False
+        """Whether to store the answer even if nothing is written, because another copy may still arrive."""
+        self.is_queued = False
+        self.is_in_commit = False
+        self.wait: Wait | None = None
+        self.timer: Timer | None = None
+
+    def has_caller(self, now: float) -> bool:
+        """Fails the calls that are past their deadline, and returns whether any still waits for the
+        answer."""
+        for call in self.calls:
+            if call.deadline <= now:
+                call.expire()
+        self.calls = [call for call in self.calls if call.done is not None]
+        return bool(self.calls)
+
+    def set_stage(self, stage: Stage) -> None:
+        for call in self.calls:
+            call.stage = stage
+
+    def answer(self, packed: bytes, clock_ms: int) -> None:
+        calls, self.calls = self.calls, []
+        for call in calls:
+            call.finish(UnloggedAnswer(call.shard, packed, clock_ms))
+
+    def fail(self, error: Exception) -> None:
+        calls, self.calls = self.calls, []
+        for call in calls:
+            call.fail(error)
+
+
+class Wait:
+    """The keys that a blocked command waits for, its timeout, and what is known about its client."""
+
+    def __init__(self, request: Request, blocked: Blocked) -> None:
+        pipeline = request.pipelines[0]
+        command = pipeline.commands[0]
+        assert not isinstance(command, Multi), "nothing blocks inside a MULTI"
+        self.command = list(blocked.command or command)
+        self.keys = list(
+            dict.fromkeys(prefix_of(pipeline.database) + layout.key_of(name) for name in blocked.keys)
+        )
+        self.byte_count = 2 * request.byte_count + _PLACE_BYTES * len(self.keys)
+        self.kind = _AWAITED_KINDS.get(lookup(command).family)
+        self.until = request.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else math.inf
+        if request.ends_early:
+            self.until = request.began_s
+        self.reply = blocked.reply
+        self.is_committed = False
+        """Whether the group commit in which the command blocked has succeeded, so its keys really were
+        empty."""
+        self.confirmed_for_commit = -1
+        """The number of the last group commit for which the origin confirmed that the client is connected."""
+        self.is_skipped = False
+        """Whether the command was skipped because its origin did not confirm the client in time."""
+
+
+class Waiters:
+    """Indexes the blocked requests by the keys that they wait for. For each key the oldest comes first."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[bytes, SortedKeyList] = {}
+        self.count = 0
+        self._byte_count = 0
+        self.ready: dict[bytes, None] = {}
+        """An ordered set of the keys that were written, and whose waiters have not all been tried since."""
+
+    @property
+    def is_full(self) -> bool:
+        return self._byte_count + _KEY_BYTES * len(self.by_key) >= WAITERS_BYTES_MAX
+
+    def add(self, pending: PendingRequest, wait: Wait) -> None:
+        pending.wait = wait
+        self.count += 1
+        self._byte_count += wait.byte_count
+        for key in wait.keys:
+            if key not in self.by_key:
+                self.by_key[key] = SortedKeyList(key=attrgetter("order"))
+            self.by_key[key].add(pending)
+
+    def remove(self, pending: PendingRequest) -> None:
+        wait, pending.wait = pending.wait, None
+        if wait is None:
+            return
+        self.count -= 1
+        self._byte_count -= wait.byte_count
+        for key in wait.keys:
+            self.by_key[key].remove(pending)
+            if not self.by_key[key]:
+                del self.by_key[key]
+
+    def note_written(self, keys: Iterable[bytes]) -> None:
+        self.ready.update((key, None) for key in keys if key in self.by_key)
+
+    def all_after(self, key: bytes, pending: PendingRequest) -> Iterator[PendingRequest]:
+        """Yields the waiters after `pending`. No waiter may be added or removed while the iterator is in
+        use."""
+        yield from self.by_key[key].irange_key(pending.order, None, (False, True))
+
+    def next_after(self, key: bytes, pending: PendingRequest | None) -> PendingRequest | None:
+        """Returns the waiter after `pending`, or the first one for None. Waiters may change between calls."""
+        waiting = self.by_key.get(key)
+        if waiting is None:
+            return None
+        found: PendingRequest | None = next(
+            waiting.irange_key(pending and pending.order, None, (False, True)), None
+        )
+        return found

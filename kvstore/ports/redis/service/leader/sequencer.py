@@ -1,0 +1,396 @@
+"""Queues the Redis requests of one shard at its leader, and runs one group commit at a time.
+
+The answers are sent once the group commit's op is applied or, if it wrote nothing, once a quorum has
+confirmed the leader. If a key that it read has changed meanwhile, the op is *void* and the requests run
+again. A blocked command waits here without a log entry. Its origin resends it every few seconds, so each side
+notices when the other is gone. A sequencer lives for at most one Raft term. Nothing in it needs to survive,
+because the origins resend their requests to the next leader.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.errors import (
+    DiskFull,
+    Fatal,
+    KvError,
+    NotApplied,
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
+from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer, pinned_call
+from kvstore.node.replication.forwarding import WAIT_SLICE_S
+from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.service.execution.executor import FULL_RECORDS, Executor
+from kvstore.ports.redis.service.leader.confirmations import Confirmations
+from kvstore.ports.redis.service.leader.group_commit import GroupCommit
+from kvstore.ports.redis.service.leader.pending import PendingRequest, Waiters
+from kvstore.ports.redis.service.scripts import Scripts
+from kvstore.ports.redis.service.wire import Cancel, Ran, Request, Waiting, pack
+from kvstore.service.backend import Backend
+from kvstore.store import commands
+from kvstore.store.redis.ops import Write, WriteResult
+from kvstore.store.results import require_ok
+
+log = logging.getLogger("kvstore.service.redis.leader")
+
+QUEUE_REQUESTS_MAX: Final = 20_000
+QUEUE_BYTES_MAX: Final = 64 << 20
+TICK_S: Final = 0.05
+TIMER_SLACK_S: Final = 0.001
+"""The event loop may fire a timer this much too early."""
+RESEND_WITHIN_S: Final = 2.0
+"""After the answer `Waiting`, a blocked command is dropped unless its origin resends it within this time."""
+
+
+class Sequencer:
+    def __init__(
+        self, backend: Backend, replica: Replica, scripts: Scripts, on_end: Callable[[], Any]
+    ) -> None:
+        assert replica.led_term is not None, "only a leader runs commands that write"
+        self._backend = backend
+        self._router = backend.router
+        self._runtime = backend.runtime
+        self._replica = replica
+        self._term = replica.led_term
+        self._scripts = scripts
+        self._on_end = on_end
+        self._requests: dict[tuple[bytes, int], PendingRequest] = {}
+        self._numbers = itertools.count()
+        self._queue: deque[PendingRequest] = deque()
+        self._queue_bytes = 0
+        self._waiters = Waiters()
+        self._confirmations = Confirmations(self._runtime, backend.view.me, self._answer_waiting)
+        self._commit: GroupCommit | None = None
+        self._is_proposed = False
+        self._conflict_count = 0
+        """Counts, modulo 3, the group commits in a row that used keys of the native database and were
+        void."""
+        self._is_working = False
+        self._has_ended = False
+        self._runtime.call_later(TICK_S, self._tick)
+
+    def check_term(self) -> bool:
+        """Returns whether the replica still leads in this term. If not, the requests go back to the
+        router."""
+        replica = self._replica
+        is_led = (
+            replica.led_term == self._term and self._router.hosts(replica) and replica.machine.seal is None
+        )
+        if not is_led and not self._has_ended:
+            self._end()
+        return not self._has_ended
+
+    def take(self, call: Call) -> None:
+        message: Request | Cancel = call.payload
+        assert message.identity is not None, "a request that only reads needs no leader"
+        pending = self._requests.get((message.identity.session, message.identity.sequence))
+        if isinstance(message, Cancel):
+            if pending is not None and message.wants_reply:
+                self._end_early(pending)
+            elif pending is not None:
+                self._drop(pending, Unavailable("the wait was cancelled"))
+            call.finish(UnloggedAnswer(call.shard, pack(Ran([])), self._replica.known_clock_ms))
+            return
+        if pending is None:
+            if (
+                len(self._queue) >= QUEUE_REQUESTS_MAX
+                or self._queue_bytes + message.byte_count > QUEUE_BYTES_MAX
+            ):
+                call.fail(
+                    Overloaded(f"shard {call.shard} has too many Redis commands waiting", retry_after=1)
+                )
+                return
+            pending = PendingRequest(message, next(self._numbers))
+            self._requests[pending.id] = pending
+            self._enqueue(pending)
+        else:
+            call.stage = Stage.PROPOSED
+        pending.calls.append(call)
+        pending.must_be_stored |= message.is_resent
+        if message.ends_early:
+            self._end_early(pending)
+        elif (wait := pending.wait) is not None and not pending.is_in_commit:
+            self._set_wait_timer(pending)
+            # Only a fresh copy proves that the client is still connected; an old one may just be late.
+            if message.held_until_s > self._runtime.now():
+                if wait.is_skipped:
+                    self._waiters.note_written(wait.keys)
+                    self._start()
+                self._confirmations.on_resent(pending, wait)
+
+    def _enqueue(self, pending: PendingRequest, *, at_front: bool = False) -> None:
+        if not pending.is_queued:
+            pending.is_queued = True
+            self._queue_bytes += pending.request.byte_count
+            (self._queue.appendleft if at_front else self._queue.append)(pending)
+        self._start()
+
+    def _on_taken(self, pending: PendingRequest) -> None:
+        pending.is_queued = False
+        self._queue_bytes -= pending.request.byte_count
+
+    def _is_pending(self, pending: PendingRequest) -> bool:
+        return self._requests.get(pending.id) is pending
+
+    def _is_wanted(self, pending: PendingRequest) -> bool:
+        """Returns whether the request's answer can still be delivered, and drops the request if not. A
+        blocked command whose origin is gone would pop an element that no client receives."""
+        if not self._is_pending(pending):
+            return False
+        if pending.wait is None:
+            is_wanted = pending.has_caller(self._runtime.now())
+        else:
+            is_wanted = self._router.is_connected(pending.request.origin)
+        if not is_wanted:
+            self._drop(pending, Unavailable("the leader has no link to this node"))
+        return is_wanted
+
+    def _drop(self, pending: PendingRequest, error: KvError | None = None) -> None:
+        """Forgets the request. If it is part of the running group commit it may still take effect, so the
+        error is then reported as an unknown outcome."""
+        if self._is_pending(pending):
+            del self._requests[pending.id]
+        self._waiters.remove(pending)
+        self._confirmations.stop_awaiting(pending)
+        if pending.timer is not None:
+            pending.timer.cancel()
+            pending.timer = None
+        if error is not None:
+            pending.fail(OutcomeUnknown(error.detail) if pending.is_in_commit else error)
+
+    # ---- group commits ---------------------------------------------------------------------------
+
+    def _start(self) -> None:
+        if not self._is_working:
+            self._is_working = True
+            self._runtime.call_soon(lambda: detach(self._work()))
+
+    async def _work(self) -> None:
+        while self.check_term() and (self._queue or self._waiters.ready):
+            if self._replica.machine.is_closed:
+                self._refuse_all(NotReady("the store is being restored or recovered", retry_after=5))
+            elif self._replica.machine.applied_term == self._term:
+                await self._run_group_commit()
+            else:
+                # Wait until the entries of earlier terms are applied: they may hold copies of the same
+                # requests.
+                await sleep(self._runtime, TICK_S / 10)
+            # We were resumed from the code that applies log entries. Yield, so that it can go on.
+            await self._backend.turns.next()
+        self._is_working = False
+        if not self._has_ended:
+            self._pause_other_writes(False)
+
+    def _refuse_all(self, error: KvError) -> None:
+        while self._queue:
+            self._on_taken(self._queue.popleft())
+        self._waiters.ready.clear()
+        for pending in list(self._requests.values()):
+            self._drop(pending, error)
+
+    async def _run_group_commit(self) -> None:
+        executor = Executor(self._backend, self._replica, self._scripts)
+        commit = self._commit = GroupCommit(
+            self._backend, executor, self._waiters, self._confirmations, self._is_wanted
+        )
+        failure: KvError | None = None
+        is_valid = False
+        try:
+            await executor.drive(commit.run(self._queue, self._on_taken))
+            is_valid = self.check_term() and await self._commit_or_verify(commit)
+        except DiskFull:
+            # The disk has filled up meanwhile. The requests run again, and commands that add data then get
+            # OOM.
+            pass
+        except KvError as error:
+            failure = error
+        except Exception as error:
+            log.exception("shard=%d a group of Redis commands failed unexpectedly", self._replica.shard)
+            failure = KvError(f"internal error ({type(error).__name__})")
+        executor.end()
+        if not is_valid and (failure is None or isinstance(failure, NotApplied)):
+            self._is_proposed = False
+        if self.check_term():
+            self._commit, self._is_proposed = None, False
+            self._pause_other_writes(
+                not is_valid and failure is None and bool(executor.overlay.ordinary_keys)
+            )
+            self._answer_or_requeue(commit, is_valid, failure)
+            if failure is not None:
+                await sleep(self._runtime, TICK_S)
+
+    def _pause_other_writes(self, had_conflict: bool) -> None:
+        """Other ports' writes to a key could make every group commit that reads it void. So after a conflict
+        they are paused for up to two group commits: the first may still conflict with writes already in the
+        log."""
+        self._conflict_count = (self._conflict_count + 1) % 3 if had_conflict else 0
+        if self._conflict_count:
+            self._replica.defer_writes()
+        else:
+            self._replica.resume_writes()
+
+    async def _commit_or_verify(self, commit: GroupCommit) -> bool:
+        """Commits the effects. If there are none, confirms the leadership and checks that the keys that were
+        read are unchanged. Returns False if the requests must run again."""
+        op = commit.op(self._term)
+        if op is not None:
+            return await self._propose(op)
+        if not commit.requests:
+            return True
+        await self._call_replica(("revision",), "linearizable")
+        if not self.check_term():
+            return False
+        try:
+            return commit.executor.overlay.are_guards_current()
+        except Fatal as error:
+            raise self._replica.read_failed(error) from error
+
+    async def _propose(self, op: Write) -> bool:
+        is_large = len(op.writes) + len(op.guards) > 2 * FULL_RECORDS
+        command = commands.encode(None, [op])
+        if is_large:
+            await self._backend.turns.next()
+        commands.check(command)
+        if is_large:
+            await self._backend.turns.next()
+            if not self.check_term():
+                return False
+        self._is_proposed = True
+        answer = await self._call_replica(command, None)
+        return not WriteResult(*require_ok(answer.result.results[0])).is_void
+
+    def _call_replica(self, payload: Any, consistency: str | None) -> Promise[Any]:
+        """Proposes a command, or runs a query, at this replica only. There is no deadline, because the next
+        group commit must not begin before the outcome is known."""
+        promise: Promise[Any] = Promise()
+        call = pinned_call(
+            self._replica.shard, payload, math.inf, promise.settle, consistency, is_direct=True
+        )
+        self._router.dispatch(call)
+        return promise
+
+    def _answer_or_requeue(self, commit: GroupCommit, is_valid: bool, failure: KvError | None) -> None:
+        for pending in commit.requests:
+            pending.is_in_commit = False
+        if not is_valid:
+            self._waiters.note_written(commit.woken_keys)
+            for pending in reversed(commit.requests):
+                self._run_again(pending, failure)
+            return
+        clock_ms = self._replica.known_clock_ms
+        for pending in commit.requests:
+            if pending not in commit.answers:
+                self._begin_wait(pending)
+            elif (packed := commit.answers[pending]) is None:
+                self._drop(pending, OutcomeUnknown("the shard has forgotten what became of the command"))
+            elif pending.must_be_stored and pending not in commit.stored:
+                self._run_again(pending, None)
+            else:
+                self._drop(pending)
+                pending.answer(packed, clock_ms)
+
+    def _run_again(self, pending: PendingRequest, failure: KvError | None) -> None:
+        wait, is_unapplied = pending.wait, failure is None or isinstance(failure, NotApplied)
+        if not self._is_pending(pending):
+            self._waiters.remove(pending)
+        elif wait is not None and wait.is_committed and is_unapplied:
+            self._waiters.note_written(wait.keys)
+            self._set_wait_timer(pending)
+        elif failure is not None:
+            self._drop(pending, failure)
+        else:
+            self._waiters.remove(pending)
+            pending.set_stage(Stage.WAITING)
+            self._enqueue(pending, at_front=True)
+
+    # ---- blocked commands ------------------------------------------------------------------------
+
+    def _begin_wait(self, pending: PendingRequest) -> None:
+        if pending.wait is None or not self._is_pending(pending):
+            self._drop(pending)
+        else:
+            pending.wait.is_committed = True
+            self._on_wait_timer(pending)
+
+    def _end_early(self, pending: PendingRequest) -> None:
+        pending.request.ends_early = True
+        self._confirmations.stop_awaiting(pending)
+        if pending.wait is not None:
+            pending.wait.until = pending.request.began_s
+            self._set_wait_timer(pending)
+
+    def _set_wait_timer(self, pending: PendingRequest) -> None:
+        assert pending.wait is not None
+        if pending.timer is not None:
+            pending.timer.cancel()
+        delay_s = RESEND_WITHIN_S
+        if pending.calls:
+            until = min(pending.wait.until, *(call.payload.held_until_s for call in pending.calls))
+            delay_s = min(max(0.0, until - self._runtime.now()), WAIT_SLICE_S)
+        pending.timer = self._runtime.call_later(delay_s, self._on_wait_timer, pending)
+
+    def _on_wait_timer(self, pending: PendingRequest) -> None:
+        wait = pending.wait
+        if wait is None or pending.is_in_commit or pending.is_queued or not self.check_term():
+            return
+        if not pending.has_caller(self._runtime.now()):
+            self._drop(pending)
+        elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
+            self._enqueue(pending)
+        else:
+            self._answer_waiting(pending)
+
+    def _answer_waiting(self, pending: PendingRequest) -> None:
+        assert pending.wait is not None
+        # If the origin is this node, it resends the request before `answer` returns.
+        pending.answer(pack(Waiting(pending.wait.command)), self._replica.known_clock_ms)
+        if pending.wait is not None:
+            self._set_wait_timer(pending)
+
+    # ---- time, and the end of the term -----------------------------------------------------------
+
+    def _tick(self) -> None:
+        if not self.check_term():
+            return
+        if not self._requests and not self._is_working:
+            self._end()
+            return
+        if self._replica.machine.is_closed:
+            # A restore writes keys without waking blocked commands, so `_work` must fail those.
+            self._start()
+        now = self._runtime.now()
+        for pending in (*self._queue, *(self._commit.requests if self._commit else ())):
+            pending.has_caller(now)
+        self._runtime.call_later(TICK_S, self._tick)
+
+    def _end(self) -> None:
+        self._has_ended = True
+        self._on_end()
+        self._confirmations.close()
+        replica = self._replica
+        replica.resume_writes()
+        # A stopping node's replica still counts as the leader, so the router would only bring the requests
+        # back here. They fail instead.
+        is_stuck = replica.led_term == self._term and not self._router.shard_map.is_sealed(replica.shard)
+        for pending in sorted(self._requests.values(), key=lambda pending: pending.order):
+            self._drop(pending)
+            calls, pending.calls = pending.calls, []
+            for call in calls:
+                call.is_doubtful |= self._is_proposed and pending.is_in_commit
+                call.stage = Stage.WAITING
+                if is_stuck or (call.is_doubtful and call.is_forwarded):
+                    # If the request may have been applied, `fail` turns this error into OutcomeUnknown.
+                    call.fail(Unavailable(f"this node no longer leads shard {replica.shard}"))
+                elif call.done is not None:
+                    self._router.dispatch(call)

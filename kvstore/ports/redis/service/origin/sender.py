@@ -1,0 +1,386 @@
+"""Sends the pipelines of this node's connections to their shards, and brings back the replies.
+
+Pipelines that arrive together share one request. A request that gets no answer is sent again under the same
+identity, so that it runs at most once. A pipeline that the shard reports as not run joins a new request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from enum import IntEnum
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.base.runtime.gathering import GATHER_S, Gatherer, Waves
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.errors import (
+    KvError,
+    NotApplied,
+    NotReady,
+    OutcomeUnknown,
+    ReadTimeout,
+    ShardSealed,
+    TooLarge,
+    TxnConflict,
+    Unavailable,
+)
+from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
+from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
+from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.service import wire
+from kvstore.ports.redis.service.error_replies import reply_for
+from kvstore.ports.redis.service.execution.executor import COMMAND_BYTES_MAX
+from kvstore.ports.redis.service.routing import Routing
+from kvstore.ports.redis.service.wire import CommandOrMulti, Multi, NotRun, Pipeline, Replies, Request
+from kvstore.service.backend import Backend
+from kvstore.service.identities import Identities
+from kvstore.store.commands import encode
+from kvstore.store.redis.space import prefix_of
+from kvstore.store.request_identity import REDIS_PRINCIPAL
+
+REQUEST_BYTES_MAX: Final = 512 << 10
+"""A request is larger than this only if it holds a single command."""
+STORED_BYTES_MAX: Final = 16 << 10
+"""An answer larger than this is acknowledged at once, so that the shard can delete its stored copy."""
+RETRY_S: Final = 0.05
+LATE_RETRY_S: Final = 0.5
+"""A blocking command retries this slowly after its deadline, because thousands may retry for minutes."""
+PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01}
+"""A pipeline that could not run waits this long, depending on the reason, before it is sent again."""
+_TEMPORARY_ERRORS: Final = (OutcomeUnknown, Unavailable, ReadTimeout, ShardSealed)
+
+
+class EndWait(Protocol):
+    def __call__(self, wants_reply: bool = False, /) -> None:
+        """Call this when the client has disconnected or, with `wants_reply`, may have. A blocking command
+        then ends as at its timeout, and long commands get less time. Without `wants_reply` no replies are
+        delivered, so an element that is being popped at that moment is lost."""
+
+
+class Mode(IntEnum):
+    READS = 0
+    WRITES = 1
+    BLOCKS = 2
+
+
+class _Pending(msgspec.Struct, eq=False):
+    """A pipeline whose client has not been answered yet."""
+
+    pipeline: Pipeline
+    mode: Mode
+    byte_count: int
+    began_s: float
+    deadline: float
+    on_replies: Callable[[list[bytes]], None] | None
+    """The client's callback. It is None once the client has been answered or has disconnected."""
+    done: Done | None = None
+    """Receives the pipeline's result, or the error, when the request that carries it has ended."""
+    end_request: Callable[[bool], None] | None = None
+    """Passes `end_wait` on to the request that carries the pipeline, if one is under way."""
+    ends_early: bool = False
+
+    def end_wait(self, wants_reply: bool = False, /) -> None:
+        self.ends_early = True
+        if not wants_reply:
+            self.on_replies = None
+        if self.end_request is not None:
+            self.end_request(wants_reply)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the pipeline can be dropped. A write is carried out even if its client has disconnected."""
+        return self.on_replies is None and self.mode is not Mode.WRITES
+
+    def end_attempt(self, replies: Replies | None, error: KvError | None) -> None:
+        done, self.done = self.done, None
+        assert done is not None, "an attempt ends only once"
+        done(replies, error)
+
+    def answer(self, replies: list[bytes]) -> None:
+        on_replies, self.on_replies = self.on_replies, None
+        if on_replies is not None:
+            on_replies(replies)
+
+    def fail(self, error: BaseException) -> None:
+        self.answer([reply_for(error)] * len(self.pipeline.commands))
+
+
+class Sender:
+    def __init__(self, backend: Backend, routing: Routing) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self._routing = routing
+        self._request_s = backend.config.timeouts.request_s
+        self._remembered_s = backend.config.sessions.lifetime_s / 2
+        """The shard surely remembers an answer this long. A request that is resent later could run twice."""
+        # Each request has a session to itself, so a command that blocks for hours delays no other request.
+        self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
+        self._waves: dict[Mode, Waves[_Pending]] = {}
+        for mode in (Mode.READS, Mode.WRITES):
+            gatherer = Gatherer(backend.runtime, self._send_all, GATHER_S)
+            self._waves[mode] = Waves(gatherer, gatherer.add)
+
+    def run(self, pipeline: Pipeline, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
+        """Sends as many of the pipeline's first commands as fit into one request. See `Redis.run`."""
+        mode, count = _sendable_together(pipeline.commands)
+        while True:
+            if count < len(pipeline.commands):
+                pipeline = replace(pipeline, commands=pipeline.commands[:count])
+            byte_count = len(wire.pack(pipeline))
+            if byte_count <= REQUEST_BYTES_MAX or count == 1:
+                break
+            count //= 2
+        pending = _Pending(pipeline, mode, byte_count, self._runtime.now(), deadline, done)
+        if byte_count > COMMAND_BYTES_MAX:
+            detail = f"the command or MULTI has {byte_count} bytes, and the limit is {COMMAND_BYTES_MAX}"
+            pending.fail(TooLarge(detail))
+        else:
+            self._enqueue(pending)
+        return pending.end_wait
+
+    def _enqueue(self, pending: _Pending) -> None:
+        if pending.is_abandoned:
+            return
+        pending.done = partial(self._on_result, pending)
+        if pending.mode is Mode.BLOCKS:
+            self._send_all([pending])
+        else:
+            self._waves[pending.mode].admit(pending)
+
+    def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
+        """Answers the client, or queues the pipeline again if it has not run."""
+        if error is not None:
+            pending.fail(error)
+            return
+        if not isinstance(result, NotRun):
+            pending.answer(result)
+            return
+        if result is NotRun.FLUSHING:
+            # A FLUSHDB always finishes, so commands wait for it without a time limit.
+            if pending.on_replies is None:
+                return
+            pending.deadline = self._runtime.now() + self._request_s
+        elif self._runtime.now() >= pending.deadline:
+            pending.fail(_timeout_error(result))
+            return
+        if result is NotRun.WRITES:
+            pending.mode = Mode.WRITES
+        if result in PAUSE_S:
+            self._runtime.call_later(PAUSE_S[result], self._enqueue, pending)
+        else:
+            self._enqueue(pending)
+
+    # ---- requests --------------------------------------------------------------------------------
+
+    def _send_all(self, gathered: list[_Pending]) -> None:
+        """Sends pipelines of one mode, in as few requests as possible."""
+        by_key: dict[bytes, list[_Pending]] = {}
+        for pending in gathered:
+            pipeline = pending.pipeline
+            if pending.is_abandoned:
+                pending.end_attempt([], None)
+            elif pipeline.database == wire.NATIVE_DB:
+                by_key.setdefault(pipeline.routing_key, []).append(pending)
+            else:
+                by_key.setdefault(prefix_of(pipeline.database), []).append(pending)
+        for key, same_shard in by_key.items():
+            for members in _split_into_requests(same_shard):
+                detach(self._send(key, members))
+
+    async def _send(self, key: bytes, members: list[_Pending]) -> None:
+        """Sends the pipelines as one request to the shard of `key`, and gives each its result."""
+        mode = members[0].mode
+        identity = None if mode is Mode.READS else self._identities.take()
+        pipelines, byte_count = [each.pipeline for each in members], sum(each.byte_count for each in members)
+        request = Request(self._backend.view.me, identity, pipelines, byte_count, members[0].began_s)
+        if mode is Mode.BLOCKS:
+            request.may_wait, request.held_until_s = True, request.began_s
+        if mode is not Mode.WRITES:
+            request.ends_early = any(each.ends_early for each in members)
+        outcome = await self._resend_until_answered(request, key, members)
+        for pending, pipeline in zip(members, request.pipelines, strict=True):
+            pending.pipeline, pending.end_request = pipeline, None
+        if identity is not None:
+            self._identities.release(identity)
+        if not isinstance(outcome, KvError) and len(outcome) != len(members):
+            outcome = OutcomeUnknown("the leader's answer does not fit the commands")
+        for position, pending in enumerate(members):
+            if isinstance(outcome, KvError):
+                pending.end_attempt(None, outcome)
+            else:
+                pending.end_attempt(outcome[position], None)
+
+    async def _resend_until_answered(
+        self, request: Request, key: bytes, members: list[_Pending]
+    ) -> list[Replies] | KvError:
+        """Returns the result of each pipeline, or an error. That is a `NotApplied` error only if the request
+        has surely not run, and otherwise `OutcomeUnknown`.
+
+        A blocking command is resent even after its deadline, for as long as it cannot run twice, because idle
+        workers tend to exit on an error. Each attempt still has a short deadline, so that a leader soon
+        forgets a client that has disconnected."""
+        now = self._runtime.now
+        safe_until = now() + self._remembered_s
+        deadline = min(max(each.deadline for each in members), safe_until)
+        may_have_run = is_blocked = False
+        # If the shard was closed, the client is told that, instead of the timeout of the last attempt.
+        closed: NotReady | None = None
+
+        def is_over(at: float) -> bool:
+            return at >= (safe_until if request.may_wait and not request.ends_early else deadline)
+
+        while not _is_abandoned(members):
+            if is_over(sent_at := now()):
+                error = closed or Unavailable("the shard's leader was not reached in time")
+                return _final_error(error, may_have_run or is_blocked)
+            until = deadline if sent_at < deadline else min(sent_at + self._request_s, safe_until)
+            answer = await self._send_once(request, key, members, until, may_have_run, is_blocked)
+            if _is_abandoned(members):
+                break
+            if isinstance(answer, KvError):
+                may_have_run |= request.identity is not None and not isinstance(answer, NotApplied)
+                if not isinstance(answer, _TEMPORARY_ERRORS):
+                    return _final_error(answer, may_have_run or is_blocked)
+                closed = answer if isinstance(answer, NotReady) else closed
+                pause_s = RETRY_S if now() < deadline else LATE_RETRY_S
+                if is_over(now() + pause_s):
+                    return _final_error(closed or answer, may_have_run or is_blocked)
+                await sleep(self._runtime, pause_s)
+                continue
+            outcome = self._read_answer(request, key, answer)
+            if not isinstance(outcome, wire.Waiting):
+                return outcome
+            request.pipelines = [replace(request.pipelines[0], commands=[outcome.command])]
+            is_blocked, closed = True, None
+            # The wait is short enough that, if its answer is lost, the shard still has it when we resend.
+            request.held_until_s = now() + min(WAIT_SLICE_S, self._remembered_s / 4)
+            safe_until = sent_at + self._remembered_s
+            deadline = min(request.held_until_s + WAIT_SLACK_S + self._request_s, safe_until)
+            if answer.is_remote:
+                # Resending tells the leader that the client is still connected. This process may have been
+                # frozen, so a whole turn of the event loop must first reveal which connections have closed.
+                turn: Promise[None] = Promise()
+                self._runtime.call_soon(self._runtime.call_soon, turn.resolve, None)
+                await turn
+        return [NotRun.NO_ROOM] * len(members)
+
+    def _send_once(
+        self,
+        request: Request,
+        key: bytes,
+        members: list[_Pending],
+        deadline: float,
+        may_have_run: bool,
+        is_blocked: bool,
+    ) -> Promise[UnloggedAnswer | KvError]:
+        promise: Promise[UnloggedAnswer | KvError] = Promise()
+
+        def on_answer(answer: Any, error: BaseException | None) -> None:
+            assert error is None or isinstance(error, KvError), error
+            promise.resolve(answer if error is None else error)
+
+        call = self._routing.call_for(request, key, deadline, on_answer)
+        call.is_doubtful = may_have_run
+        if is_blocked:
+            call.wait_until = request.held_until_s
+        end_request = partial(self._end_request, request, key, members, call)
+        for pending in members:
+            pending.end_request = end_request
+        self._routing.start(call)
+        return promise
+
+    def _read_answer(
+        self, request: Request, key: bytes, answer: UnloggedAnswer
+    ) -> list[Replies] | wire.Waiting | KvError:
+        """Decodes the answer. A large one is acknowledged, by a command without ops."""
+        try:
+            outcome = wire.unpack_answer(answer.value)
+        except (msgspec.MsgspecError, TypeError):
+            return OutcomeUnknown("the leader's answer could not be read")
+        if isinstance(outcome, wire.Waiting):
+            return outcome
+        if len(answer.value) > STORED_BYTES_MAX and (identity := request.identity) is not None:
+            command = encode(replace(identity, acked_below=identity.sequence + 1), ())
+            deadline = self._runtime.now() + self._request_s
+            self._backend.router.write_then(answer.shard, command, True, deadline, _ignore, key)
+        return outcome.replies
+
+    def _end_request(
+        self, request: Request, key: bytes, members: list[_Pending], call: Call, wants_reply: bool
+    ) -> None:
+        """Carries out `EndWait`. Without `wants_reply`, a read or a blocking command is dropped at once. A
+        write is only given less time, and only once all clients of its request have disconnected."""
+        if members[0].mode is Mode.WRITES:
+            if any(each.on_replies for each in members):
+                return
+            wants_reply = True
+        request.ends_early = True
+        if not wants_reply:
+            call.fail(Unavailable("the wait was cancelled"))
+        if request.identity is not None:
+            cancel, deadline = (
+                wire.Cancel(request.identity, wants_reply),
+                self._runtime.now() + self._request_s,
+            )
+            self._routing.start(self._routing.call_for(cancel, key, deadline, _ignore))
+
+
+def _is_abandoned(members: list[_Pending]) -> bool:
+    """Whether to drop a request. Reads of clients that are still connected then join a new request."""
+    return members[0].mode is not Mode.WRITES and not all(each.on_replies for each in members)
+
+
+def _final_error(error: KvError, may_have_run: bool) -> KvError:
+    return OutcomeUnknown(error.detail) if may_have_run else error
+
+
+def _timeout_error(reason: NotRun) -> KvError:
+    if reason is NotRun.LOCKED:
+        return TxnConflict("a transaction holds a key")
+    is_quota = reason is NotRun.QUOTA
+    return Unavailable("the use of a quota is not known yet" if is_quota else "the shard is too busy")
+
+
+def _ignore(answer: object, error: BaseException | None) -> None:
+    pass
+
+
+def _split_into_requests(gathered: list[_Pending]) -> Iterator[list[_Pending]]:
+    start = byte_count = 0
+    for end, pending in enumerate(gathered):
+        is_full = end - start == wire.PIPELINES_MAX or byte_count + pending.byte_count > REQUEST_BYTES_MAX
+        if end > start and is_full:
+            yield gathered[start:end]
+            start, byte_count = end, 0
+        byte_count += pending.byte_count
+    yield gathered[start:]
+
+
+def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
+    """Returns the mode and the number of the first commands that can be sent together. A command that may
+    block is sent alone."""
+    mode = Mode.READS
+    for count, command in enumerate(commands):
+        own = _mode_of(command)
+        if own is Mode.BLOCKS:
+            return (mode, count) if count else (own, 1)
+        if own is Mode.WRITES:
+            mode = own
+    return mode, len(commands)
+
+
+def _mode_of(command: CommandOrMulti) -> Mode:
+    if isinstance(command, Multi):
+        only_reads = all(_mode_of(each) is Mode.READS for each in command.distinct)
+        return Mode.READS if only_reads and not command.watches else Mode.WRITES
+    spec = COMMANDS.get(command[0].lower())
+    if spec is None:
+        return Mode.WRITES
+    flags = spec.flags
+    if "blocking" in flags:
+        return Mode.BLOCKS
+    return Mode.WRITES if "write" in flags or "pubsub" in flags or spec.family == "scripts" else Mode.READS

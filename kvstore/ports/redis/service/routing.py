@@ -1,0 +1,160 @@
+"""Takes a request to the replica that runs it, through the node's router.
+
+A request that writes goes to the sequencer of the shard's leader. One that only reads runs here, at this
+node's replica if it has one, and otherwise at the leader.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvstore.base.runtime.promises import then
+from kvstore.core.wire import peer
+from kvstore.errors import InvalidArgument, KvError, Unavailable
+from kvstore.node.replication.calls import Call, Done, ReadAnswer, Shortcut, UnloggedAnswer
+from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.service.execution.executor import Executor
+from kvstore.ports.redis.service.leader.sequencer import Sequencer
+from kvstore.ports.redis.service.scripts import Scripts
+from kvstore.ports.redis.service.wire import Cancel, Ran, Replies, Request, pack, unpack_request
+from kvstore.service.backend import Backend
+from kvstore.types import ShardId
+
+READ_S_MAX: Final = 60.0
+"""A read may run this long while its client is connected. It delays no other command, unlike a write."""
+
+
+class Routing:
+    def __init__(self, backend: Backend, scripts: Scripts) -> None:
+        self._backend = backend
+        self._router = backend.router
+        self._now = backend.runtime.now
+        self._scripts = scripts
+        self._sequencers: dict[ShardId, Sequencer] = {}
+        self._shortcut = Shortcut(
+            self._at_leader, self._forward_message, lambda _: (), _resent, is_deferred=True
+        )
+
+    def call_for(self, message: Request | Cancel, key: bytes, deadline: float, done: Done) -> Call:
+        """Builds the router call for a message to the shard of `key`. Its answer holds an encoded `Ran` or
+        `Waiting`."""
+        return self._call(self._router.shard_of(key), message, deadline, done, key)
+
+    def start(self, call: Call) -> None:
+        replica = None if call.is_write else self._router.local(call.shard)
+        if replica is None:
+            self._router.dispatch(call)
+        else:
+            read(self._backend, replica, call)
+
+    def on_forwarded(self, envelope: peer.ForwardRedis, deadline: float, done: Done) -> None:
+        try:
+            message = unpack_request(envelope.parcel)
+            if isinstance(message, Request):
+                if not math.isfinite(message.began_s + message.held_until_s):
+                    raise msgspec.ValidationError("its time is no number")
+                message = _shifted(message, self._now())
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            done(None, InvalidArgument(f"{self._backend.view.me} cannot read the commands: {error}"))
+            return
+        call = self._call(envelope.shard, message, deadline, done, None)
+        call.is_forwarded = True
+        self._router.dispatch(call)
+
+    def _call(
+        self, shard: ShardId, message: Request | Cancel, deadline: float, done: Done, key: bytes | None
+    ) -> Call:
+        consistency = "linearizable" if message.identity is None else None
+        return Call(
+            shard,
+            message,
+            deadline,
+            done,
+            key,
+            consistency=consistency,
+            identified=True,
+            shortcut=self._shortcut,
+        )
+
+    def _forward_message(
+        self, number: int, shard: ShardId, message: Request | Cancel, timeout_ms: int
+    ) -> peer.ForwardRedis:
+        if isinstance(message, Request):
+            message = _shifted(message, -self._now())
+        return peer.ForwardRedis(number, shard, pack(message), timeout_ms)
+
+    def _at_leader(self, replica: Replica, call: Call, clock_ms: int) -> None:
+        if not call.is_write:
+            read(self._backend, replica, call)
+            return
+        shard = replica.shard
+        if shard in self._sequencers:
+            self._sequencers[shard].check_term()
+        if shard not in self._sequencers:
+            self._sequencers[shard] = Sequencer(
+                self._backend, replica, self._scripts, partial(self._sequencers.pop, shard)
+            )
+        self._sequencers[shard].take(call)
+
+
+def _shifted(request: Request, by_s: float) -> Request:
+    """Shifts the request's times. Nodes share no clock, so times in a message are relative to its sending."""
+    held_until_s = request.held_until_s + by_s if request.may_wait else 0.0
+    return msgspec.structs.replace(request, began_s=request.began_s + by_s, held_until_s=held_until_s)
+
+
+def _resent(message: Request | Cancel) -> Request | Cancel:
+    """Marks the request as resent. It is changed in place, because every later copy needs the mark too."""
+    if isinstance(message, Request):
+        message.is_resent = True
+    return message
+
+
+def read(backend: Backend, replica: Replica, call: Call) -> None:
+    """Runs a request that only reads on a snapshot of `replica`, once that has all committed writes."""
+
+    def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+        if error is not None:
+            call.fail(error)
+        elif answer is None or answer.shard != replica.shard:
+            call.fail(Unavailable(f"shard {replica.shard} has split"))
+        elif answer.is_remote:
+            # The leader answered because this replica is out of touch. It may lack transactions' locks even
+            # at the same revision, so the leader must run the request too.
+            backend.router.dispatch(call)
+        else:
+            executor = Executor(backend, replica)
+            executor.overrun = partial(_read_overrun, backend, call)
+            then(executor.drive(_run_pipelines(executor, call.payload)), on_ran)
+
+    def on_ran(ran: Ran | None, error: BaseException | None) -> None:
+        if error is None:
+            call.finish(UnloggedAnswer(replica.shard, pack(ran), replica.known_clock_ms))
+        else:
+            call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
+
+    backend.router.read_then(
+        replica.shard, ("revision",), "linearizable", call.deadline, on_read, None, call.key
+    )
+
+
+def _read_overrun(backend: Backend, call: Call, ran_s: float) -> str | None:
+    if call.done is None:
+        return "ERR the client has left"
+    limit_s = backend.config.timeouts.request_s
+    # The longer limit is only for local clients: a node that forwarded the read would not wait that long.
+    if not (call.is_forwarded or call.payload.ends_early):
+        limit_s = max(limit_s, READ_S_MAX)
+    return f"ERR the command ran longer than its limit of {limit_s:g} s" if ran_s >= limit_s else None
+
+
+def _run_pipelines(executor: Executor, request: Request) -> Work[Ran]:
+    replies: list[Replies] = []
+    for pipeline in request.pipelines:
+        replies.append((yield from executor.run(pipeline)))
+    return Ran(replies)
