@@ -158,20 +158,20 @@ GROUPS = {
         ("grants of a role", "rules.access.directory:GRANTS_MAX", TOO_LARGE),
         (
             "partial bodies of all HTTP connections",
-            "http.server:HttpLimits.buffered_bytes_max",
+            "base.http.server:HttpLimits.buffered_bytes_max",
             "the slowest sender is dropped",
         ),
         (
             "unread responses of all HTTP connections",
-            "http.server:HttpLimits.unread_bytes_max",
+            "base.http.server:HttpLimits.unread_bytes_max",
             "the slowest reader is dropped",
         ),
         (
             "the time to read 64 KiB of a response",
-            "http.server:HttpLimits.write_s",
+            "base.http.server:HttpLimits.write_s",
             "the connection is closed",
         ),
-        ("pipelined requests of a connection", "http.server:HttpLimits.pipeline_max", "the others wait"),
+        ("pipelined requests of a connection", "base.http.server:HttpLimits.pipeline_max", "the others wait"),
         (
             "free disk space after a replica has been copied, at least",
             "node.snapshots.receiver:FREE_BYTES_MIN",

@@ -67,4 +67,4 @@ def test_nothing_else_uses_what_aiohttp_does_not_document() -> None:
     root = Path(kvstore.__file__).parent
     private = re.compile(r"^ *(?:from|import) aiohttp\.(?!(?:web|abc)\b)", re.MULTILINE)
     users = {str(path.relative_to(root)) for path in root.rglob("*.py") if private.search(path.read_text())}
-    assert users == {"http/parser.py"}
+    assert users == {"base/http/parser.py"}
