@@ -33,6 +33,7 @@ from kvstore.node.repair.aside import Aside
 from kvstore.node.repair.lineage import with_ancestors
 from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_of
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
@@ -69,41 +70,29 @@ class Copies:
         self._aside = aside
         self._lacks_child = lacks_child
         self._free_bytes = free_bytes
-        self._asked: dict[int, Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]] = {}
-        self._next_id = 0
+        self._questions = Questions[peer.CopiesReply]()
+        self._orders = Questions[peer.CopyTaken]()
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
         """For each shard that is being copied, the callbacks that send the replies."""
         host.register(
             {
                 peer.CopiesRequest: self._on_request,
                 peer.TakeCopy: self._on_take,
-                peer.CopiesReply: self._on_answer,
-                peer.CopyTaken: self._on_answer,
+                peer.CopiesReply: self._questions.on_reply,
+                peer.CopyTaken: self._orders.on_reply,
             }
         )
 
     def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, peer.CopiesReply]]:
         """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
-        promise: Promise[dict[NodeId, peer.CopiesReply]] = Promise()
         found: dict[NodeId, peer.CopiesReply] = {}
         able = [node for node in nodes if node == self._host.me or self._transport.is_connected(node)]
-
-        def finish() -> None:
-            self._asked.pop(number, None)
-            promise.resolve(found)
-
-        def arrived(node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
-            assert isinstance(reply, peer.CopiesReply), "reply of the wrong type"
-            found[node] = reply
-            if len(found) == len(able):
-                finish()
-
-        number = self._number(arrived)
-        self._host.runtime.call_later(ANSWER_S, finish)
+        number, promise = self._questions.collect(able, found)
+        self._host.runtime.call_later(ANSWER_S, promise.resolve, found)
         for node in able:
             self._host.send_control(node, peer.CopiesRequest(number))
         if not able:
-            finish()
+            promise.resolve(found)
         return promise
 
     def take(self, nodes: Sequence[NodeId], order: peer.TakeCopy, deadline: float) -> Promise[list[None]]:
@@ -115,32 +104,19 @@ class Copies:
         promise: Promise[None] = Promise()
 
         def give_up() -> None:
-            self._asked.pop(number, None)
             promise.fail(OutcomeUnknown(f"{node} has not answered in time; asking again is safe"))
 
-        def arrived(_node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
-            assert isinstance(reply, peer.CopyTaken), "reply of the wrong type"
-            self._asked.pop(number, None)
+        def arrived(_node: NodeId, reply: peer.CopyTaken) -> None:
             timer.cancel()
             if reply.error:
                 promise.fail(Unavailable(f"{node}: {reply.error}", retry_after=1))
             else:
                 promise.resolve(None)
 
-        number = self._number(arrived)
+        number = self._orders.open(promise, arrived)
         timer = self._host.runtime.call_later(max(0.0, deadline - self._host.runtime.now()), give_up)
         self._host.send_control(node, replace(order, id=number))
         return promise
-
-    def _number(self, arrived: Callable[[NodeId, peer.CopiesReply | peer.CopyTaken], None]) -> int:
-        self._next_id += 1
-        self._asked[self._next_id] = arrived
-        return self._next_id
-
-    def _on_answer(self, node: NodeId, reply: peer.CopiesReply | peer.CopyTaken) -> None:
-        arrived = self._asked.get(reply.id)
-        if arrived is not None:
-            arrived(node, reply)
 
     def _on_request(self, node: NodeId, request: peer.CopiesRequest) -> None:
         if not self._hosting.is_open:

@@ -11,13 +11,14 @@ import logging
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.protocols import Lane, Timer
+from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.errors import BY_CODE, KvError, NoLeader, OutcomeUnknown
 from kvstore.node.moves.driver import LeaderView, Moves
 from kvstore.node.moves.orphans import Orphans
 from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 
 log = logging.getLogger(__name__)
@@ -32,12 +33,11 @@ class Rebuilds:
         self._host = host
         self._moves = moves
         self._orphans = orphans
-        self._asked: dict[int, tuple[Promise[ReplicaId], Timer]] = {}
-        self._next_id = 0
+        self._questions = Questions[peer.RebuildReply]()
         host.register(
             {
                 peer.RebuildRequest: self._on_request,
-                peer.RebuildReply: self._on_reply,
+                peer.RebuildReply: self._questions.on_reply,
                 peer.QuarantineNotice: self.on_notice,
             }
         )
@@ -53,14 +53,19 @@ class Rebuilds:
             except KvError as error:
                 promise.fail(error)
             return promise
-        self._next_id += 1
-        number = self._next_id
 
         def give_up() -> None:
-            if self._asked.pop(number, None) is not None:
-                promise.fail(OutcomeUnknown(f"leader {leader} did not answer; asking again is safe"))
+            promise.fail(OutcomeUnknown(f"leader {leader} did not answer; asking again is safe"))
 
-        self._asked[number] = promise, self._host.runtime.call_later(ASK_S, give_up)
+        def arrived(_node: NodeId, reply: peer.RebuildReply) -> None:
+            timer.cancel()
+            if reply.replica is not None:
+                promise.resolve(reply.replica)
+            else:
+                promise.fail(BY_CODE.get(reply.error or "", OutcomeUnknown)(reply.detail))
+
+        number = self._questions.open(promise, arrived)
+        timer = self._host.runtime.call_later(ASK_S, give_up)
         self._host.post(leader, Lane.CONTROL, peer.RebuildRequest(number, shard, lost))
         return promise
 
@@ -72,16 +77,6 @@ class Rebuilds:
         else:
             reply = peer.RebuildReply(request.id, successor, None, "")
         self._host.post(node, Lane.CONTROL, reply)
-
-    def _on_reply(self, node: NodeId, reply: peer.RebuildReply) -> None:
-        promise, timer = self._asked.pop(reply.id, (None, None))
-        if promise is None or timer is None:
-            return
-        timer.cancel()
-        if reply.replica is not None:
-            promise.resolve(reply.replica)
-        else:
-            promise.fail(BY_CODE.get(reply.error or "", OutcomeUnknown)(reply.detail))
 
     def begin(self, shard: ShardId, lost: ReplicaId) -> ReplicaId:
         """On the leader: propose the learner that will replace `lost`, unless it exists already.

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.protocols import Lane, Timer, Transport
+from kvstore.base.runtime.protocols import Lane, Transport
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, ShardId, node_of
 
@@ -79,11 +80,10 @@ class Status:
         self._seal_refusal = seal_refusal
         self._on_leader = on_leader
         self._on_min_level = on_min_level
-        self._asked: dict[int, Callable[[NodeId, StatusReply], None]] = {}
-        self._next_id = 0
+        self._questions = Questions[StatusReply]()
         self.measure: Callable[[], Measures | None] = lambda: None
         """Replaced by the process, which has the metrics and the wall clock."""
-        host.register({StatusRequest: self._on_request, StatusReply: self._on_reply})
+        host.register({StatusRequest: self._on_request, StatusReply: self._questions.on_reply})
 
     def mine(self, number: int = 0, *, with_measures: bool = False) -> StatusReply:
         led = [each for each in self._host.replicas.values() if each.led_term is not None]
@@ -114,33 +114,21 @@ class Status:
     ) -> Promise[dict[NodeId, StatusReply]]:
         """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
         raises the minimum feature level of its data directory to that level."""
-        promise: Promise[dict[NodeId, StatusReply]] = Promise()
-        self._next_id += 1
-        number = self._next_id
         answers = {self._host.me: self.mine(with_measures=with_measures)}
         wanted = {node for node in self._host.peers if self._transport.is_connected(node)}
+        number, promise = self._questions.collect(wanted, answers)
+        timer = self._host.runtime.call_later(ASK_S, promise.resolve, answers)
 
-        def finish() -> None:
-            if self._asked.pop(number, None) is not None:
-                for shard, led in newest_leaders(answers).items():
-                    self._on_leader(shard, node_of(led.leader))
-                promise.resolve(answers)
+        def finish(_: object) -> None:
+            timer.cancel()
+            for shard, led in newest_leaders(answers).items():
+                self._on_leader(shard, node_of(led.leader))
 
-        timer: Timer = self._host.runtime.call_later(ASK_S, finish)
-
-        def arrived(node: NodeId, reply: StatusReply) -> None:
-            answers[node] = reply
-            wanted.discard(node)
-            if not wanted:
-                timer.cancel()
-                finish()
-
-        self._asked[number] = arrived
+        promise.on_done(finish)
         for node in sorted(wanted):
             self._host.post(node, Lane.CONTROL, StatusRequest(number, min_level, with_measures))
         if not wanted:
-            timer.cancel()
-            finish()
+            promise.resolve(answers)
         return promise
 
     def _on_request(self, node: NodeId, request: StatusRequest) -> None:
@@ -151,8 +139,3 @@ class Status:
             self._on_min_level(request.min_level, answer)
         else:
             answer()
-
-    def _on_reply(self, node: NodeId, reply: StatusReply) -> None:
-        arrived = self._asked.get(reply.id)
-        if arrived is not None:
-            arrived(node, reply)

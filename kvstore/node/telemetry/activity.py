@@ -14,6 +14,7 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import ActivityReply, ActivityRequest, HotKey, SlowRequest
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
 from kvstore.node.replication.status import ASK_S
 from kvstore.reserved import GATEWAY
 from kvstore.types import NodeId
@@ -124,14 +125,12 @@ class ActivityExchange:
         self.own = Activity(host.runtime.now)
         self._host = host
         self._is_connected = is_connected
-        self._asked: dict[int, Callable[[NodeId, ActivityReply], None]] = {}
-        self._next_id = 0
-        host.register({ActivityRequest: self._on_request, ActivityReply: self._on_reply})
+        self._questions = Questions[ActivityReply]()
+        host.register({ActivityRequest: self._on_request, ActivityReply: self._questions.on_reply})
 
     def ask_all(self) -> Promise[dict[NodeId, ActivityReply | None]]:
         """A node that does not answer in time has None. So have all peers below feature level 3."""
         host = self._host
-        number = self._next_id = self._next_id + 1
         replies: dict[NodeId, ActivityReply | None] = {
             **dict.fromkeys(host.peers),
             host.me: self.own.report(),
@@ -139,27 +138,11 @@ class ActivityExchange:
         wanted = (
             set() if ActivityRequest in host.features.messages else {*filter(self._is_connected, host.peers)}
         )
-        promise: Promise[dict[NodeId, ActivityReply | None]] = Promise()
-
-        def finish() -> None:
-            if self._asked.pop(number, None) is not None:
-                promise.resolve(replies)
-
-        def arrived(node: NodeId, reply: ActivityReply) -> None:
-            replies[node] = reply
-            wanted.discard(node)
-            if not wanted:
-                finish()
-
-        self._asked[number] = arrived
-        host.runtime.call_later(ASK_S if wanted else 0, finish)
+        number, promise = self._questions.collect(wanted, replies)
+        host.runtime.call_later(ASK_S if wanted else 0, promise.resolve, replies)
         for node in sorted(wanted):
             host.post(node, Lane.CONTROL, ActivityRequest(number))
         return promise
 
     def _on_request(self, node: NodeId, request: ActivityRequest) -> None:
         self._host.post(node, Lane.APPEND, self.own.report(request.id))
-
-    def _on_reply(self, node: NodeId, reply: ActivityReply) -> None:
-        if reply.id in self._asked:
-            self._asked[reply.id](node, reply)

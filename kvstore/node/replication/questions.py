@@ -1,0 +1,51 @@
+"""Matches the replies of other nodes with the requests that wait for them."""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Generic, Protocol, TypeVar
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.types import NodeId
+
+
+class _Reply(Protocol):
+    @property
+    def id(self) -> int: ...
+
+
+Reply = TypeVar("Reply", bound=_Reply)
+
+
+class Questions(Generic[Reply]):
+    """The open requests of one kind. The owner sends them, and settles their promises when time is up."""
+
+    def __init__(self) -> None:
+        self._open: dict[int, Callable[[NodeId, Reply], None]] = {}
+        self._last_id = 0
+
+    def open(self, until: Promise[Any], on_reply: Callable[[NodeId, Reply], None]) -> int:
+        """Return the id for a new request. Its replies go to `on_reply`, until the promise is done."""
+        number = self._last_id = self._last_id + 1
+        self._open[number] = on_reply
+
+        def close(_: object) -> None:
+            del self._open[number]
+
+        until.on_done(close)
+        return number
+
+    def collect(self, nodes: Iterable[NodeId], replies: dict[NodeId, Any]) -> tuple[int, Promise[Any]]:
+        """Return the id for a request to `nodes`, and a promise of `replies`, to which theirs are added.
+        The last reply resolves it."""
+        promise, waited = Promise[Any](), set(nodes)
+
+        def on_reply(node: NodeId, reply: Reply) -> None:
+            replies[node] = reply
+            waited.discard(node)
+            if not waited:
+                promise.resolve(replies)
+
+        return self.open(promise, on_reply), promise
+
+    def on_reply(self, node: NodeId, reply: Reply) -> None:
+        if reply.id in self._open:
+            self._open[reply.id](node, reply)
