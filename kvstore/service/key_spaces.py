@@ -37,8 +37,7 @@ def fields_of(stored: bytes, field: str) -> Any:
     """The fields of `InSpace`, and the key or prefix under the name `field`."""
     space, database, name = place_of(stored)
     fields: dict[str, Any] = {"space": space} if database is None else {"space": space, "database": database}
-    named_bytes(field, name, fields)
-    return fields
+    return named_bytes(field, name, fields)
 
 
 def may_read(caller: Caller, stored: bytes) -> bool:

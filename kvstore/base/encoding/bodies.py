@@ -253,9 +253,10 @@ def _bad_field(where: str, problem: str) -> InvalidArgument:
     return InvalidArgument(f"{where} {problem}", field=where.removeprefix("$."))
 
 
-def named_bytes(name: str, value: bytes, into: dict[str, Any]) -> None:
-    """Put bytes into a JSON object: as text where they are UTF-8, else as base64 under `name_b64`."""
+def named_bytes(name: str, value: bytes, into: dict[str, Any], is_msgpack: bool = False) -> dict[str, Any]:
+    """Add bytes to an object, and return it. JSON has them as text, or else as base64 under `name_b64`."""
     try:
-        into[name] = value.decode()
+        into[name] = value if is_msgpack else value.decode()
     except UnicodeDecodeError:
         into[name + "_b64"] = text_or_base64(value)
+    return into

@@ -244,11 +244,7 @@ def _result_of(is_msgpack: bool, op: EntryOp, outcome: Outcome) -> dict[str, Any
         return failure_fields(outcome)
     if isinstance(outcome, bool):
         return {"status": 200, **_changed(op, outcome)}
-    fields: dict[str, Any] = {"status": 200}
-    if is_msgpack:
-        fields["value"] = outcome.value
-    else:
-        named_bytes("value", outcome.value, fields)
+    fields = named_bytes("value", outcome.value, {"status": 200}, is_msgpack)
     if outcome.content_type is not None:
         fields["content_type"] = outcome.content_type
     return fields

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import msgspec
 
-from kvstore.base.encoding import bodies
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 
@@ -38,7 +37,6 @@ routes = Routes()
 )
 async def etcd_import(imports: Callable[[], Imports], exchange: Exchange) -> None:
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
-    request = exchange.request
-    body = bodies.decode(EtcdKeys, request.headers, request.body, 'an object like {"items": [[KEY, VALUE]]}')
+    body = exchange.body(EtcdKeys, 'an object like {"items": [[KEY, VALUE]]}')
     await imports().put(exchange, [(key, value) for key, value in body.items])
     exchange.reply(Imported(imported=len(body.items)))

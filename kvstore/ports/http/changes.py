@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
-from kvstore.base.encoding import api, bodies
+from kvstore.base.encoding import api
 from kvstore.core.backup.messages import (
     CutAnswer,
     CutRequest,
@@ -19,7 +19,6 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.ports.http.shards import parse_shard
 
-_Body = TypeVar("_Body", bound=CutRequest)
 _ERRORS: Final = (404, 410, 501, 503, 504)
 
 routes = Routes()
@@ -28,7 +27,7 @@ routes = Routes()
 @routes.add("POST", "/v1/changes", body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:])
 async def changes_cut(exchange: Exchange) -> None:
     """Take a cut of all shards that splits no transaction. It writes nothing, and delays no request."""
-    exchange.reply(await exchange.service.changes.cut(exchange, _body(exchange, CutRequest)))
+    exchange.reply(await exchange.service.changes.cut(exchange, exchange.body(CutRequest, "a CutRequest")))
 
 
 @routes.add(
@@ -36,7 +35,7 @@ async def changes_cut(exchange: Exchange) -> None:
 )
 async def changed_keys(exchange: Exchange, encoded_shard: str) -> None:
     """Read a page of the keys that changed in one shard between two cuts. In JSON, bytes are base64."""
-    shard, request = parse_shard(encoded_shard), _body(exchange, KeysRequest)
+    shard, request = parse_shard(encoded_shard), exchange.body(KeysRequest, "a KeysRequest")
     exchange.reply(await exchange.service.changes.keys(exchange, shard, request))
 
 
@@ -45,7 +44,7 @@ async def changed_keys(exchange: Exchange, encoded_shard: str) -> None:
 )
 async def changed_leases(exchange: Exchange, encoded_shard: str) -> None:
     """Read the leases of one shard that have changed, or a page of all. In JSON, bytes are base64."""
-    shard, request = parse_shard(encoded_shard), _body(exchange, LeasesRequest)
+    shard, request = parse_shard(encoded_shard), exchange.body(LeasesRequest, "a LeasesRequest")
     exchange.reply(await exchange.service.changes.leases(exchange, shard, request))
 
 
@@ -64,7 +63,7 @@ def followers(exchange: Exchange) -> None:
 )
 async def report_follower(exchange: Exchange, encoded_name: str) -> None:
     """Report a follower's lag, and keep the history that it still needs. A new name is enrolled."""
-    name, report = api.path_text(encoded_name, "the name"), _body(exchange, Report)
+    name, report = api.path_text(encoded_name, "the name"), exchange.body(Report, "a Report")
     await exchange.service.changes.report(exchange, name, report)
     exchange.reply({})
 
@@ -74,7 +73,3 @@ async def retire_follower(exchange: Exchange, encoded_name: str) -> None:
     """Retire a follower that has stopped for good. Its lag and its pins are dropped."""
     await exchange.service.changes.retire(exchange, api.path_text(encoded_name, "the name"))
     exchange.reply({})
-
-
-def _body(exchange: Exchange, kind: type[_Body]) -> _Body:
-    return bodies.decode(kind, exchange.request.headers, exchange.request.body, f"a {kind.__name__}")

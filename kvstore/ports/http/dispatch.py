@@ -155,13 +155,10 @@ class Api:
         limits = self.service.backend.limits
         if method == "PUT" and target.startswith(_KEY_PREFIX):
             return "value_bytes_max", limits.value_bytes_max
-        found = self._match(api.origin_form(target).partition("?")[0])
-        route = found and found[0].routes.get(method)
-        return (
-            (route.body_limit, getattr(limits, route.body_limit))
-            if route and route.body_limit
-            else ("body_bytes_max", BODY_BYTES_MAX)
-        )
+        route = self._route_of(method, target)
+        if route and route.body_limit:
+            return route.body_limit, getattr(limits, route.body_limit)
+        return "body_bytes_max", BODY_BYTES_MAX
 
     def _id_of(self, headers: Headers) -> bytes:
         if _REQUEST_ID in headers and (given := api.request_id_of(headers)) is not None:
@@ -212,8 +209,7 @@ class Api:
         request = exchange.request
         if any(name in request.headers for name in IDENTITY):
             return False
-        found = self._match(api.origin_form(request.target).partition("?")[0])
-        route = found and found[0].routes.get(request.method)
+        route = self._route_of(request.method, request.target)
         return bool(route and route.only_reads and route.only_reads(exchange))
 
     def _route(self, exchange: Exchange) -> None:
@@ -252,6 +248,10 @@ class Api:
         work = route.handler(exchange, *arguments)
         if work is not None:
             exchange.answer_by(work)
+
+    def _route_of(self, method: str, target: str) -> Route | None:
+        found = self._match(api.origin_form(target).partition("?")[0])
+        return None if found is None else found[0].routes.get(method)
 
     def _match(self, text: str) -> tuple[_Path, tuple[str, ...]] | None:
         """Return the path that matches `text`, and the arguments in it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from operator import setitem
 from typing import Any, Required, TypedDict
 
 from kvstore.base.encoding import api
@@ -77,11 +76,10 @@ class OpResult(ItemFields, total=False):
 
 def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None, into: Any = None) -> Item:
     fields: Any = into or {}
-    add: Any = setitem if is_msgpack else _set_text
     if key is not None:
-        add(fields, "key", key)
+        named_bytes("key", key, fields, is_msgpack)
     if item.value is not None:
-        add(fields, "value", item.value)
+        named_bytes("value", item.value, fields, is_msgpack)
     found: Item = fields
     found["revision"] = item.revision
     found["create_revision"] = item.create_revision
@@ -90,10 +88,6 @@ def item_fields(item: ops.Item | Row, is_msgpack: bool, key: bytes | None = None
     if item.content_type is not None:
         found["content_type"] = item.content_type
     return found
-
-
-def _set_text(fields: dict[str, Any], name: str, content: bytes) -> None:
-    named_bytes(name, content, fields)
 
 
 def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, object]:
@@ -107,7 +101,7 @@ def write_fields(result: RevisionResult, is_msgpack: bool) -> Mapping[str, objec
         own: dict[str, Any] = {}
         for name in result.__struct_fields__[2:]:
             content = getattr(result, name)
-            (_set_text if type(content) is bytes and not is_msgpack else setitem)(own, name, content)
+            own |= named_bytes(name, content, {}, is_msgpack) if type(content) is bytes else {name: content}
         return own | {"revision": result.revision}
     if result.prev is not None:
         fields["prev"] = item_fields(ops.Item(*result.prev), is_msgpack)

@@ -220,6 +220,5 @@ def _renewed(lease_id: str, renewed: Renewal) -> Lease:
 
 
 def _json_key(key: bytes) -> Any:
-    fields: dict[str, Any] = {}
-    named_bytes("key", key, fields)
+    fields = named_bytes("key", key, {})
     return fields.get("key", fields)

@@ -166,12 +166,8 @@ async def _show_holder(exchange: Exchange, queue: Queue) -> None:
 
 
 def _holder_fields(exchange: Exchange, holder: CurrentHolder, **more: int) -> dict[str, Any]:
-    fields: dict[str, Any] = {"fence": holder.fence, "ttl_ms": holder.left_ms, **more}
-    if exchange.wants_msgpack:
-        fields["value"] = holder.value
-    else:
-        named_bytes("value", holder.value, fields)
-    return fields
+    fields = {"fence": holder.fence, "ttl_ms": holder.left_ms, **more}
+    return named_bytes("value", holder.value, fields, exchange.wants_msgpack)
 
 
 async def _renew(exchange: Exchange, queue: Queue, token: str) -> None:

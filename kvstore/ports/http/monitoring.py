@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import html
-from typing import Any, Final, Required, TypedDict
+from typing import Final, Required, TypedDict
 
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import named_bytes
@@ -79,9 +79,7 @@ def explain(exchange: Exchange, encoded_key: str) -> None:
     """Show which shard and nodes hold a key, and why."""
     key = api.percent_decoded(encoded_key, "the key")
     hash_tag, hash_token, shard, epoch, addresses = exchange.service.monitoring.locate(exchange, key)
-    names: dict[str, Any] = {}
-    named_bytes("key", key, names)
-    named_bytes("hash_tag", hash_tag, names)
+    names = named_bytes("key", key, {}) | named_bytes("hash_tag", hash_tag, {})
     location = Explained(
         token=f"{hash_token:016x}",
         shard=shard.id,

@@ -105,13 +105,8 @@ async def queue_take(exchange: Exchange, name: str) -> None:
         exchange.respond(Response(204, exchange.head()))
         return
     token, value, deliveries = delivery
-    job: dict[str, Any] = {"id": token.item_id, "token": str(token), "deliveries": deliveries}
-    job["ttl_ms"] = ttl_ms
-    if exchange.wants_msgpack:
-        job["value"] = value
-    else:
-        named_bytes("value", value, job)
-    _reply(exchange, queue, job)
+    job = {"id": token.item_id, "token": str(token), "deliveries": deliveries, "ttl_ms": ttl_ms}
+    _reply(exchange, queue, named_bytes("value", value, job, exchange.wants_msgpack))
 
 
 @routes.add("POST", "/v1/queues/{name}/{token}/ack", answers={200: ("Deleted.", JobEnded)}, **_HOLD)

@@ -52,8 +52,7 @@ class Style:
         return self.notice("error", position, **problem)
 
     def _fields(self, event: events.Event) -> dict[str, Any]:
-        fields: dict[str, Any] = {"type": _KINDS[event.kind]}
-        named_bytes("key", event.key, fields)
+        fields = named_bytes("key", event.key, {"type": _KINDS[event.kind]})
         fields |= {"revision": event.revision} if event.item is None else _item_fields(event.item)
         if self.wants_prev:
             fields["prev"] = None if event.prev is None else _item_fields(event.prev)
@@ -69,8 +68,7 @@ class Style:
 
 
 def _item_fields(item: ops.Item) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    named_bytes("value", item.value or b"", fields)
+    fields = named_bytes("value", item.value or b"", {})
     fields |= {"revision": item.revision, "create_revision": item.create_revision, "version": item.version}
     if item.lease is not None:
         fields["lease"] = item.lease.decode()
