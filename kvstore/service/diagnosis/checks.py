@@ -59,13 +59,12 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
     # troubles does not mean that the node is healthy.
     silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
     findings = []
-    for check in _CHECKS:
+    for check, needs in _CHECKS.items():
         finding = check(before, now)
         lacking = [
             node
             for node in started
-            if (check in _NEED_METRICS and node not in measured)
-            or (check in _NEED_TROUBLES and node in silent)
+            if ("metrics" in needs and node not in measured) or ("troubles" in needs and node in silent)
         ]
         if finding.state == OK and lacking:
             found = f"not checked on {_first_few(lacking)}"
@@ -133,7 +132,7 @@ def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
-    closed = [each for each in _all_troubles(now) if _name(each) == "restored"]
+    closed = [each for each in _all_troubles(now) if each.get("name") == "restored"]
     if closed:
         step = "repeat `kvctl backup restore DIR`, or abort it with `kvctl backup restore --abort`"
         if "recover" in _describe(closed[0]):
@@ -172,7 +171,7 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     damaged = [
         _describe(each)
         for each in _all_troubles(now)
-        if _name(each) == "no_quarantine" and each.get("node") not in lost.values()
+        if each.get("name") == "no_quarantine" and each.get("node") not in lost.values()
     ]
     if damaged:
         step = "check the disk, then: kvctl shard rebuild (if there is no leader: kvctl quarantine lift)"
@@ -235,9 +234,9 @@ def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
     """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
     backup, or if the balancer has seen no progress for long."""
-    placement = [each for each in _all_troubles(now) if _name(each) == "placement"]
+    placement = [each for each in _all_troubles(now) if each.get("name") == "placement"]
     uncopied = [each for each in placement if "cannot be copied" in _describe(each)]
-    unable = [each for each in _all_troubles(now) if _name(each) in ("no_quarantine", "disk_space")]
+    unable = [each for each in _all_troubles(now) if each.get("name") in ("no_quarantine", "disk_space")]
     culprits = {*_down(now), *(each["node"] for each in unable), *(["leader"] if _leaderless(now) else [])}
     waiting = now.cluster.get("waiting") or []
     stuck = [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]
@@ -435,50 +434,38 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "certificates",
     }
     found = [
-        f"{_name(each)}: {_describe(each)}" for each in _all_troubles(now) if each.get("name") not in covered
+        f"{each.get('name')}: {_describe(each)}"
+        for each in _all_troubles(now)
+        if each.get("name") not in covered
     ]
     if found:
         return Finding("health", WARNING, _first_few(found), "see the node's log")
     return Finding("health", OK, "no other problems reported")
 
 
-_CHECKS: Final[tuple[Callable[[ClusterSample, ClusterSample], Finding], ...]] = (
-    _nodes,
-    _leaders,
-    _serving,
-    _replicas,
-    _state_hashes,
-    _copies,
-    _put_aside,
-    _splits,
-    _lag,
-    _transactions,
-    _disk_space,
-    _syncs,
-    _processor,
-    _files,
-    _clocks,
-    _certificates,
-    _versions,
-    _interpreters,
-    _settings,
-    _others,
-)
-_NEED_METRICS: Final = (_lag, _disk_space, _syncs, _processor, _files, _clocks, _interpreters)
-_NEED_TROUBLES: Final = (
-    _certificates,
-    _serving,
-    _replicas,
-    _state_hashes,
-    _put_aside,
-    _transactions,
-    _disk_space,
-    _syncs,
-    _versions,
-    _settings,
-    _others,
-)
-"""The checks that need every node's troubles. Those in `_NEED_METRICS` need every node's metrics."""
+_CHECKS: Final[dict[Callable[[ClusterSample, ClusterSample], Finding], tuple[str, ...]]] = {
+    _nodes: (),
+    _leaders: (),
+    _serving: ("troubles",),
+    _replicas: ("troubles",),
+    _state_hashes: ("troubles",),
+    _copies: (),
+    _put_aside: ("troubles",),
+    _splits: (),
+    _lag: ("metrics",),
+    _transactions: ("troubles",),
+    _disk_space: ("metrics", "troubles"),
+    _syncs: ("metrics", "troubles"),
+    _processor: ("metrics",),
+    _files: ("metrics",),
+    _clocks: ("metrics",),
+    _certificates: ("troubles",),
+    _versions: ("troubles",),
+    _interpreters: ("metrics",),
+    _settings: ("troubles",),
+    _others: ("troubles",),
+}
+"""The checks in their order, each with what it needs from every node."""
 
 
 def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
@@ -519,10 +506,6 @@ def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
 
 def _troubles(now: ClusterSample, name: str) -> list[str]:
     return [_describe(each) for each in _all_troubles(now) if each.get("name") == name]
-
-
-def _name(trouble: Mapping[str, Any]) -> str:
-    return str(trouble.get("name"))
 
 
 def _describe(trouble: Mapping[str, Any]) -> str:
