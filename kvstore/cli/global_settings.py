@@ -7,7 +7,7 @@ option, the context named by --context, the environment, the context named by KV
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,7 +16,7 @@ import click
 
 from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
-from kvstore.cli.output import hint, show
+from kvstore.cli.output import hint, say, show, show_rows
 from kvstore.errors import InvalidArgument
 from kvstore.units import seconds_of
 
@@ -83,6 +83,16 @@ class Settings:
         """Prints a command's result in the chosen output format."""
         show(self.form(), fields)
 
+    def show_value(self, value: object, fields: Mapping[str, Any]) -> None:
+        """Prints a result that scripts capture: by default only `value`, and `fields` with -o."""
+        if self.form("raw") == "raw":
+            click.echo(value)
+        else:
+            self.show(fields)
+
+    def show_rows(self, name: str, rows: Iterable[Mapping[str, Any]], columns: Sequence[str]) -> None:
+        show_rows(self.form(), name, rows, columns)
+
     def show_on_request(self, fields: Mapping[str, Any]) -> None:
         """Prints the result of a command that is silent unless an output format was chosen."""
         if self.output is not None:
@@ -91,6 +101,11 @@ class Settings:
     def hint(self, text: str) -> None:
         """Prints a message for a person: on stderr, if that is a terminal and --quiet was not given."""
         hint(text, is_quiet=self.is_quiet)
+
+    def tell(self, text: str) -> None:
+        """Prints a message on stderr, also into a pipe, unless --quiet was given."""
+        if not self.is_quiet:
+            say(f"kvctl: {text}")
 
     def fetch(self, method: str, path: str, body: Any = None) -> Any:
         """Sends one request with a client of its own, and returns the decoded response."""

@@ -49,9 +49,7 @@ class KeyRing:
         for where, settings in wanted.items():
             name = f"{settings.keys} {settings.issuers}"
             self._keys[name] = keys = earlier.pop(name, None) or self._new_keys()
-            verifier = keys.configure(settings, jwks.get(where), names_issuer=issuer_count > 1)
-            assert verifier is not None
-            verifiers[where] = verifier
+            verifiers[where] = keys.configure(settings, jwks.get(where), names_issuer=issuer_count > 1)
         for keys in earlier.values():
             keys.stop()
         return verifiers
@@ -92,16 +90,14 @@ class JwtKeys:
         self._refresher: _Refresher | None = None
 
     def configure(
-        self, wanted: JwtSettings | None, jwks: bytes | None, *, names_issuer: bool = False
-    ) -> JwtVerifier | None:
+        self, wanted: JwtSettings, jwks: bytes | None, *, names_issuer: bool = False
+    ) -> JwtVerifier:
         """Return the verifier for these settings. `jwks` is the key file's content, or None for a URL."""
-        if (wanted, jwks, names_issuer) == self._source:
+        if self._verifier is not None and (wanted, jwks, names_issuer) == self._source:
             return self._verifier
         self.stop()
         self._source = (wanted, jwks, names_issuer)
         self._verifier = self._refresher = None
-        if wanted is None:
-            return None
         # Imported late because PyJWT is an optional dependency.
         from kvstore.gateway.steps.jwt import JwtVerifier
 

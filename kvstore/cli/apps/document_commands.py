@@ -86,7 +86,7 @@ class Documents(NamedTuple):
             stored = settings.fetch("GET", self.route)[kinds]
             rows = [{kind: name, **document} for name, document in stored.items()]
             rare = [name for name in ("shadow", "error") if any(name in row for row in rows)]
-            output.show_rows(settings.form(), kinds, rows, (kind, *columns, *rare))
+            settings.show_rows(kinds, rows, (kind, *columns, *rare))
 
         exits = "Exits 3 if it does not exist."
 
@@ -162,7 +162,7 @@ class Documents(NamedTuple):
                 }
                 for row in rows
             ]
-        output.show_rows(settings.form(), self.kinds, rows, (self.kind, "change", "difference"))
+        settings.show_rows(self.kinds, rows, (self.kind, "change", "difference"))
 
     def _written(self, name: str, before: Any, after: Any) -> str:
         if before is None:

@@ -127,7 +127,7 @@ def ls(settings: Settings) -> None:
     ]
     columns = ("id", "name", "rate_limit", "period", "expires_at", "allowed_routes")
     tier = ["tier"] if any("tier" in row for row in rows) else []
-    output.show_rows(settings.form(), "tokens", rows, (*columns, *tier))
+    settings.show_rows("tokens", rows, (*columns, *tier))
 
 
 def _by_hash(client: Client, prefix: str) -> dict[str, bytes]:

@@ -55,14 +55,10 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
       kvctl backup follow /backups/archive
       kvctl backup follow /backups/archive --full-every 6h --keep 8 --name archive
     """
-
-    def tell(text: str) -> None:
-        if not settings.is_quiet:
-            output.say(f"kvctl: {text}")
-
     warn_unused("with follow, which only writes messages to stderr", "output")
     with writing_to(directory), graceful_termination(), folder.locked(directory):
-        Follower(directory, Options(**options), partial(settings.driver, REQUEST_S, is_long=True), tell).run()
+        connect = partial(settings.driver, REQUEST_S, is_long=True)
+        Follower(directory, Options(**options), connect, settings.tell).run()
 
 
 def inspect(settings: Settings, directory: Path) -> None:
@@ -92,17 +88,11 @@ def verify(settings: Settings, directory: Path) -> None:
     is_whole = bool(catalog.runs) and not catalog.problems
     settings.show_on_request({"whole": is_whole, "damaged": catalog.problems, "moments": _moments(catalog)})
     catalog.require_moments()
+    spans = [f"{each['from']} to {each['to']}" for each in _moments(catalog)]
     if catalog.problems:
-        require_intact(
-            [
-                *catalog.problems,
-                *(f"still restores {each['from']} to {each['to']}" for each in _moments(catalog)),
-            ]
-        )
+        require_intact([*catalog.problems, *(f"still restores {span}" for span in spans)])
     settings.hint(progress.text())
-    if not settings.is_quiet:
-        spans = ", ".join(f"{each['from']} to {each['to']}" for each in _moments(catalog))
-        output.say(f"kvctl: intact; restores {spans}")
+    settings.tell(f"intact; restores {', '.join(spans)}")
 
 
 def _moments(catalog: Catalog) -> list[dict[str, str]]:

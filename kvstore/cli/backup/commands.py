@@ -288,9 +288,9 @@ def _restore_all(settings: Settings, found: sources.Source, path: Path | None, r
     _warn_if_partial(found.manifest)
     settings.show_on_request(_facts(found.manifest))
     settings.hint(progress.text())
-    if is_of_archive and not settings.is_quiet:
-        output.say(
-            f"kvctl: the restore is complete, and the store is open, as it was at {found.manifest.created}"
+    if is_of_archive:
+        settings.tell(
+            f"the restore is complete, and the store is open, as it was at {found.manifest.created}"
         )
 
 

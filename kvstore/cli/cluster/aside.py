@@ -51,9 +51,7 @@ def ls(settings: Settings, directory: str) -> None:
     """
     with _explaining_errors():
         rows = [_row(path) for path in _copies(directory).values()]
-    output.show_rows(
-        settings.form(), "replicas", rows, ("name", "shard", "keys", "revision", "bytes", "problem")
-    )
+    settings.show_rows("replicas", rows, ("name", "shard", "keys", "revision", "bytes", "problem"))
     if not rows:
         settings.hint("nothing is put aside")
 
@@ -98,7 +96,7 @@ def drop(settings: Settings, directory: str, names: tuple[str, ...], is_sure: bo
         rows = [_row(path) | {"state": "dropped" if is_sure else "kept"} for path in paths]
         for path in paths if is_sure else ():
             shutil.rmtree(path)
-    output.show_rows(settings.form(), "replicas", rows, ("name", "shard", "keys", "bytes", "state"))
+    settings.show_rows("replicas", rows, ("name", "shard", "keys", "bytes", "state"))
     if not is_sure:
         settings.hint("nothing is changed yet: add --yes")
 

@@ -43,7 +43,7 @@ def ls(settings: Settings) -> None:
         found = [
             {**each, "troubles": [trouble.get("name") for trouble in troubles_of(each)]} for each in found
         ]
-    output.show_rows(settings.form(), "nodes", found, _COLUMNS)
+    settings.show_rows("nodes", found, _COLUMNS)
 
 
 @node.command("add", short_help="Print the command that starts a new node.")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.cli import exit_codes, output
+from kvstore.cli import exit_codes
 from kvstore.cli.command import LazyGroup, pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -56,12 +56,8 @@ def lift(settings: Settings, directory: str, is_sure: bool) -> None:
         intact = [finding for finding in findings if finding.objection is None]
         if is_sure and intact:
             offline.lift(files, held, intact)
-    output.show_rows(
-        settings.form(),
-        "replicas",
-        [_row(finding, is_lifted=is_sure) for finding in findings],
-        ("shard", "replica", "log", "tablet", "state", "why"),
-    )
+    rows = [_row(finding, is_lifted=is_sure) for finding in findings]
+    settings.show_rows("replicas", rows, ("shard", "replica", "log", "tablet", "state", "why"))
     if len(intact) < len(findings):
         raise Failure(
             f"{len(findings) - len(intact)} of {len(findings)} replicas must stay in quarantine",
@@ -97,7 +93,7 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
             offline.give_up(files, held, found)
     state = "given up" if is_sure else "missing"
     rows = [{"shard": shard_name(shard), "state": state, "why": why} for (shard, _), why in found.items()]
-    output.show_rows(settings.form(), "replicas", rows, ("shard", "state", "why"))
+    settings.show_rows("replicas", rows, ("shard", "state", "why"))
     if lacks_log:
         settings.hint(f"the whole log is {state}, and with it every replica of this node")
     if not found and not lacks_log:

@@ -52,7 +52,7 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
                 output.warn(f"there is no node {leader}: see kvctl node ls")
     if settings.form() == "table":
         found = [{**each, "replicas": replicas_of(each), "moves": moves_of(each)} for each in found]
-    output.show_rows(settings.form(), "shards", found, _SHARD_COLUMNS)
+    settings.show_rows("shards", found, _SHARD_COLUMNS)
 
 
 @shard.command("move")

@@ -327,10 +327,7 @@ def incr(
     added = next((each for each in (amount, by) if each is not None), 1)
     with settings.client() as client:
         result = client.incr(key_of(key), added, min=low, max=high, ttl=ttl)
-    if settings.form("raw") == "raw":
-        click.echo(result.value)
-    else:
-        settings.show({"value": result.value, "revision": result.revision})
+    settings.show_value(result.value, {"value": result.value, "revision": result.revision})
 
 
 @click.command(cls=Command, is_write=True)

@@ -41,10 +41,7 @@ def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
     """
     with settings.client() as client:
         granted = client.grant(ttl, lease_id)
-    if settings.form("raw") == "raw":
-        click.echo(granted.id)
-    else:
-        settings.show({"lease": granted.id, "ttl_ms": round(granted.ttl * 1000)})
+    settings.show_value(granted.id, {"lease": granted.id, "ttl_ms": round(granted.ttl * 1000)})
 
 
 @lease.command("keepalive", short_help="Keep renewing a lease.")
@@ -135,7 +132,7 @@ def ls(settings: Settings) -> None:
             click.echo(each.id)
         return
     rows = [_fields(each) for each in found]
-    output.show_rows(settings.form(), "leases", rows, ("lease", "ttl_ms", "remaining_ms"))
+    settings.show_rows("leases", rows, ("lease", "ttl_ms", "remaining_ms"))
 
 
 def _fields(found: LeaseInfo) -> dict[str, Any]:

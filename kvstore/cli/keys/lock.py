@@ -226,10 +226,7 @@ def _hold(
     warn_unused("without CMD", "grace")
 
     def announce() -> None:
-        if settings.form("raw") == "raw":
-            click.echo(held.fence)
-        else:
-            settings.show({"fence": held.fence, "token": held.token})
+        settings.show_value(held.fence, {"fence": held.fence, "token": held.token})
 
     _wait(held.lost, announce)
     if held.lost.is_set():

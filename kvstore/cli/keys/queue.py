@@ -46,10 +46,7 @@ def put(settings: Settings, name: str, value: str) -> None:
       echo hello | kvctl queue put mail - -o json
     """
     item_id = _call(settings, QueueCalls(key_of(name)).put(value_of(value)))
-    if settings.form("raw") == "raw":
-        click.echo(item_id)
-    else:
-        settings.show({"id": item_id})
+    settings.show_value(item_id, {"id": item_id})
 
 
 @queue.command("take", is_write=True, short_help="Hold the first item, and print it.")
@@ -151,7 +148,7 @@ def ls(settings: Settings, prefix: str) -> None:
         for each in found:
             click.echo(each.name)
         return
-    output.show_rows(settings.form(), "queues", map(asdict, found), ("name", "waiting", "held"))
+    settings.show_rows("queues", map(asdict, found), ("name", "waiting", "held"))
 
 
 @queue.command("rm", is_write=True, short_help="Delete all items of a queue.")

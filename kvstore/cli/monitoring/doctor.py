@@ -56,7 +56,7 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
     if settings.form() == "table":
         _print(findings, has_color=settings.has_color and output.is_terminal())
     else:
-        output.show_rows(settings.form(), "checks", [each._asdict() for each in findings], ())
+        settings.show_rows("checks", [each._asdict() for each in findings], ())
     if any(each.state == FAILED for each in findings):
         raise Quiet(exit_codes.CHECK_FAILED)
 

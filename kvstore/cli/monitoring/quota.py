@@ -91,12 +91,11 @@ def ls(settings: Settings) -> None:
     Examples:
       kvctl quota ls
     """
-    with settings.client() as client:
-        rows = client.fetch("GET", "/v1/quotas")["quotas"]
+    rows = settings.fetch("GET", "/v1/quotas")["quotas"]
     if settings.form() == "table":
         _table(rows)
     else:
-        output.show_rows(settings.form(), "quotas", rows, ())
+        settings.show_rows("quotas", rows, ())
 
 
 @quota.command()
@@ -109,8 +108,7 @@ def rm(settings: Settings, name: str) -> None:
     Examples:
       kvctl quota rm logs
     """
-    with settings.client() as client:
-        removed = client.fetch("DELETE", _route(name))
+    removed = settings.fetch("DELETE", _route(name))
     if settings.form() == "table":
         settings.hint(f"removed the quota {output.cell(name)}")
     else:

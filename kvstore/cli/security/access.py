@@ -228,7 +228,7 @@ def user_ls(settings: Settings) -> None:
       kvctl user ls
     """
     rows = settings.fetch("GET", "/v1/users")["users"]
-    output.show_rows(settings.form(), "users", rows, ("user", "roles", "tokens"))
+    settings.show_rows("users", rows, ("user", "roles", "tokens"))
 
 
 @user.command("rm", is_write=True, short_help="Remove a user and its tokens.")
@@ -271,7 +271,7 @@ def role_ls(settings: Settings) -> None:
       kvctl role ls
     """
     rows = settings.fetch("GET", "/v1/roles")["roles"]
-    output.show_rows(settings.form(), "roles", rows, ("role", "grants", "users"))
+    settings.show_rows("roles", rows, ("role", "grants", "users"))
 
 
 @role.command("rm", is_write=True, short_help="Remove a role that no user has.")
