@@ -258,16 +258,9 @@ class Taking:
         """Return the fence once the lock is granted, 0 if the wait is over, or None if the entry is gone."""
         router, gauge = self._backend.router, self._backend.metrics.lock_waits.of()
         waiting: Promise[ReadAnswer | None] = Promise()
-
-        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
-            if error is None:
-                waiting.resolve(answer)
-            else:
-                waiting.fail(error)
-
         query = ("claim", self._queue.key, self.claim)
         call = router.wait_then(
-            self._queue.shard, query, self._wait_until, self._deadline, on_read, self._queue.key
+            self._queue.shard, query, self._wait_until, self._deadline, waiting.settle, self._queue.key
         )
         self._waiting = waiting
         gauge.value += 1

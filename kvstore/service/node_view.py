@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Transport
@@ -234,10 +234,10 @@ class NodeView:
         is_degraded = down or damaged or any(each.name != PUT_ASIDE for each in troubles) or meta is None
         health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
         progress = self._node.resizing.progress(statuses)
-        cluster_id = self._node.boot.identity.cluster_id
+        newest_cut = max((each.standby for each in statuses.values() if each.standby), default=None)
         return ClusterRow(
             self._config.cluster,
-            cluster_id.hex() if cluster_id else None,
+            self.cluster_id().hex() or None,
             node_of(meta.leader) if meta else None,
             health,
             leaderless,
@@ -260,19 +260,16 @@ class NodeView:
             splitting=progress.splitting,
             waiting=progress.waiting,
             replication_pending=progress.replication_pending,
-            standby=self._standby(
-                max((each.standby for each in statuses.values() if each.standby), default=None)
-            ),
+            standby=self._standby(newest_cut) or UNSET,
         )
 
     def standby(self) -> StandbyRow | None:
         """Return the cluster's standby state as this node's own replicas know it."""
-        found = self._standby(last_cut(self._host.replicas.values()))
-        return None if found is UNSET else found
+        return self._standby(last_cut(self._host.replicas.values()))
 
-    def _standby(self, found: tuple[str, int] | None) -> StandbyRow | UnsetType:
+    def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
         if found is None:
-            return UNSET
+            return None
         source, cut_ms = found
         lag_s = round(max(0.0, self._host.runtime.wall_s() - cut_ms / 1000), 1)
         return StandbyRow(source, cut_ms, lag_s) if cut_ms else StandbyRow(source, None, None)

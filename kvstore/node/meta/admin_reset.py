@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.base.runtime.promises import spawn
+from kvstore.base.runtime.promises import then
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.files import Files, join, read_atomic
@@ -62,11 +62,7 @@ class AdminEntry:
         self._enter(_decode(body))
 
     def _enter(self, admin: NewAdmin) -> None:
-        async def write() -> None:
-            deadline = self._runtime.now() + WRITE_S
-            await self._access.change(lambda held: held.with_admin(admin.name, admin.tokens), deadline)
-
-        def done(error: BaseException | None) -> None:
+        def done(_: object, error: BaseException | None) -> None:
             if isinstance(error, KvError):
                 log.info("the new administrator has not been added yet: %s", error)
                 self._runtime.call_later(RETRY_S, self._enter, admin)
@@ -76,7 +72,8 @@ class AdminEntry:
                 audit("admin reset", "", self._path, subject=admin.name, tokens=sorted(admin.tokens))
                 self._runtime.in_thread(lambda: self._files.remove(self._path), self._removed, lane="files")
 
-        spawn(write()).on_done(lambda outcome: done(outcome.error))
+        deadline = self._runtime.now() + WRITE_S
+        then(self._access.change(lambda held: held.with_admin(admin.name, admin.tokens), deadline), done)
 
     def _removed(self, _result: object, error: BaseException | None) -> None:
         if error is not None:

@@ -272,13 +272,6 @@ class Balancer:
             return self._planned[1]
         members, start, replication, virtual_nodes = inputs
         planned: Promise[Placement] = Promise()
-
-        def done(plan: Placement, error: BaseException | None) -> None:
-            if error is not None:
-                planned.fail(error)
-            else:
-                planned.resolve(plan)
-
         work = partial(
             plan_placement,
             shard_map,
@@ -287,7 +280,7 @@ class Balancer:
             virtual_nodes=virtual_nodes,
             current=start,
         )
-        self._host.runtime.in_thread(work, done, lane="plan")
+        self._host.runtime.in_thread(work, planned.settle, lane="plan")
         plan = await planned
         self._planned = inputs, plan
         return plan
@@ -339,8 +332,5 @@ def _new_record(
     stored: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
 ) -> bytes | None:
     """Encode the new desired placement, or return None if the stored one no longer equals `before`."""
-    return (
-        encode(DesiredPlacement(desired))
-        if (None if stored is None else decode_placement(stored)) == before
-        else None
-    )
+    present = None if stored is None else decode_placement(stored)
+    return encode(DesiredPlacement(desired)) if present == before else None

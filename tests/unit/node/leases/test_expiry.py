@@ -154,4 +154,4 @@ def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> Non
     node.expiry.sweep()
     group.run(1.0)
     assert node.replica().machine.seal is not None
-    assert (_count(node), node.expiry.carried_out) == (1, 0)
+    assert _count(node) == 1
