@@ -18,6 +18,7 @@ from typing import Any
 
 from kvstore.base.config import ConfigError, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.runtime.aio import run_on_best_loop
 from kvstore.base.runtime.allocator import keep_large_blocks
 from kvstore.base.runtime.open_files import raise_limit
 from kvstore.errors import Fatal
@@ -350,14 +351,7 @@ def run_loop(main: Coroutine[Any, Any, int]) -> int:
     """Run a process's main coroutine, and return the exit code."""
     keep_large_blocks()
     try:
-        import uvloop
-    except ImportError:
-        runner = asyncio.run
-    else:
-        runner = uvloop.run
-
-    try:
-        return runner(main)
+        return run_on_best_loop(main)
     except Fatal as error:
         log.critical("cannot start: %s", error)
         return 1

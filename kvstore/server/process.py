@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
-from kvstore.base.runtime.aio import AioRuntime
+from kvstore.base.runtime.aio import AioRuntime, run_on_best_loop
 from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
@@ -362,18 +362,12 @@ def run(config: Config, me: NodeId, data: str) -> int:
     """Run one node until a signal or a fatal error, and return the exit code."""
     keep_large_blocks()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    try:
-        import uvloop
-    except ImportError:
-        runner = asyncio.run
-    else:
-        runner = uvloop.run
 
     async def main() -> int:
         return await Server(config, me, data).run()
 
     try:
-        return runner(main())
+        return run_on_best_loop(main())
     except Fatal as error:
         log.critical("node %s cannot start: %s", me, error)
         return 1

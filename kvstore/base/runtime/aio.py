@@ -12,14 +12,15 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from queue import SimpleQueue
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from kvstore.base.runtime.protocols import Timer
 
+T = TypeVar("T")
 Work = Callable[[], Any]
 Done = Callable[[Any, BaseException | None], None]
 
@@ -28,6 +29,15 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 boottime: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 """Seconds since boot, including suspends on platforms that have CLOCK_BOOTTIME."""
+
+
+def run_on_best_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, but on uvloop if that is installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.run(main)
+    return uvloop.run(main)
 
 
 class Worker:

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
 import msgpack
 
+from kvstore.base.runtime.aio import run_on_best_loop
 from kvstore.cli.bench.histogram import Histogram
 from kvstore.client import codec
 from kvstore.client.blocking.client import Client
@@ -68,16 +69,7 @@ def run(load: Load) -> Measured:
     if load.operation in ("get", "mixed"):
         _preload(load)
     by_address = _keys_by_address(load) if load.is_direct else {}
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_measure(load, by_address))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    return uvloop.new_event_loop
+    return run_on_best_loop(_measure(load, by_address))
 
 
 def _preload(load: Load) -> None:
