@@ -189,8 +189,8 @@ class Ready(msgspec.Struct, frozen=True):
 
     1. send `messages_now`, without waiting for the disk;
     2. write `installed`, `truncate_after`, `entries` and `hard_state` as one atomic batch, and sync it; then
-       call `Core.persisted(number)` and send `messages_after_sync`. If there is nothing to write
-       (`has_writes` is false), send those messages once this replica's earlier Readys are synced;
+       call `Core.persisted(number)` and send `messages_after_sync`. If there is nothing to write, do not
+       call it, and send those messages once this replica's earlier Readys are synced;
     3. apply `committed` in order, then call `Core.applied(index)`;
     4. answer each of `reads` once its index is applied, and fail `reads_lost`.
 
@@ -217,13 +217,3 @@ class Ready(msgspec.Struct, frozen=True):
     """The ids of reads that will never be confirmed, because this replica has lost its leadership."""
     snapshots_wanted: tuple[ReplicaId, ...]
     """Peers that need a snapshot: make one and call `Core.offer_snapshot(target, meta)`."""
-
-    @property
-    def has_writes(self) -> bool:
-        """Whether this Ready has anything to write. Only then must the host call `Core.persisted`."""
-        return bool(
-            self.entries
-            or self.hard_state is not None
-            or self.installed is not None
-            or self.truncate_after is not None
-        )

@@ -26,6 +26,10 @@ from tests.support.raft_group import QUICK, rid, voters
 # --- restoring
 
 
+def has_writes(ready):
+    return bool(ready.entries) or (ready.hard_state, ready.installed, ready.truncate_after) != (None,) * 3
+
+
 def test_new_core_has_nothing_to_do() -> None:
     core = make_core(fresh=True)
     assert not core.has_ready()
@@ -36,7 +40,7 @@ def test_restored_core_goes_on_from_what_was_durable() -> None:
     core = make_core(1, 1, 2, term=3, vote=rid(2), commit=2, applied=1)
     assert (core.term, core.vote, core.commit, core.applied_index) == (3, rid(2), 2, 1)
     [ready] = work(core)
-    assert (ready.has_writes, [entry.index for entry in ready.committed]) == (False, [2])
+    assert (has_writes(ready), [entry.index for entry in ready.committed]) == (False, [2])
 
 
 def test_commit_hint_beyond_the_log_is_not_believed() -> None:
@@ -104,7 +108,7 @@ def test_ready_without_writes_needs_no_completion() -> None:
     core.step(beat(1))
     ready = core.take_ready()
     assert ready.messages_after_sync
-    assert not ready.has_writes
+    assert not has_writes(ready)
     assert not core.has_writes_in_flight
 
 

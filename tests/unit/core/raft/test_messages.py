@@ -6,11 +6,9 @@ from kvstore.core.raft.messages import (
     AppendRequest,
     Configuration,
     Entry,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     Message,
-    Ready,
     SnapshotMeta,
     SnapshotOffer,
     TimeoutNow,
@@ -55,18 +53,3 @@ def test_members_are_everybody_once() -> None:
     assert configuration.members() == (rid(1), rid(2), rid(3), rid(4))
     assert configuration.is_joint
     assert not voters(1).is_joint
-
-
-def ready(**parts: object) -> Ready:
-    fields: dict[str, object] = dict.fromkeys(Ready.__struct_fields__, ())
-    fields |= {"number": 1, "hard_state": None, "installed": None, "truncate_after": None}
-    return Ready(**(fields | parts))  # type: ignore[arg-type]
-
-
-def test_ready_has_writes_only_if_something_must_reach_the_disk() -> None:
-    reply = HeartbeatReply(**ROUTE, round=6)
-    assert not ready(messages_now=(reply,), messages_after_sync=(reply,)).has_writes
-    assert ready(hard_state=HardState()).has_writes
-    assert ready(installed=META).has_writes
-    assert ready(truncate_after=LogIndex(0)).has_writes
-    assert ready(entries=(Entry(LogIndex(1), Term(1), 1, b""),)).has_writes
