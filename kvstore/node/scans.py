@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.node.replication.router import Router
-from kvstore.store.kv.queries import ScanPage
+from kvstore.store.kv.queries import Scan, ScanOptions
 from kvstore.types import ShardId
 
 PAGE_BYTES: Final = 256 << 10
@@ -28,10 +28,9 @@ async def scan_all(
 
     Raises: KvError; ShardSealed if the shard is split before the last page."""
     rows: list[Any] = []
-    options: dict[str, Any] = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
+    options: ScanOptions = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
     while True:
-        answer = await router.read(shard, ["scan", start, end, options], "linearizable", deadline())
-        page = ScanPage(*answer.value)
+        page = (await router.read(shard, Scan(start, end, options), "linearizable", deadline())).value
         if on_page is not None:
             await on_page(page.rows)
         rows += page.rows

@@ -117,7 +117,7 @@ class Backend:
         command = commands.encode(carrier, (commands.delete_range(b"", b"\x00"),))
         key = identity.session
         answer = await self.router.write(self.router.shard_of(key), command, True, deadline, key)
-        require_ok(answer.result.results[0])
+        require_ok(answer.first)
 
     def write_then(
         self,

@@ -36,12 +36,12 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
 from kvstore.store import commands
-from kvstore.store.etcd.queries import State
+from kvstore.store.etcd.queries import EtcdState
 from kvstore.store.etcd.space import PREFIX
-from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.kv.queries import Row, Scan, ScanOptions
+from kvstore.store.queries import A, Query
 from kvstore.store.redis.space import PREFIXES as DATABASES
-from kvstore.store.restore.ops import PinHistory, PinNamed, PinResult
-from kvstore.store.results import require_ok
+from kvstore.store.restore.ops import PinHistory, PinNamed
 from kvstore.store.stream.rows import HOLDERS, PUBLISHED
 from kvstore.types import META_SHARD, ShardId
 
@@ -114,10 +114,15 @@ class Backups:
             if (shard := self._shard_with(prefix, shards)) is None:
                 return False
             # One of the two may be a record that is left out.
-            options = {"revision": shard.revision, "limit": 2, "keys_only": True, "cost": SLICE_COST}
+            options: ScanOptions = {
+                "revision": shard.revision,
+                "limit": 2,
+                "keys_only": True,
+                "cost": SLICE_COST,
+            }
             start, end = prefix, prefix_end(prefix)
             while True:
-                page = ScanPage(*await self._read(shard.id, ("scan", start, end, options), deadline))
+                page = await self._read(shard.id, Scan(start, end, options), deadline)
                 if any(Row(*row).key not in PUBLISHED for row in page.rows):
                     return True
                 if not page.has_more or page.last_key is None:
@@ -135,7 +140,7 @@ class Backups:
         if (shard := self._shard_with(PREFIX, shards)) is None:
             return 1
         # An open key space of etcd may have leases even if it has no keys.
-        state = State(*await self._read(shard.id, ("etcd_state",), deadline))
+        state = await self._read(shard.id, EtcdState(), deadline)
         return 1 if state.history_limits is None else min(format_max, 2)
 
     def _shard_with(self, prefix: bytes, shards: list[CutShard]) -> CutShard | None:
@@ -160,7 +165,7 @@ class Backups:
             return True
 
         while True:
-            read_meta = partial(router.read, META_SHARD, ("scan", b"", None, {"limit": 1}), "linearizable")
+            read_meta = partial(router.read, META_SHARD, Scan(b"", None, {"limit": 1}), "linearizable")
             meta = spawn(serves(read_meta)) if is_partial else None
             # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
             pinned = await ask_shards(
@@ -184,7 +189,7 @@ class Backups:
         check_revision(revision, "the revision")
         with _unless_split(shard):
             answer = await self._pin(backup_id, shard, revision, context.deadline)
-        readable = PinResult(*require_ok(answer.result.results[0]))
+        readable = answer.result_of(PinHistory)
         if revision < readable.oldest:
             raise Compacted(f"revision {revision} is no longer kept: the oldest is {readable.oldest}")
         if revision > readable.newest:
@@ -208,16 +213,16 @@ class Backups:
         rows: list[Row] = []
         bytes_left, has_more = PAGE_BYTES, True
         has_redis = self._backend.view.feature_level() >= RESERVED[REDIS].level
-        options: dict[str, object] = {"cost": SLICE_COST} if has_redis else {}
+        options: ScanOptions = {"cost": SLICE_COST} if has_redis else {}
         if self._backend.view.feature_level() >= METERED_LEVEL:
             options["metered"] = True
         cost = 0
         for _ in range(PAGE_SLICES):
             options |= {"limit": min(SLICE_ITEMS, PAGE_ITEMS - len(rows)), "bytes": bytes_left}
-            start = {} if after is None else {"after": after}
-            query = ("scan", b"", None, {"revision": revision, **options, **start})
-            answer = await self._read(shard, query, context.deadline)
-            page, cost = ScanPage(*answer[:4]), cost + sum(answer[4:])
+            start: ScanOptions = {} if after is None else {"after": after}
+            query = Scan(b"", None, {"revision": revision, **options, **start})
+            page = await self._read(shard, query, context.deadline)
+            cost += page.cost
             read = [Row(*row) for row in page.rows]
             rows += read
             bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
@@ -233,7 +238,9 @@ class Backups:
         """Return a page of the meta shard's current records that belong in a backup (`IN_BACKUPS`). Records
         about this cluster's nodes, placement and settings are left out."""
         authorize_shard(self._backend, context, META_SHARD)
-        page = await self._scan(context, META_SHARD, after=after, limit=PAGE_ITEMS)
+        page = await self._read(
+            META_SHARD, Scan(b"", None, {"after": after, "limit": PAGE_ITEMS}), context.deadline
+        )
         rows = (Row(*row) for row in page.rows)
         items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
         return BackupPage(items, page.last_key if page.has_more else None)
@@ -255,10 +262,7 @@ class Backups:
     def _names_pins(self) -> bool:
         return self._backend.view.feature_level() >= PinNamed.SPEC.level
 
-    async def _scan(self, context: Context, shard: ShardId, **options: object) -> ScanPage:
-        return ScanPage(*await self._read(shard, ("scan", b"", None, options), context.deadline))
-
-    async def _read(self, shard: ShardId, query: tuple[Any, ...], deadline: float) -> Any:
+    async def _read(self, shard: ShardId, query: Query[A], deadline: float) -> A:
         with _unless_split(shard):
             return (await self._router.read(shard, query, "linearizable", deadline)).value
 

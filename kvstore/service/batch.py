@@ -38,6 +38,7 @@ from kvstore.service.key_ops import (
 from kvstore.service.lease_grants import Attachment, attachments_of
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
+from kvstore.store.kv import queries
 from kvstore.store.kv.ops import Item
 from kvstore.types import ShardId
 
@@ -260,7 +261,8 @@ class _Run:
             ops, outcomes, sealed = self.ops, result.outcomes, None
             for position, each in zip(part.positions[:count], answer.result.results, strict=True):
                 kind: Any = type(ops[position])
-                outcome = outcomes[position] = outcome_of(kind, each) if type(each) is list else each
+                outcome: Any = outcome_of(kind, each) if type(each) is list else each
+                outcomes[position] = outcome
                 if getattr(outcome, "prev", None):
                     result.held.add(value_bytes(outcome))
                 elif type(outcome) is ShardSealed:
@@ -283,10 +285,14 @@ class _Run:
         """Read the first `count` keys of the part."""
         keys = [self.members[position] for position in part.positions[:count]]
         done = partial(self.on_read, part, keys)
-        self.backend.router.read_then(part.shard, ("gets", keys), "linearizable", self.deadline, done)
+        self.backend.router.read_then(part.shard, queries.Gets(keys), "linearizable", self.deadline, done)
 
     def on_read(
-        self, part: Part, keys: list[bytes], answer: ReadAnswer | None, error: BaseException | None
+        self,
+        part: Part,
+        keys: list[bytes],
+        answer: ReadAnswer[list[Item | None]] | None,
+        error: BaseException | None,
     ) -> None:
         count = len(keys)
         if answer is not None:
@@ -320,7 +326,7 @@ class _Run:
         for shard, position, op in history:
             refusal = self.result.held.refusal()
             if refusal is None:
-                query, done = ("get", op.key, op.revision), partial(self.on_history, history, position)
+                query, done = queries.Get(op.key, op.revision), partial(self.on_history, history, position)
                 self.backend.router.read_then(shard, query, "linearizable", self.deadline, done, None, op.key)
                 return
             self.result.outcomes[position] = refusal
@@ -330,7 +336,7 @@ class _Run:
         self,
         history: Iterator[tuple[ShardId, int, Get]],
         position: int,
-        answer: ReadAnswer | None,
+        answer: ReadAnswer[Item | None] | None,
         error: BaseException | None,
     ) -> None:
         if answer is None:
@@ -340,13 +346,12 @@ class _Run:
         self.backend.runtime.call_soon(self.read_history, history)
 
     def take_items(
-        self, positions: list[int], keys: list[bytes], packed: list[Any], answer: ReadAnswer
+        self, positions: list[int], keys: list[bytes], items: list[Item | None], answer: ReadAnswer[Any]
     ) -> None:
         result = self.result
         result.clock_ms = answer.clock_ms
         result.clocks.update(dict.fromkeys(keys, answer.clock_ms))
         self.answered.add(answer.shard)
-        items = [None if each is None else Item(*each) for each in packed]
         byte_count = sum(len(item.value or b"") for item in items if item)
         refusal = result.held.refusal(byte_count)
         if refusal is None:

@@ -30,11 +30,12 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store import commands
-from kvstore.store.kv.queries import Revisions
+from kvstore.store.kv.queries import Revision
+from kvstore.store.queries import A, Query
 from kvstore.store.results import require_ok
 from kvstore.store.stream.ops import PinFollower
-from kvstore.store.stream.queries import LeaseChanges
-from kvstore.store.stream.rows import SLICE_BYTES, RowSlice
+from kvstore.store.stream.queries import ChangedLeases
+from kvstore.store.stream.rows import SLICE_BYTES, ChangedRows
 from kvstore.types import META_SHARD, ShardId
 
 PAGE_SLICES: Final = 8
@@ -50,7 +51,7 @@ class Changes:
     async def cut(self, context: Context, request: CutRequest) -> CutAnswer:
         self._check(context, request)
         shards = await running_cut(self._router, self._backend.runtime, context.deadline)
-        return CutAnswer(shards, Revisions(*await self._read(context, META_SHARD, ("revision",))).newest)
+        return CutAnswer(shards, (await self._read(context, META_SHARD, Revision())).newest)
 
     async def keys(self, context: Context, shard: ShardId, request: KeysRequest) -> KeysPage:
         """Raises: Compacted, RevisionInFuture."""
@@ -59,9 +60,9 @@ class Changes:
         rows: dict[bytes, list[Any]] = {}
         place, byte_count = (request.revision, request.ordinal), 0
         for _ in range(PAGE_SLICES):
-            query = ("changed_rows", *place, request.until, request.skip, request.ahead)
+            query = ChangedRows(*place, request.until, request.skip, request.ahead)
             try:
-                found = RowSlice(*await self._read(context, shard, query))
+                found = await self._read(context, shard, query)
             except ShardSealed:
                 return KeysPage([], None, list(self._router.shard_map.children_of(shard)))
             rows.update({row[0]: row for row in found.rows})
@@ -78,9 +79,7 @@ class Changes:
         self._check(context, request)
         await self._check_shard(context, shard)
         try:
-            found = LeaseChanges(
-                *await self._read(context, shard, ("lease_changes", request.since, request.after))
-            )
+            found = await self._read(context, shard, ChangedLeases(request.since, request.after))
         except ShardSealed:
             return LeasesPage(None)
         following = found.rows[-1][0] if found.rows and found.has_more else None
@@ -134,7 +133,7 @@ class Changes:
         if not await has_existed(self._router, shard, context.deadline):
             raise NotFound(f"there is no data shard {shard}")
 
-    async def _read(self, context: Context, shard: ShardId, query: tuple[Any, ...]) -> Any:
+    async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> A:
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 
     async def _write(self, context: Context, shards: list[ShardId], op: PinFollower) -> None:
@@ -143,7 +142,7 @@ class Changes:
             router, shards, lambda at, _: router.write(at, command, True, context.deadline)
         )
         for answer in answers.values():
-            require_ok(answer.result.results[0])
+            require_ok(answer.first)
 
 
 def _check_name(name: str) -> None:

@@ -25,7 +25,8 @@ from kvstore.service.document_copy import Document, DocumentCopy, run_parser
 from kvstore.service.document_kind import DocumentKind
 from kvstore.service.key_ops import outcome_of
 from kvstore.store import commands
-from kvstore.store.kv.ops import Delete, DeleteOptions, DeleteResult, Item, Put, PutOptions
+from kvstore.store.kv.ops import Delete, DeleteOptions, DeleteResult, Put, PutOptions
+from kvstore.store.kv.queries import GetNewest
 
 T = TypeVar("T")
 
@@ -75,8 +76,7 @@ class Documents(Generic[T]):
     async def read(self, key: bytes, deadline: float) -> Document | None:
         """Read a document from its shard, bypassing this node's in-memory copy."""
         shard = self._router.shard_of(key)
-        answer = await self._router.read(shard, ("get", key), "linearizable", deadline, key=key)
-        item = None if answer.value is None else Item(*answer.value)
+        item = (await self._router.read(shard, GetNewest(key), "linearizable", deadline, key=key)).value
         return None if item is None else Document(item.value or b"", item.revision)
 
     async def all(self, context: Context) -> dict[bytes, Document]:
@@ -184,7 +184,7 @@ class Documents(Generic[T]):
         shard, identity = self._router.shard_of(key), context.identity
         command = commands.encode(identity, (op,))
         answer = await self._router.write(shard, command, identity is not None, context.deadline, key)
-        result = outcome_of(kind, answer.result.results[0])
+        result = outcome_of(kind, answer.first)
         if isinstance(result, KvError):
             raise result
         deleted = result.deleted if isinstance(result, DeleteResult) else 0

@@ -11,7 +11,7 @@ from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, ExpiringIncr, Incr, Item, Put, Touch
-from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp
+from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp, R
 from kvstore.store.results import Result, RevisionResult, error_of, foreign_result
 
 
@@ -21,7 +21,7 @@ class Get(msgspec.Struct, frozen=True, gc=False):
     """The revision as of which the key is read. None reads the newest version."""
 
 
-Operation = Get | KeyOp
+Operation = Get | KeyOp[RevisionResult]
 Outcome = RevisionResult | Item | None | BaseException
 """What became of an `Operation`: the result of a write, the item of a get (None if the key is absent), or an
 error."""
@@ -39,7 +39,7 @@ def check_get(guard: Guard, caller: Caller, op: Get, where: str) -> None:
         check_revision(op.revision, f"{where}revision")
 
 
-def checked_write(guard: Guard, caller: Caller, op: KeyOp, where: str) -> commands.Op:
+def checked_write(guard: Guard, caller: Caller, op: KeyOp[RevisionResult], where: str) -> commands.Op:
     """Validate and authorize a write, and return it as it goes into the log. `where` is as in `check_get`."""
     key, options = op.key, getattr(op, "options", None)
     guard.check_key(key, f"{where}key")
@@ -74,19 +74,18 @@ def _check_incr(guard: Guard, op: Incr, where: str) -> None:
         raise InvalidArgument(f"{where}min is above {where}max")
 
 
-def outcome_of(kind: type[KeyOp], result: Result) -> RevisionResult | KvError:
+def outcome_of(kind: type[KeyOp[R]], result: Result) -> R | KvError:
     """Turn the store's result of a write into a typed result, or into the error that it stands for."""
     if result[0]:
         refusal = error_of(result)
         assert refusal is not None, "only OK has no error"
         return refusal
     try:
-        named = kind.SPEC.result(*result)
+        named: R = kind.RESULT(*result)
         if kind is not Put:  # No other stored result has the length of a put's.
-            msgspec.convert(result, kind.SPEC.result)
+            msgspec.convert(result, kind.RESULT)
     except (TypeError, msgspec.ValidationError):
         return foreign_result()
-    assert isinstance(named, RevisionResult), "the result of a write to a key has a revision"
     return named
 
 

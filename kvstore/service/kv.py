@@ -19,6 +19,7 @@ from kvstore.service.key_ops import checked_write, outcome_of
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
+from kvstore.store.kv.queries import Get, Wait
 from kvstore.store.ops import KeyOp
 from kvstore.store.results import RevisionResult
 from kvstore.types import ShardId
@@ -29,13 +30,8 @@ WAIT_ANSWER_S: Final = 5.0
 """The time between the end of a long poll's wait and its deadline, in which the answer is read and sent."""
 
 
-class Read(msgspec.Struct, frozen=True, gc=False):
-    item: Item | None
-    """The key's value and metadata, or None if the key is absent."""
-    clock_ms: int
-    """The shard's own clock, by which its keys expire, at the time of the read."""
-    staleness_s: float | None
-    """For a stale read, the upper bound of its age."""
+Read = ReadAnswer[Item | None]
+"""Its value is None if the key is absent. Its clock is the one by which the shard's keys expire."""
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -73,10 +69,8 @@ class Keys:
             check_revision(revision, "the revision")
         self._backend.route(context, shard)
         self._note(key, False)
-        query = ("get", key, revision)
-        self._router.read_then(
-            shard, query, consistency, context.deadline, partial(_on_read, done), max_staleness_s, key
-        )
+        query = Get(key, revision)
+        self._router.read_then(shard, query, consistency, context.deadline, done, max_staleness_s, key)
 
     def wait_then(
         self, context: Context, key: bytes, known: int | None, wait_ms: int, done: Done[Read]
@@ -94,21 +88,21 @@ class Keys:
         # If the caller's timeout is shorter, end the wait early enough to answer.
         wait_s = min(wait_ms / 1000, max(timeout_s - WAIT_ANSWER_S, timeout_s / 2))
 
-        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+        def on_read(answer: Read | None, error: BaseException | None) -> None:
             try:
                 self._guard.authenticate_again(context)
                 context.caller.read(key)
             except KvError as refusal:
                 answer, error = None, refusal
-            _on_read(done, answer, error)
+            done(answer, error)
 
         started_s = context.started_s
         call = self._router.wait_then(
-            shard, ("wait", key, known), started_s + wait_s, started_s + timeout_s, on_read, key
+            shard, Wait(key, known), started_s + wait_s, started_s + timeout_s, on_read, key
         )
         return None if call is None else partial(self._router.cancel, call)
 
-    def write_then(self, context: Context, op: KeyOp, done: Done[Written]) -> None:
+    def write_then(self, context: Context, op: KeyOp[RevisionResult], done: Done[Written]) -> None:
         key = op.key
         if not 0 < len(key) <= self._key_bytes_max:
             self._guard.check_key(key)
@@ -160,14 +154,6 @@ class Keys:
         self._backend.write_then(shard, [op], context.identity, context.deadline, on_answer, is_doubtful)
 
 
-def _on_read(done: Done[Read], answer: ReadAnswer | None, error: BaseException | None) -> None:
-    if answer is None:
-        done(None, error)
-    else:
-        item = answer.value
-        done(Read(item and Item(*item), answer.clock_ms, answer.staleness_s), None)
-
-
 def _on_authorized(
     write: Callable[[], None], done: Done[Written], _: None, error: BaseException | None
 ) -> None:
@@ -178,7 +164,7 @@ def _on_authorized(
 
 
 def _on_written(
-    kind: type[KeyOp], done: Done[Written], answer: Answer | None, error: BaseException | None
+    kind: type[KeyOp[RevisionResult]], done: Done[Written], answer: Answer | None, error: BaseException | None
 ) -> None:
     if answer is None:
         done(None, error)

@@ -33,7 +33,16 @@ from kvstore.store import commands
 from kvstore.store.leases import ops
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
-from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
+from kvstore.store.leases.queries import (
+    FindLease,
+    LeaseKeys,
+    LeaseKeysPage,
+    LeaseList,
+    LeasePage,
+    LeaseRow,
+    LeaseShards,
+)
+from kvstore.store.queries import A, Query
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 from kvstore.types import ShardId
 
@@ -105,10 +114,9 @@ class Leasing:
         op = ops.GrantTo(lease_id, ttl_ms, owner) if owner else ops.Grant(lease_id, ttl_ms)
         command = commands.encode(identity, [op])
         answer = await self._leases.write_home(lease_id, command, identity is not None, context.deadline)
-        result = answer.result.results[0]
-        if result[0] == PRECONDITION_FAILED:
+        if answer.first[0] == PRECONDITION_FAILED:
             raise Conflict("a lease with this id exists", lease=lease_id.decode())
-        require_ok(result)
+        require_ok(answer.first)
         return Granted(lease_id, answer.clock_ms, answer.result.replayed)
 
     async def renew(self, context: Context, lease_id: bytes) -> Renewal:
@@ -140,21 +148,21 @@ class Leasing:
         self._locate(context, lease_id)
         _check_limit(limit, 0)
         generation = await self._grants.authorize(context, lease_id, writes=False)
-        answer = await self._leases.read_home(lease_id, ["lease", lease_id, None], context.deadline)
-        lease = None if answer.value is None else LeaseAnswer(*answer.value)
+        answer = await self._leases.read_home(lease_id, FindLease(lease_id, None), context.deadline)
+        lease = answer.value
         if lease is None or generation not in (ANY_GENERATION, lease.generation):
             raise LeaseNotFound(_NO_LEASE)
-        home = await self._leases.read_home(lease_id, ["lease_shards", lease.generation], context.deadline)
+        home = await self._leases.read_home(lease_id, LeaseShards(lease.generation), context.deadline)
         shards = shards_with_keys(self._router.shard_map, home.shard, home.value)
         keys: list[bytes] = []
         has_more = False
 
-        def read_keys(shard: ShardId) -> Promise[list[ReadAnswer]]:
-            query = ("lease_keys", lease_id, lease.generation, b"", limit - len(keys) + 1)
-            return spawn(self._read(context, shard, *query))
+        def read_keys(shard: ShardId) -> Promise[list[ReadAnswer[LeaseKeysPage]]]:
+            query = LeaseKeys(lease_id, lease.generation, b"", limit - len(keys) + 1)
+            return spawn(self._read(context, shard, query))
 
         for reading in prefetched(map(read_keys, shards if limit else ())):
-            pages = [LeaseKeysPage(*each.value) for each in await reading]
+            pages = [each.value for each in await reading]
             keys += (key for page in pages for key in page.keys)
             if has_more := any(page.has_more for page in pages) or len(keys) > limit:
                 break
@@ -189,9 +197,9 @@ class Leasing:
         leases: list[LiveLease] = []
         next_cursor = None
 
-        def read_page(shard: ShardId) -> Promise[list[ReadAnswer]]:
+        def read_page(shard: ShardId) -> Promise[list[ReadAnswer[LeasePage]]]:
             start = after if shard == first else b""
-            return spawn(self._read(context, shard, "lease_list", start, limit - len(leases)))
+            return spawn(self._read(context, shard, LeaseList(start, limit - len(leases))))
 
         for index, reading in enumerate(prefetched(map(read_page, shards))):
             found, has_more = _merged(await reading)
@@ -219,15 +227,15 @@ class Leasing:
         identity, deadline = context.identity, context.deadline
         generation = await self._grants.authorize(context, lease_id, writes=True)
         if generation == ANY_GENERATION:
-            lease = (await self._leases.read_home(lease_id, ["lease", lease_id, None], deadline)).value
-            generation = None if lease is None else LeaseAnswer(*lease).generation
+            lease = (await self._leases.read_home(lease_id, FindLease(lease_id, None), deadline)).value
+            generation = None if lease is None else lease.generation
         if generation is None and identity is None:
             raise LeaseNotFound(_NO_LEASE)
         # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
         op = ops.Revoke(lease_id, generation or 0)
         answer = await self._leases.write_home(lease_id, commands.encode(identity, [op]), True, deadline)
         try:
-            revoked = ops.GenerationResult(*require_ok(answer.result.results[0]))
+            revoked = answer.result_of(op)
         except TypeError:
             # The session has replayed the result of another kind of write with the same sequence number.
             raise IdempotencyMismatch("this identity was used with another request") from None
@@ -241,11 +249,11 @@ class Leasing:
             raise LeaseNotFound("no lease has such an id")
         context.shard = self._leases.home_of(lease_id)
 
-    async def _read(self, context: Context, shard: ShardId, *query: object) -> list[ReadAnswer]:
+    async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> list[ReadAnswer[A]]:
         """Return the answer of `shard` or, if it has split, those of its living descendants."""
         router, deadline = self._router, context.deadline
         answers = await ask_shards(
-            router, [shard], lambda each, _: router.read(each, list(query), "linearizable", deadline)
+            router, [shard], lambda each, _: router.read(each, query, "linearizable", deadline)
         )
         return list(answers.values())
 
@@ -263,12 +271,11 @@ def _check_limit(limit: int, lowest: int) -> None:
         raise InvalidArgument(f"the limit must be from {lowest} to {PAGE_ITEMS_MAX}")
 
 
-def _merged(answers: Sequence[ReadAnswer]) -> tuple[list[LiveLease], bool]:
+def _merged(answers: Sequence[ReadAnswer[LeasePage]]) -> tuple[list[LiveLease], bool]:
     """Return the leases in pages of several shards, ordered by id, and whether any of the shards has more."""
-    pages = [LeasePage(*answer.value) for answer in answers]
     leases = [
         LiveLease(row.lease_id, row.ttl_ms, max(0, row.deadline_ms - answer.clock_ms))
-        for answer, page in zip(answers, pages, strict=True)
-        for row in starmap(LeaseRow, page.rows)
+        for answer in answers
+        for row in starmap(LeaseRow, answer.value.rows)
     ]
-    return sorted(leases), any(page.has_more for page in pages)
+    return sorted(leases), any(answer.value.has_more for answer in answers)

@@ -26,10 +26,10 @@ from kvstore.service.context import Context
 from kvstore.service.guard import check_duration
 from kvstore.store import commands
 from kvstore.store.locks import ops
-from kvstore.store.locks.ops import EnterRefused, LeaveResult, LockResult
-from kvstore.store.locks.queries import ClaimAnswer, HolderAnswer
+from kvstore.store.locks.ops import EnterRefused, LockResult
+from kvstore.store.locks.queries import ClaimAnswer, FindClaim, FindHolder
 from kvstore.store.locks.queue import AHEAD_MS_MAX
-from kvstore.store.results import REFUSED, require_ok
+from kvstore.store.results import REFUSED
 from kvstore.types import ShardId
 
 ANSWER_S: Final = 5.0
@@ -126,13 +126,13 @@ class Queue:
     async def renew(self, claim: bytes) -> Holding:
         """Hold the lock for another TTL. Raises: LockLost."""
         answer = await self._write_as_holder(ops.Renew(self.key, claim))
-        result = LockResult(*require_ok(answer.result.results[0]))
+        result = answer.result_of(ops.Renew)
         return Holding(result.fence, result.left_ms, answer.clock_ms)
 
     async def release(self, claim: bytes) -> int:
         """Release the lock, and return the shard's clock at that moment. Raises: LockLost."""
         answer = await self._write_as_holder(ops.release(self.key, claim))
-        if not LeaveResult(*require_ok(answer.result.results[0])).ended:
+        if not answer.result_of(ops.Leave).ended:
             raise LockLost("this token neither holds the lock nor waits for it: its time ran out")
         return answer.clock_ms
 
@@ -142,11 +142,10 @@ class Queue:
         """Return the current holders. Raises: KeyNotFound, if the lock is free."""
         self.backend.route(self.context, self.shard)
         answer = await self.backend.router.read(
-            self.shard, ("holder", self.key), consistency, self.context.deadline, max_staleness_s, self.key
+            self.shard, FindHolder(self.key), consistency, self.context.deadline, max_staleness_s, self.key
         )
-        if answer.value is None:
+        if (found := answer.value) is None:
             raise KeyNotFound("there is no holder")
-        found = HolderAnswer(*answer.value)
         holders = [
             CurrentHolder(value, fence, max(0, due_ms - answer.clock_ms))
             for value, fence, due_ms in ((found.value, found.fence, found.due_ms), *(found.others or ()))
@@ -185,7 +184,7 @@ class Taking:
         self._wait_until = started_s + min(wait_s, max(timeout_s - ANSWER_S, timeout_s / 2))
         self._deadline = started_s + timeout_s
         self._is_abandoned = False
-        self._waiting: Promise[ReadAnswer | None] | None = None
+        self._waiting: Promise[ReadAnswer[ClaimAnswer | None] | None] | None = None
 
     async def run(self) -> LockResult:
         """Return once the claim holds the lock. Raises: Locked, LockLost, or the error of the shard."""
@@ -219,9 +218,9 @@ class Taking:
         for _ in range(_ENTER_TRIES_MAX):
             self._not_after_ms = max(clock_ms + self._wait_ms + ENTER_DELAY_MS, floor_ms + 1)
             answer = await self._send_enter()
-            result = answer.result.results[0]
+            result = answer.first
             if result[0] != REFUSED:
-                return LockResult(*require_ok(result))
+                return ops.Enter.result_of(result)
             floor_ms, clock_ms = EnterRefused(*result).floor_ms, answer.clock_ms
             # After an attempt with a much longer wait, the shard accepts a deadline above the floor only from
             # an op that also waits long. This request still ends at `_wait_until`.
@@ -243,13 +242,13 @@ class Taking:
         if fence is None:
             raise Locked(_ENTRY_EXPIRED)
         if fence:
-            result = (await self._send_enter()).result.results[0]
+            result = (await self._send_enter()).first
             if result[0] == REFUSED:
                 raise Locked(_ENTRY_EXPIRED)
-            return LockResult(*require_ok(result))
+            return ops.Enter.result_of(result)
         # The lock may have been granted since the wait ended. In that case the caller still gets it.
         answer = await self._send_leave(self._deadline, keeps_lock=True)
-        left = LeaveResult(*require_ok(answer.result.results[0]))
+        left = answer.result_of(ops.Leave)
         if failure is not None and not left.holds:
             raise failure
         return left
@@ -257,8 +256,8 @@ class Taking:
     async def _turn(self) -> int | None:
         """Return the fence once the lock is granted, 0 if the wait is over, or None if the entry is gone."""
         router, gauge = self._backend.router, self._backend.metrics.lock_waits.of()
-        waiting: Promise[ReadAnswer | None] = Promise()
-        query = ("claim", self._queue.key, self.claim)
+        waiting: Promise[ReadAnswer[ClaimAnswer | None] | None] = Promise()
+        query = FindClaim(self._queue.key, self.claim)
         call = router.wait_then(
             self._queue.shard, query, self._wait_until, self._deadline, waiting.settle, self._queue.key
         )
@@ -271,7 +270,7 @@ class Taking:
             gauge.value -= 1
             if self._is_abandoned and call is not None:
                 router.cancel(call)
-        return None if answer is None or answer.value is None else ClaimAnswer(*answer.value).fence
+        return None if answer is None or answer.value is None else answer.value.fence
 
     def _withdraw(self) -> None:
         """Remove the entry in the background, even if it holds the lock by now."""

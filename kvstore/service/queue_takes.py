@@ -20,6 +20,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
 from kvstore.service.queues import Queue, Token, result_of
 from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import Wait
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.queues import ops
 from kvstore.store.queues.layout import Summary, decoded
@@ -82,11 +83,11 @@ class Lines:
         router, now = self._backend.router, self._backend.runtime.now
         known_revision, wait_s = INT64_MAX, 0.0
         while line:
-            read: Promise[ReadAnswer] = Promise()
-            query, until = ("wait", key, known_revision), now() + wait_s
+            read: Promise[ReadAnswer[Item | None]] = Promise()
+            query, until = Wait(key, known_revision), now() + wait_s
             router.wait_then(router.shard_of(key), query, until, until + ANSWER_S, read.settle, key)
             answer = await read
-            item = None if answer.value is None else Item(*answer.value)
+            item = answer.value
             summary = decoded(item.value if item else None, Summary) or Summary(0, 0)
             clock_ms = max(answer.clock_ms, router.clock_of(answer.shard) or 0)
             if count := max(0, summary.fresh_count) + summary.may_have_due(clock_ms):
@@ -134,12 +135,12 @@ class Taking:
         if queue.context.identity is None:
             raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
         answer = await queue.write_once(self._op, self._deadline)
-        if answer.result.results[0][0] == REFUSED:
+        if answer.first[0] == REFUSED:
             return
-        taken = result_of(answer, ops.TakeResult)
+        taken = result_of(answer, ops.Take)
         for is_undelivered in (True, False):  # The first is refused if a retry has confirmed the hold.
             undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
-            if (await queue.write(undo, None, self._deadline)).result.results[0][0] == OK:
+            if (await queue.write(undo, None, self._deadline)).first[0] == OK:
                 return
 
     def abandon(self) -> None:
@@ -172,9 +173,9 @@ class Taking:
             queue.context.caller.queue(queue.name)
         self._has_tried = True
         answer = await queue.write_once(self._op, self._deadline)
-        if answer.result.results[0][0] == REFUSED:
+        if answer.first[0] == REFUSED:
             return None
-        taken = result_of(answer, ops.TakeResult)
+        taken = result_of(answer, ops.Take)
         token, [value] = Token(taken.item_id, taken.secret), taken.item
         is_own = taken.secret == self._op.secret
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -17,20 +17,18 @@ from kvstore.service.context import Context
 from kvstore.service.guard import check_duration
 from kvstore.service.scans import Freshness, KeyRange, Scan
 from kvstore.store import commands
-from kvstore.store.kv.ops import Item
-from kvstore.store.kv.queries import CountPage
+from kvstore.store.kv.queries import CountKeys, GetNewest
+from kvstore.store.ops import BaseOp, R
 from kvstore.store.queues import layout, ops
 from kvstore.store.queues.layout import Layout, Summary
 from kvstore.store.results import Ok, foreign_result, require_ok
-from kvstore.store.standby.queries import StandbyAnswer
+from kvstore.store.standby.queries import FindStandby, StandbyAnswer
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
 
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""
 RETURNED_COUNTED_MAX: Final = 10_000
 """At most this many items whose hold has ended are counted as returned. Further ones count as held."""
-
-_Result = TypeVar("_Result", bound=Ok)
 
 
 class Counts(NamedTuple):
@@ -108,21 +106,21 @@ class Queue:
     async def put(self, value: bytes) -> int:
         """Append an item, and return its id."""
         self.backend.guard.check_bytes("the item", "value_bytes_max", len(value))
-        return result_of(await self.write_once(ops.Enqueue(self.name, value)), ops.EnqueueResult).item_id
+        return result_of(await self.write_once(ops.Enqueue(self.name, value)), ops.Enqueue).item_id
 
     async def extend(self, token: Token, deadline: float) -> int:
         """Hold the item for another TTL, and return that. Raises: ItemLost."""
         self.last = await self.write(ops.Extend(self.name, *token), None, deadline)
-        return result_of(self.last, ops.ExtendResult).ttl_ms
+        return result_of(self.last, ops.Extend).ttl_ms
 
     async def acknowledge(self, token: Token) -> None:
         """Raises: ItemLost."""
-        result_of(await self.write_once(ops.Acknowledge(self.name, *token)), Ok)
+        result_of(await self.write_once(ops.Acknowledge(self.name, *token)), ops.Acknowledge)
 
     async def give_back(self, token: Token, delay_ms: int) -> None:
         """Raises: ItemLost."""
         check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
-        result_of(await self.write_once(ops.GiveBack(self.name, *token, delay_ms, False)), Ok)
+        result_of(await self.write_once(ops.GiveBack(self.name, *token, delay_ms, False)), ops.GiveBack)
 
     async def delete(self) -> int:
         """Delete all items, in as many ops as that takes, and return their number."""
@@ -131,7 +129,7 @@ class Queue:
             numbered = identity and identity.numbered([number])
             try:
                 self.last = await self.write(ops.Purge(self.name), numbered, self.context.deadline)
-                result = result_of(self.last, ops.PurgeResult)
+                result = result_of(self.last, ops.Purge)
             except KvError as error:
                 if count and isinstance(error, NotApplied):
                     raise OutcomeUnknown(f"only {count} items are deleted: {error}", deleted=count) from error
@@ -153,9 +151,9 @@ class Queue:
             clock_ms = await self._clock_ms()
             if summary.may_have_due(clock_ms):
                 due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
-                query = ("count", *due, {"limit": RETURNED_COUNTED_MAX})
+                query = CountKeys(*due, {"limit": RETURNED_COUNTED_MAX})
                 answer = await router.read(shard, query, "linearizable", deadline, key=key)
-                returned = min(CountPage(*answer.value).count, summary.hold_count)
+                returned = min(answer.value.count, summary.hold_count)
         name = self.name.decode("utf-8", "replace")
         return Counts(name, summary.fresh_count + returned, summary.hold_count - returned)
 
@@ -163,27 +161,27 @@ class Queue:
         """The clock that the holds' deadlines refer to. At a standby it is the source's, at the last cut."""
         router, deadline = self.backend.router, self.context.deadline
 
-        def ask(key: bytes) -> Promise[ReadAnswer]:
-            return router.read(router.shard_of(key), ("standby",), "linearizable", deadline, key=key)
+        def ask(key: bytes) -> Promise[ReadAnswer[StandbyAnswer]]:
+            return router.read(router.shard_of(key), FindStandby(), "linearizable", deadline, key=key)
 
         own = await ask(self.keys.summary)
-        if standby_of(StandbyAnswer(*own.value).standby).phase == FOLLOWING:
-            ledger = ledger_of(StandbyAnswer(*(await ask(HOME_KEY)).value).ledger)
+        if standby_of(own.value.standby).phase == FOLLOWING:
+            ledger = ledger_of((await ask(HOME_KEY)).value.ledger)
             if ledger is not None and ledger.cut is not None:
                 return clocks_by_key(ledger.cut.clocks())(self.keys.summary)
         return max(own.clock_ms, router.clock_of(own.shard) or 0)
 
     async def read(self, key: bytes, deadline: float) -> bytes | None:
         router = self.backend.router
-        answer = await router.read(router.shard_of(key), ("get", key), "linearizable", deadline, key=key)
-        return None if answer.value is None else Item(*answer.value).value
+        answer = await router.read(router.shard_of(key), GetNewest(key), "linearizable", deadline, key=key)
+        return None if answer.value is None else answer.value.value
 
-    async def write_once(self, op: ops.QueueOp, deadline: float | None = None) -> Answer:
+    async def write_once(self, op: ops.QueueOp[Ok], deadline: float | None = None) -> Answer:
         self.last = await self.write(op, self.context.identity, deadline or self.context.deadline)
         return self.last
 
     def write(
-        self, op: ops.QueueOp, identity: commands.RequestIdentity | None, deadline: float
+        self, op: ops.QueueOp[Ok], identity: commands.RequestIdentity | None, deadline: float
     ) -> Promise[Answer]:
         router, key = self.backend.router, self.keys.summary
         self.backend.activity.note(key, True)
@@ -191,9 +189,10 @@ class Queue:
         return router.write(router.shard_of(key), commands.encode(identity, (op,)), may_repeat, deadline, key)
 
 
-def result_of(answer: Answer, kind: type[_Result]) -> _Result:
+def result_of(answer: Answer, op: type[BaseOp[R]]) -> R:
     """Raises: the error that the result stands for, or IdempotencyMismatch if it is another op's."""
-    result = require_ok(answer.result.results[0])
+    result = require_ok(answer.first)
+    kind: type[R] = op.RESULT
     if len(result) != len(kind.__struct_fields__):
         raise foreign_result()
     try:

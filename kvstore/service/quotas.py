@@ -19,7 +19,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_spaces import InSpace, fields_of
-from kvstore.store.quotas.queries import SizePage
+from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.quotas.use import NOTHING, Use
 from kvstore.types import ShardId
 
@@ -100,10 +100,10 @@ class Quotas:
         await self._backend.access.until_in_force()
 
     async def _rows(self, quotas: Mapping[str, Quota]) -> list[QuotaRow]:
-        query = ("quota_use", [quota.stored_prefix() for quota in quotas.values()])
+        query = QuotaUse([quota.stored_prefix() for quota in quotas.values()])
         deadline = self._runtime.now() + USE_S
 
-        async def ask(shard: ShardId, _: object) -> Any:
+        async def ask(shard: ShardId, _: object) -> list[Use | None]:
             return (await self._router.read(shard, query, "linearizable", deadline)).value
 
         try:
@@ -114,7 +114,7 @@ class Quotas:
             answers = [[None] * len(quotas)]
         rows: list[Any] = []
         for (name, quota), *uses in zip(quotas.items(), *answers, strict=True):
-            used = None if None in uses else sum((Use(*each) for each in uses), NOTHING)
+            used = None if None in uses else sum(uses, NOTHING)
             rows.append(
                 {"name": name, **msgspec.to_builtins(quota)}
                 | {"max_bytes": quota.max_bytes, "max_keys": quota.max_keys}
@@ -146,16 +146,14 @@ class Quotas:
         while todo and self._runtime.now() < until_s:
             shard, start = todo.pop()
             try:
-                answer = await router.read(
-                    shard, ("sizes", prefix, delimiter, start), "linearizable", until_s
-                )
+                answer = await router.read(shard, Sizes(prefix, delimiter, start), "linearizable", until_s)
             except ShardSealed:
                 todo += ((child, start) for child in router.shard_map.descendants_of(shard))
                 continue
             except ReadTimeout:
                 todo.append((shard, start))
                 break
-            page = SizePage(*answer.value)
+            page = answer.value
             for group, *use in page.groups:
                 groups[group] = groups.get(group, NOTHING) + Use(*use)
                 total += Use(*use)

@@ -13,7 +13,6 @@ from kvstore.service.context import Context
 from kvstore.service.scans import Count, Cursor, Freshness, KeyRange, Scan
 from kvstore.store import commands
 from kvstore.store.kv.ops import DeleteRange, DeleteRangeResult
-from kvstore.store.results import require_ok
 from kvstore.types import ShardId
 
 COUNT_SLICE_S: Final = 1.0
@@ -129,7 +128,7 @@ class _Deletion(NamedTuple):
                     ) from error
                 raise
             replayed = replayed and answer.result.replayed
-            results = [DeleteRangeResult(*require_ok(result)) for result in answer.result.results]
+            results = [DeleteRange.result_of(result) for result in answer.result.results]
             deleted += sum(result.deleted for result in results if self._counts_at(shard, result))
             if not any(result.has_more for result in results):
                 return [RangeDeleted(deleted, replayed)]

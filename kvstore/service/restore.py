@@ -36,13 +36,13 @@ from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
 from kvstore.store.etcd.space import PREFIX, TAG
 from kvstore.store.kv.ops import Put
 from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
-from kvstore.store.ops import Key
+from kvstore.store.ops import BaseOp, Key, R
 from kvstore.store.queues.layout import hold_in
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops
 from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
-from kvstore.store.restore.queries import RestoreAnswer
-from kvstore.store.results import REFUSED, Result, require_ok
+from kvstore.store.restore.queries import FindRestore, RestoreAnswer
+from kvstore.store.results import REFUSED
 from kvstore.types import ShardId
 
 _Row = TypeVar("_Row")
@@ -139,8 +139,7 @@ class _AllShards:
         unfinished = [each.restore_id for each in earlier if each.state == FILLING]
         restore_id = unfinished[0] if unfinished else step.id + self._backend.fresh_bytes(8)
         _check_free(restore_id, before)
-        results = await self._write_all(ops.BeginRestore(restore_id, step.revision, step.clock_ms))
-        after = {shard: ops.BeginRestoreResult(*result) for shard, result in results.items()}
+        after = await self._write_all(ops.BeginRestore(restore_id, step.revision, step.clock_ms))
         try:
             _check_free(restore_id, after)
         except KvError:
@@ -193,7 +192,7 @@ class _AllShards:
         ended, and the key was only waiting to be deleted."""
         for _ in range(ATTACHMENTS_MAX):
             puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
-            results = ops.RestoreResult(*await self._write(shard, ops.Restore(restore_id, puts))).results
+            results = (await self._write(shard, ops.Restore(restore_id, puts))).results
             puts = [put for put, result in zip(puts, results, strict=True) if result and result[0] == REFUSED]
             if not puts:
                 return
@@ -239,7 +238,7 @@ class _AllShards:
             elif key == QUOTAS_KEY and await self._is_filling(restore_id):
                 await restore_quotas(self._backend, value, self._deadline)
         results = await self._write_all(ops.EndRestore(restore_id, True))
-        if any(ops.StateResult(*result).state != COMPLETE for result in results.values()):
+        if any(result.state != COMPLETE for result in results.values()):
             raise NotFound("this backup is not being restored: begin first")
 
     async def _merge_users(self, restore_id: bytes, backup: Directory) -> None:
@@ -275,21 +274,19 @@ class _AllShards:
         # A shard that has split is open again.
         with suppress(ShardSealed):
             while state == EMPTYING:
-                state = ops.StateResult(*await self._write(shard, ops.EndRestore(restore_id, False))).state
+                state = (await self._write(shard, ops.EndRestore(restore_id, False))).state
 
     async def _states(self) -> dict[ShardId, RestoreAnswer]:
         async def state_of(shard: ShardId, _is_doubtful: bool) -> RestoreAnswer:
-            answer = await self._router.read(shard, ("restore",), "linearizable", self._deadline)
-            return RestoreAnswer(*answer.value)
+            return (await self._router.read(shard, FindRestore(), "linearizable", self._deadline)).value
 
         return await ask_shards(self._router, self._router.shards(), state_of)
 
-    async def _write_all(self, op: commands.Op) -> dict[ShardId, Result]:
+    async def _write_all(self, op: BaseOp[R]) -> dict[ShardId, R]:
         return await ask_shards(self._router, self._router.shards(), lambda shard, _: self._write(shard, op))
 
-    async def _write(self, shard: ShardId, op: commands.Op) -> Result:
-        answer = await self._router.write(shard, commands.encode(None, (op,)), True, self._deadline)
-        return require_ok(answer.result.results[0])
+    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+        return await self._router.run(shard, op, self._deadline)
 
 
 def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:

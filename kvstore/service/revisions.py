@@ -10,7 +10,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.router import Router
 from kvstore.node.watch.lineage import UnknownShards, inherit
-from kvstore.store.kv.queries import Revisions
+from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 
 Choose = Callable[[ShardMap], Sequence[ShardId]]
@@ -24,8 +24,7 @@ async def read_revisions(router: Router, choose: Choose, deadline: float) -> dic
 
     async def ask(shard: ShardId) -> None:
         with suppress(ShardSealed):
-            answer = await router.read(shard, ("revision",), "linearizable", deadline)
-            answers[shard] = Revisions(*answer.value)
+            answers[shard] = (await router.read(shard, Revision(), "linearizable", deadline)).value
 
     while True:
         shards = choose(router.shard_map)

@@ -28,7 +28,9 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_ops import ttl_ms
 from kvstore.service.revisions import locate_in_shards
-from kvstore.store.kv.queries import CountPage, Row, ScanPage
+from kvstore.store.kv import queries
+from kvstore.store.kv.queries import Row, ScanOptions
+from kvstore.store.queries import A
 from kvstore.types import ShardId
 
 _SLACK_ITEMS: Final = 4
@@ -165,14 +167,14 @@ class _RangeReader:
         return list(chain.from_iterable(await gather([spawn(run(part)) for part in parts])))
 
     def _query(
-        self, name: str, part: _ShardProgress, end: bytes | None, **options: Any
-    ) -> Promise[ReadAnswer]:
+        self, kind: type[queries.RangeQuery[A]], part: _ShardProgress, end: bytes | None, options: ScanOptions
+    ) -> Promise[ReadAnswer[A]]:
         if part.revision is not None:
             options["revision"] = part.revision
         if part.after is not None:
             options["after"] = part.after
         consistency, max_staleness_s = self._freshness
-        query = (name, self.keys.start, end, options)
+        query = kind(self.keys.start, end, options)
         return self._backend.router.read(part.shard, query, consistency, self._deadline, max_staleness_s)
 
     def _last_key_with(self, prefix: bytes) -> bytes:
@@ -185,8 +187,9 @@ class Scan(_RangeReader):
 
     def __init__(self, *arguments: Any, keys_only: bool) -> None:
         super().__init__(*arguments)
-        flags = {"reverse": self.keys.is_descending, "keys_only": keys_only}
-        self._flags = {name: True for name, is_set in flags.items() if is_set}
+        self._flags: ScanOptions = {"reverse": True} if self.keys.is_descending else {}
+        if keys_only:
+            self._flags["keys_only"] = True
         self._timeout_s = self._deadline - self._context.started_s
         self._clocks: dict[ShardId, int] = {}
         self.staleness_s: float | None = None
@@ -259,10 +262,9 @@ class Scan(_RangeReader):
             await self._fetch(part, items_max, bytes_max)
 
     async def _fetch(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
-        answer = await self._query(
-            "scan", part, self.keys.end, limit=items_max, bytes=bytes_max, **self._flags
-        )
-        page = ScanPage(*answer.value)
+        options: ScanOptions = {"limit": items_max, "bytes": bytes_max, **self._flags}
+        answer = await self._query(queries.Scan, part, self.keys.end, options)
+        page = answer.value
         self._clocks[part.shard] = answer.clock_ms
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
         part.rows = [Row(*packed) for packed in reversed(page.rows)]
@@ -343,7 +345,7 @@ class Count(_RangeReader):
     async def _step(self, part: _ShardProgress, end: bytes | None) -> int:
         """Count the next keys of a shard, and return their number."""
         hidden, until = self._next_hidden(part, end)
-        page = CountPage(*(await self._query("count", part, until, limit=_COUNT_STEP)).value)
+        page = (await self._query(queries.CountKeys, part, until, {"limit": _COUNT_STEP})).value
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
         if hidden is not None and not part.has_more:
             part.after = self._last_key_with(hidden)

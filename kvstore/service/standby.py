@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -23,13 +23,13 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.quotas import quotas_in
-from kvstore.store import commands
 from kvstore.store.leases.ops import HOME_PREFIX
-from kvstore.store.results import Result, require_ok
+from kvstore.store.ops import BaseOp, R
+from kvstore.store.queries import A, Query
 from kvstore.store.standby import ops
 from kvstore.store.standby.apply import HEADROOM, may_commit
 from kvstore.store.standby.ops import LAST_MARK, CutFacts, LedgerResult, Row, StandbyResult, mark_of
-from kvstore.store.standby.queries import LEASES_MAX, StandbyAnswer, lease_order
+from kvstore.store.standby.queries import LEASES_MAX, FindStandby, StandbyAnswer, UsedLeases, lease_order
 from kvstore.store.standby.state import (
     FOLLOWING,
     HOME_KEY,
@@ -195,8 +195,7 @@ class _AllShards:
         return self._backend.runtime.now() >= self._until
 
     async def states(self) -> dict[ShardId, StandbyAnswer]:
-        found = await self._read_all(("standby",))
-        return {shard: StandbyAnswer(*value) for shard, value in found.items()}
+        return await self._read_all(FindStandby())
 
     async def join(self, ledger: Ledger) -> None:
         """Make all shards standbys. Raises StandbyRefused, and frees the others, if a write came first."""
@@ -215,7 +214,7 @@ class _AllShards:
 
         async def stage_part(part: Part) -> bool:
             op = ops.Stage(standby_id, mark, [(place, rows[place]) for place in part.positions])
-            own = standby_of(StandbyResult(*await self._write(part.shard, op)).standby)
+            own = standby_of((await self._write(part.shard, op)).standby)
             return (own.id, own.phase) == (standby_id, FOLLOWING)
 
         return all(done for _, done in await ask_by_key(self._router, [row.home for row in rows], stage_part))
@@ -257,7 +256,7 @@ class _AllShards:
         """Tell the leases' home shards which shards have their keys. Returns whether that is complete, and
         the id of the last lease that was dealt with."""
         while True:
-            pages = await self._read_all(("standby_leases", after))
+            pages = await self._read_all(UsedLeases(after))
             ends = [page[-1] for page in pages.values() if len(page) == LEASES_MAX]
             uses = [(lease_id, int(shard)) for shard, page in pages.items() for lease_id in page]
             if ends:
@@ -271,11 +270,11 @@ class _AllShards:
     async def _adopt(self, standby_id: bytes, uses: list[tuple[bytes, int]], part: Part) -> None:
         await self._write(part.shard, ops.Adopt(standby_id, [uses[place] for place in part.positions]))
 
-    async def repeat(self, op: commands.Op) -> list[Standby] | None:
+    async def repeat(self, op: BaseOp[StandbyResult]) -> list[Standby] | None:
         """Send `op` to each shard until it has done it all. Returns their states, or None if time is up."""
 
         async def until_done(shard: ShardId, _is_doubtful: bool) -> Standby | None:
-            while (result := StandbyResult(*await self._write(shard, op))).has_more:
+            while (result := (await self._write(shard, op))).has_more:
                 if self._is_late:
                     return None
             return standby_of(result.standby)
@@ -289,11 +288,11 @@ class _AllShards:
                 states.append(each)
         return states
 
-    async def write_ledger(self, op: commands.Op) -> Ledger | None:
+    async def write_ledger(self, op: BaseOp[LedgerResult]) -> Ledger | None:
         result = await self._write(self._router.shard_of(HOME_KEY), op, HOME_KEY)
-        return ledger_of(LedgerResult(*result).ledger)
+        return ledger_of(result.ledger)
 
-    async def _read_all(self, query: Sequence[object]) -> dict[ShardId, Any]:
+    async def _read_all(self, query: Query[A]) -> dict[ShardId, A]:
         router = self._router
         found = await ask_shards(
             router,
@@ -302,9 +301,8 @@ class _AllShards:
         )
         return {shard: answer.value for shard, answer in found.items()}
 
-    async def _write(self, shard: ShardId, op: commands.Op, key: bytes | None = None) -> Result:
-        answer = await self._router.write(shard, commands.encode(None, (op,)), True, self._deadline, key)
-        return require_ok(answer.result.results[0])
+    async def _write(self, shard: ShardId, op: BaseOp[R], key: bytes | None = None) -> R:
+        return await self._router.run(shard, op, self._deadline, key)
 
 
 def _check_target(states: dict[ShardId, StandbyAnswer]) -> None:

@@ -403,7 +403,8 @@ class Machine:
         name = query[0]
         if self.seal is not None:
             raise ShardSealed("the shard has split")
-        self._applied_restoring.check_query(name)
+        if self._applied_restoring.refuses_some:
+            self._applied_restoring.check_query(name)
         if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head)

@@ -6,8 +6,8 @@ that list. Ops are decoded as plain lists (`Packed`), because an entry may hold 
 field declared as a tuple or a struct may hold a list.
 
 To add an op:
-1. In the `ops.py` of its subject, declare a struct with an unused code and a `SPEC`. Derive it from `KeyOp`
-   if it writes one key.
+1. In the `ops.py` of its subject, declare a struct with an unused code and a `SPEC`. Derive it from
+   `BaseOp[ItsResult]`, or from `KeyOp[ItsResult]` if it writes one key.
 2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`. If it may
    visit many keys, make it a generator that pauses (`slices.py`).
 
@@ -19,13 +19,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta
 
 from kvstore.errors import Fatal, InvalidArgument
-from kvstore.store.results import Ok, Result
+from kvstore.store.results import Ok, Result, require_ok
 from kvstore.store.slices import Steps, steps_of
 
 if TYPE_CHECKING:
@@ -41,6 +41,8 @@ Positive = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 Key = Annotated[bytes, Meta(min_length=1)]
 
 Packed = list[Any]
+R = TypeVar("R", bound=Ok, covariant=True)
+"""The struct that names the fields of an op's result."""
 
 
 class Runs(enum.Flag):
@@ -61,7 +63,6 @@ class Runs(enum.Flag):
 class Spec(NamedTuple):
     level: int
     """The feature level from which the op may be proposed."""
-    result: type[Ok]
     runs: Runs = Runs.NORMALLY
     copies: bool = False
     """The op may copy megabytes of stored data into its result or its writes, however small it is itself.
@@ -76,8 +77,21 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return None
 
 
-class BaseOp(Shape, frozen=True):
+def type_argument(shape: Any) -> Any:
+    """The `X` of a struct that derives from `BaseOp[X]` or `Query[X]`."""
+    return get_args(shape.__orig_bases__[0])[0]
+
+
+class BaseOp(Shape, Generic[R], frozen=True):
     SPEC: ClassVar[Spec]
+    RESULT: ClassVar[Any]
+    """The class `R`. Set by `applies`."""
+
+    @classmethod
+    def result_of(cls, result: Result) -> R:
+        """Names the fields of this op's result. Raises: the error that a failed result stands for."""
+        named: R = cls.RESULT(*require_ok(result))
+        return named
 
     def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
         """The keys that the op only reads, and the keys that it writes."""
@@ -92,7 +106,7 @@ class BaseOp(Shape, frozen=True):
         return intents.is_blocked(*self.lock_sets())
 
 
-class KeyOp(BaseOp, frozen=True):
+class KeyOp(BaseOp[R], frozen=True):
     """An op that writes exactly one key."""
 
     key: Key
@@ -101,12 +115,12 @@ class KeyOp(BaseOp, frozen=True):
         return (), (self.key,)
 
 
-Op = BaseOp | Packed
+Op = BaseOp[Ok] | Packed
 """Both forms pack to the same bytes."""
 
 
 class DeclaredOp(NamedTuple):
-    shape: type[BaseOp]
+    shape: type[BaseOp[Ok]]
     apply: Callable[[WriteBatch, Any], Result | Steps[Result]]
 
 
@@ -121,7 +135,7 @@ _Apply = TypeVar("_Apply", bound="Callable[[WriteBatch, Any], Result | Steps[Res
 _Shape = TypeVar("_Shape", bound=Shape)
 
 
-def applies(shape: type[BaseOp]) -> Callable[[_Apply], _Apply]:
+def applies(shape: type[BaseOp[Ok]]) -> Callable[[_Apply], _Apply]:
     """Registers the decorated function as the implementation of an op."""
 
     def register(apply: _Apply) -> _Apply:
@@ -129,6 +143,7 @@ def applies(shape: type[BaseOp]) -> Callable[[_Apply], _Apply]:
         assert isinstance(code, int), f"{shape.__name__} has no code"
         assert code not in OPS, f"two ops have code {code}"
         OPS[code] = DeclaredOp(shape, apply)
+        shape.RESULT = type_argument(shape)
         if issubclass(shape, KeyOp):
             KEY_CODES.add(code)
         if shape.SPEC.copies:
@@ -144,7 +159,7 @@ def declared(code: int) -> DeclaredOp:
     return OPS[code]
 
 
-def unpack(op: Packed) -> BaseOp:
+def unpack(op: Packed) -> BaseOp[Ok]:
     return declared(op[0]).shape(*op[1:])
 
 

@@ -2,30 +2,45 @@
 
 A tablet is the database of one replica.
 
-A query is the list `[name, argument, ...]`, and its answer is any value that msgpack can pack. Both are wire
-format. To add a query, derive a struct from `Query` in the `queries.py` of its subject, with the name as its
+Callers build a query's struct and get an answer of the type that it declares. Below the router a query is
+the list `[name, argument, ...]`, and its answer is any value that msgpack can pack. Both are wire format. To
+add a query, derive a struct from `Query[ItsAnswer]` in the `queries.py` of its subject, with the name as its
 tag, and decorate the struct with `@since_level`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Annotated, Any, ClassVar, Final, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_origin
 
 import msgspec
+from msgspec.structs import astuple
 
 from kvstore.errors import InvalidArgument
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import Shape, checked
+from kvstore.store.ops import Shape, checked, type_argument
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Query(Shape, frozen=True):
+A = TypeVar("A")
+"""The type of an answer: a struct `S`, `S | None`, a list of either, or a type without structs."""
+
+
+class Query(Shape, Generic[A], frozen=True):
+    NAME: ClassVar[str]
     LEVEL: ClassVar[int]
     READS_KEYS: ClassVar[bool] = False
     """The answer reveals the state of keys, so a shard that is closed for a restore refuses the query."""
+
+    def packed(self) -> list[Any]:
+        """Has every field, so a field that older releases do not know needs a new query or an option."""
+        return [self.NAME, *astuple(self)]
+
+    def named(self, answer: Any) -> A:
+        """Turns what `answer` returned into an `A`. `since_level` replaces this if `A` has a struct."""
+        return cast("A", answer)
 
     def answer(self, engine: Engine, meta: Meta) -> Any:
         raise NotImplementedError
@@ -36,7 +51,7 @@ class Query(Shape, frozen=True):
         return ()
 
 
-class WaitingQuery(Query, frozen=True):
+class WaitingQuery(Query[A], frozen=True):
     """A query for long polls. It is run again whenever a record named by `topics` is written."""
 
     def topics(self) -> tuple[bytes, ...]:
@@ -48,10 +63,10 @@ class WaitingQuery(Query, frozen=True):
         raise NotImplementedError
 
 
-QUERIES: Final[dict[str, type[Query]]] = {}
+QUERIES: Final[dict[str, type[Query[Any]]]] = {}
 """All queries by name. Filled by `since_level` while `kvstore.store` is imported."""
 
-_Query = TypeVar("_Query", bound=Query)
+_Query = TypeVar("_Query", bound=Query[Any])
 _decode: Final = msgspec.msgpack.Decoder().decode
 
 
@@ -62,29 +77,38 @@ def since_level(level: int) -> Callable[[type[_Query]], type[_Query]]:
         name = shape.__struct_config__.tag
         assert isinstance(name, str), f"{shape.__name__} has no name"
         assert name not in QUERIES, f"two queries are called {name}"
-        shape.LEVEL = level
+        shape.NAME, shape.LEVEL = name, level
+        _name_answers(shape)
         QUERIES[name] = shape
         return shape
 
     return register
 
 
+def _name_answers(shape: Any) -> None:
+    kind = declared = type_argument(shape)
+    while get_args(kind):
+        kind = get_args(kind)[0]
+    if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
+        return
+    if get_origin(declared) is list:
+        shape.named = lambda _, rows: [None if row is None else kind(*row) for row in rows]
+    else:
+        shape.named = lambda _, fields: None if fields is None else kind(*fields)
+
+
 def names_of_level(level: int) -> tuple[str, ...]:
     return tuple(name for name, shape in QUERIES.items() if level == shape.LEVEL)
 
 
-def unpack(query: Sequence[Any]) -> Query:
+def unpack(query: Sequence[Any]) -> Query[Any]:
     """Builds the struct without checking types. Raises: InvalidArgument for an unknown name."""
     if query[0] not in QUERIES:
         raise InvalidArgument(f"unknown query {query[0]!r}")
     return QUERIES[query[0]](*query[1:])
 
 
-def may_wait(query: Sequence[Any]) -> bool:
-    return issubclass(QUERIES[query[0]], WaitingQuery)
-
-
-def waiting(query: Sequence[Any]) -> WaitingQuery:
+def waiting(query: Sequence[Any]) -> WaitingQuery[Any]:
     found = unpack(query)
     assert isinstance(found, WaitingQuery), f"query {query[0]!r} cannot wait"
     return found

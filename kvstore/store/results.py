@@ -1,9 +1,9 @@
 """Result codes, and the base of the structs that name the fields of results.
 
 The result of an op is a list `[code, field, ...]`, the same on every replica. Sessions store these lists, the
-state hash covers them and nodes exchange them, so they are disk and wire format. Code that reads a result or
-the answer to a query names its fields with the struct declared beside the op or query: `PutResult(*result)`,
-`Item(*answer)`. A nested list is unpacked the same way.
+state hash covers them and nodes exchange them, so they are disk and wire format. Code that reads a result
+names its fields with the struct that its op declares (`BaseOp.result_of`). A list that is nested in a result
+or in an answer is named where it is read: `Item(*result.prev)`.
 """
 
 from __future__ import annotations

@@ -67,7 +67,9 @@ class NullRouter:
     def read_then(
         self, shard: ShardId, query: Any, consistency: str, deadline: float, done: Done, *_: Any
     ) -> None:
-        done(ReadAnswer(shard, ITEM if query[0] == "get" else [ITEM] * len(query[1]), 5), None)
+        done(
+            ReadAnswer(shard, query.named(ITEM if query.NAME == "get" else [ITEM] * len(query.keys)), 5), None
+        )
 
 
 class NullTransport:

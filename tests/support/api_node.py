@@ -33,6 +33,7 @@ from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
+from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
@@ -58,6 +59,7 @@ from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS
+from kvstore.store.queries import Query
 from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
@@ -117,7 +119,7 @@ class InstantRouter:
     def level(self) -> int:
         return SUPPORTED
 
-    def may_ask(self, query: str) -> bool:
+    def may_ask(self, query: type[Query]) -> bool:
         return True
 
     def clock_of(self, shard: ShardId) -> int | None:
@@ -248,17 +250,24 @@ class InstantRouter:
     def wait_then(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: Query,
         wait_until: float,
         deadline: float,
         done: Done,
         key: bytes | None = None,
     ) -> Call | None:
         assert wait_until <= deadline
-        self.calls.append(("wait", shard, query))
+        self.calls.append(("wait", shard, tuple(query.packed())))
         self.deadlines.append(deadline)
         call = Call(
-            shard, list(query), deadline, done, key, consistency="linearizable", wait_until=wait_until
+            shard,
+            query.packed(),
+            deadline,
+            done,
+            key,
+            consistency="linearizable",
+            wait_until=wait_until,
+            query=query,
         )
         self.waiting.append(call)
         self._serve_wait(call)
@@ -293,7 +302,7 @@ class InstantRouter:
     def read_then(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: Query,
         consistency: str,
         deadline: float,
         done: Done,
@@ -301,11 +310,11 @@ class InstantRouter:
         key: Any = None,
         **flags: bool,
     ) -> None:
-        self.calls.append((consistency, shard, query))
+        self.calls.append((consistency, shard, tuple(query.packed())))
         self.deadlines.append(deadline)
         # Encode and decode as a peer link would, to check that the query and its answer are serializable.
-        travelled = msgpack.unpackb(msgpack.packb(list(query)))
-        call = Call(shard, travelled, deadline, done, key, consistency=consistency, **flags)
+        travelled = msgpack.unpackb(msgpack.packb(query.packed()))
+        call = Call(shard, travelled, deadline, done, key, consistency=consistency, query=query, **flags)
         self._run(call, lambda: self._read(call.shard, travelled, consistency))
 
     def _read(self, shard: ShardId, query: list[Any], consistency: str) -> ReadAnswer:
@@ -350,10 +359,12 @@ class InstantRouter:
         self.write_then(shard, command, identified, deadline, promise.settle, key, **flags)
         return promise
 
+    run = Router.run
+
     def read(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: Query,
         consistency: str,
         deadline: float,
         max_staleness_s: float | None = None,

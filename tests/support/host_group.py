@@ -26,6 +26,7 @@ from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.kv.queries import Get
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ShardId, replica_id
 from tests.sim.world.network import Network, SimTransport
@@ -266,14 +267,12 @@ class HostGroup:
     ) -> Outcome:
         outcome, node = Outcome(self.world), self.nodes[name]
         timeout_s = options.pop("timeout_s", 5.0)
-        node.router.read_then(
-            ShardId(shard), ["get", key, None], consistency, node.now + timeout_s, outcome, **options
-        )
+        node.router.read_then(ShardId(shard), Get(key), consistency, node.now + timeout_s, outcome, **options)
         return outcome
 
 
 def value_of(answer: ReadAnswer) -> bytes | None:
-    return None if answer.value is None else answer.value[0]
+    return None if answer.value is None else answer.value.value
 
 
 def result_of(answer: Answer) -> list[Any]:

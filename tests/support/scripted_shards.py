@@ -9,6 +9,7 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.results import OK, CommandResult
 from kvstore.store.txn.apply import COMMITTED, NO, YES
@@ -44,6 +45,8 @@ class Shards:
 
     def clock_of(self, shard: ShardId) -> int | None:
         return CLOCK_MS + shard
+
+    run = Router.run
 
     def write(
         self,

@@ -70,7 +70,7 @@ class BatchRun:
         self._pools.send(part.shard, request, self._deadline, done, is_doubtful=part.is_doubtful)
 
     def _on_answer(
-        self, batch: CacheRequest, part: Part, answer: ReadAnswer | None, error: BaseException | None
+        self, batch: CacheRequest, part: Part, answer: ReadAnswer[Any] | None, error: BaseException | None
     ) -> None:
         result, positions = self._result, part.positions
         if isinstance(error, ShardSealed):

@@ -47,8 +47,8 @@ class Caches:
         pool = await self._find_pool(name, context.deadline, is_latest=True)
         request = CacheRequest(name, pool.revision, (CacheCounts(),))
 
-        def ask(shard: ShardId, is_doubtful: bool) -> Promise[ReadAnswer]:
-            answer: Promise[ReadAnswer] = Promise()
+        def ask(shard: ShardId, is_doubtful: bool) -> Promise[ReadAnswer[Any]]:
+            answer: Promise[ReadAnswer[Any]] = Promise()
             self.pools.send(shard, request, context.deadline, answer.settle)
             return answer
 
@@ -195,7 +195,7 @@ def _too_heavy(pool: Pool, op: Any, where: str) -> TooLarge | None:
 
 
 def _on_answer(
-    context: Context, done: Done[EntryOutcome], answer: ReadAnswer | None, error: BaseException | None
+    context: Context, done: Done[EntryOutcome], answer: ReadAnswer[Any] | None, error: BaseException | None
 ) -> None:
     if answer is None:
         done(None, error)

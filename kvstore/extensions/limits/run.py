@@ -42,8 +42,8 @@ from kvstore.rules.limits.headers import PolicyVerdict, never_passes
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
-from kvstore.store.counters.ops import Charge, ChargeResult, CounterVerdict, GiveBack, limit_of
-from kvstore.store.counters.queries import CountersAnswer
+from kvstore.store.counters.ops import Charge, CounterVerdict, GiveBack, limit_of
+from kvstore.store.counters.queries import Counters
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result, error_of, foreign_result
 from kvstore.types import ShardId
@@ -225,8 +225,7 @@ class Run:
     async def _read_in(self, items: list[tuple[Outcome, int]], part: Part) -> None:
         router, own = self._backend.router, [items[position] for position in part.positions]
         counters = (outcome.check.counters[number] for outcome, number in own)
-        identity = self._identity and msgspec.structs.astuple(self._identity)
-        query = ("counters", [(each.group, each.subject) for each in counters], identity)
+        query = Counters([(each.group, each.subject) for each in counters], self._identity)
         try:
             answer = await router.read(part.shard, query, "lease", self._deadline)
         except ShardSealed:
@@ -239,7 +238,7 @@ class Run:
             for outcome, _ in own:
                 outcome.error = error
             return
-        found = CountersAnswer(*answer.value)
+        found = answer.value
         self._was_tried = self._was_tried or found.is_known
         for (outcome, number), state in zip(own, found.states, strict=True):
             limit = outcome.limits[number] = newer_limit(state, outcome.limits[number])
@@ -377,7 +376,7 @@ def _take_result(
     if len(result) <= len(CounterVerdict.__struct_fields__):  # Too short to hold a verdict.
         outcome.error = foreign_result()
         return
-    charged = ChargeResult.of(result)
+    charged = Charge.result_of(result)
     if charged.position != position:
         outcome.error = OutcomeUnknown("the policies have changed since this request was first tried")
         return

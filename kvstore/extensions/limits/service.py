@@ -29,8 +29,8 @@ from kvstore.service.documents import Documents
 from kvstore.store import commands
 from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
+from kvstore.store.ops import BaseOp, R
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import Result, require_ok
 
 GRANT: Final = RESERVED[LIMITS].grant
 COMPARISONS_ON_LOOP: Final = 20_000
@@ -142,7 +142,7 @@ class RateLimits:
             group, subject, home = self._policies.locate_own(check_name(reset.name), reset.subject)
         else:
             raise InvalidArgument("subject must be the text that the checks gave", field="subject")
-        return ops.ResetResult(*await self._write(context, home, ops.Reset(group, subject)))
+        return await self._write(context, home, ops.Reset(group, subject))
 
     async def take_allowance(self, context: Context, asked: Allowance) -> ops.TakeResult | None:
         """Refund unused quota, and charge new quota that the client will spend locally. Returns None if none
@@ -171,7 +171,7 @@ class RateLimits:
             return None
         room_bytes = self._room_bytes >> shard_map.bits_of(shard)
         take = ops.Take(min(asked.wanted, RATE_MAX), prefetch, room_bytes, counter.packed)
-        return ops.TakeResult(*await self._write(context, counter.home, take))
+        return await self._write(context, counter.home, take)
 
     async def _match(self, sender: CallerFields, match: Callable[[], T], deadline: float) -> T:
         """Call `match`, in a thread if it could block the event loop."""
@@ -239,9 +239,9 @@ class RateLimits:
             if result.error is None:
                 outcome.shadows = [*outcome.shadows, *result.policy_verdicts]
 
-    async def _write(self, context: Context, home: bytes, op: ops.Reset | ops.Take) -> Result:
+    async def _write(self, context: Context, home: bytes, op: BaseOp[R]) -> R:
         router, identity = self._backend.router, context.identity
         shard = context.shard = router.shard_of(home)
         command = commands.encode(identity, (op,))
         answer = await router.write(shard, command, identity is not None, context.deadline, home)
-        return require_ok(answer.result.results[0])
+        return answer.result_of(op)

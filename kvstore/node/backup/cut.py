@@ -24,9 +24,9 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Unavailable
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
-from kvstore.store.majority_loss.queries import ROWS_MAX, TxnPage, TxnRow
+from kvstore.store.majority_loss.queries import ROWS_MAX, TxnRow, Txns
 from kvstore.store.txn.apply import COMMITTED, YES
-from kvstore.store.txn.ops import Pause, PauseResult
+from kvstore.store.txn.ops import Pause
 from kvstore.types import ShardId
 
 OPEN_S_MAX: Final = 1.0
@@ -73,7 +73,7 @@ async def _attempt(
         until = runtime.now() + OPEN_S_MAX
         while True:
             answer = await router.write(shard, pause, True, deadline)
-            result = PauseResult(*answer.result.results[0])
+            result = answer.result_of(Pause)
             if not result.is_in_force:
                 return None
             is_late = runtime.now() >= until
@@ -91,7 +91,7 @@ async def _attempt(
             return None
         answers = await gather([router.write(shard, pause, True, deadline) for shard in shards])
         for point, answer in zip(points, answers, strict=True):
-            result = PauseResult(*answer.result.results[0])
+            result = answer.result_of(Pause)
             if not result.is_in_force or result.prepared_count != point.prepared_count:
                 return None
         return dict(zip(shards, points, strict=True))
@@ -108,8 +108,7 @@ async def _is_half_done(router: Router, shards: Sequence[ShardId], deadline: flo
     async def collect(shard: ShardId) -> None:
         after, has_more = b"", True
         while has_more:
-            answer = await router.read(shard, ("txns", after, ROWS_MAX), "linearizable", deadline)
-            page = TxnPage(*answer.value)
+            page = (await router.read(shard, Txns(after, ROWS_MAX), "linearizable", deadline)).value
             for row in starmap(TxnRow, page.rows):
                 after = row.txid
                 if row.state in txids:

@@ -27,7 +27,9 @@ from kvstore.errors import ShardSealed, Unavailable
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
 from kvstore.store.journal import Commit
-from kvstore.store.stream.queries import CommitsAnswer
+from kvstore.store.kv.queries import Revision
+from kvstore.store.queries import A, Query
+from kvstore.store.stream.queries import Commits
 from kvstore.types import ShardId
 
 LOOK_S: Final = 0.02
@@ -47,18 +49,15 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[Sh
     """Returns None if a replica has forgotten commits since the first round."""
     shards = sorted(router.shards())
 
-    async def ask(query: Callable[[ShardId], tuple[object, ...]]) -> dict[ShardId, ReadAnswer]:
+    async def ask(query: Callable[[ShardId], Query[A]]) -> dict[ShardId, ReadAnswer[A]]:
         answers = await gather([router.read(each, query(each), "linearizable", deadline) for each in shards])
         return dict(zip(shards, answers, strict=True))
 
-    def unpacked(answers: Mapping[ShardId, ReadAnswer]) -> dict[ShardId, CommitsAnswer]:
-        return {shard: CommitsAnswer(*answer.value) for shard, answer in answers.items()}
-
-    first = unpacked(await ask(lambda _: ("commits", None)))
-    least = {shard: answer.value[0] for shard, answer in (await ask(lambda _: ("revision",))).items()}
+    first = {shard: answer.value for shard, answer in (await ask(lambda _: Commits(None))).items()}
+    least = {shard: answer.value.newest for shard, answer in (await ask(lambda _: Revision())).items()}
     while True:
-        answers = await ask(lambda shard: ("commits", first[shard].revision))
-        last = unpacked(answers)
+        answers = await ask(lambda shard: Commits(first[shard].revision))
+        last = {shard: answer.value for shard, answer in answers.items()}
         if any(each.commits is None for each in last.values()):
             return None
         commits = {shard: list(starmap(Commit, each.commits or ())) for shard, each in last.items()}

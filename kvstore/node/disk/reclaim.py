@@ -20,9 +20,7 @@ from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.store import commands
 from kvstore.store.kv.ops import CompactHistory, CompactResult
-from kvstore.store.results import require_ok
 from kvstore.types import NodeId, ShardId
 
 WATCHES_S: Final = 1.0
@@ -105,9 +103,8 @@ class Reclaim:
 
     async def _compact(self, shard: ShardId, deadline: float, keeps_history: bool) -> CompactResult:
         async def one_slice(through: int) -> CompactResult:
-            command, until = commands.encode(None, [CompactHistory(through)]), self._runtime.now() + WAIT_S
-            answer = await self._router.write(shard, command, True, min(until, deadline))
-            return CompactResult(*require_ok(answer.result.results[0]))
+            until = min(self._runtime.now() + WAIT_S, deadline)
+            return await self._router.run(shard, CompactHistory(through), until)
 
         result, through = await one_slice(0), 0
         if not keeps_history:

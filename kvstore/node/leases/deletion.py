@@ -18,7 +18,7 @@ from kvstore.node.replication.descendants import holders_of
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.format.keys import HOME_SHARD
-from kvstore.store.leases.ops import Ended, EndedGeneration, EndedResult, ShardDone
+from kvstore.store.leases.ops import Ended, EndedGeneration, ShardDone
 from kvstore.types import ShardId
 
 
@@ -49,7 +49,7 @@ async def delete_keys(
     asked = [shard for shard in shards if shard not in skipped]
     command = commands.encode(None, [Ended(generations, limit)])
     answers = await settled([router.write(shard, command, True, deadline) for shard in asked])
-    results = [EndedResult(*each.result.results[0]) for each in answers if isinstance(each, Answer)]
+    results = [each.result_of(Ended) for each in answers if isinstance(each, Answer)]
     done = [
         (generation, int(registered))
         for number, (_, generation, _) in enumerate(generations)

@@ -20,7 +20,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import EndedGeneration
-from kvstore.store.leases.queries import EndedRow
+from kvstore.store.leases.queries import EndedLeases
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -86,7 +86,8 @@ class LeaseEnds:
 
     async def _delete_slice(self, replica: Replica, home: _Home, room: int, now: float) -> int:
         """Deletes about `room` keys. Returns the number of deleted keys plus finished generations."""
-        rows = [EndedRow(*row) for row in replica.machine.query(["lease_ends", home.after, GENERATIONS_MAX])]
+        query = EndedLeases(home.after, GENERATIONS_MAX)
+        rows = query.named(replica.machine.query(query.packed()))
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
         by_shard: dict[ShardId, list[EndedGeneration]] = {}
         for row in rows:

@@ -33,6 +33,7 @@ from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of
+from kvstore.store.kv.queries import Clock
 from kvstore.store.leases.apply import is_worth_renewing
 from kvstore.store.leases.ops import (
     ANY_GENERATION,
@@ -41,9 +42,9 @@ from kvstore.store.leases.ops import (
     Renew,
     Renewal,
     RenewGenerations,
-    RenewResult,
 )
-from kvstore.store.leases.queries import LeaseAnswer
+from kvstore.store.leases.queries import FindLease, FindLeases, LeaseShards
+from kvstore.store.queries import A, Query
 from kvstore.store.results import OK
 from kvstore.types import ShardId
 
@@ -81,7 +82,7 @@ class Leases:
     def home_of(self, lease_id: bytes) -> ShardId:
         return self._router.shard_of(HOME_PREFIX + lease_id)
 
-    def read_home(self, lease_id: bytes, query: Sequence[object], deadline: float) -> Promise[ReadAnswer]:
+    def read_home(self, lease_id: bytes, query: Query[A], deadline: float) -> Promise[ReadAnswer[A]]:
         """Runs a linearizable query in the lease's home shard. The answer names that shard."""
         key = HOME_PREFIX + lease_id
         return self._router.read(self._router.shard_of(key), query, "linearizable", deadline, key=key)
@@ -127,16 +128,15 @@ class Leases:
         router = self._router
         clock_ms = router.clock_of(shard)
         if clock_ms is None:
-            clock_ms = (await router.read(shard, ["clock"], "linearizable", deadline)).clock_ms
-        answer = await self.read_home(lease_id, ["lease", lease_id, shard], deadline)
+            clock_ms = (await router.read(shard, Clock(), "linearizable", deadline)).clock_ms
+        lease = (await self.read_home(lease_id, FindLease(lease_id, shard), deadline)).value
         generation = 0
-        if answer.value is not None:
-            lease = LeaseAnswer(*answer.value)
+        if lease is not None:
             generation = lease.generation
             if not lease.is_registered:
                 op = Attach(lease_id, generation, shard)
                 written = await self.write_home(lease_id, commands.encode(None, [op]), True, deadline)
-                if written.result.results[0][0] != OK:
+                if written.first[0] != OK:
                     generation = 0
         until_ms = clock_ms + HORIZON_MS
         return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}
@@ -191,12 +191,11 @@ class Leases:
         self, shard: ShardId, leases: list[Generation], deadline: float, known: _Outcomes
     ) -> None:
         lease_ids = [lease_id for lease_id, _ in leases]
-        answer = await self._router.read(shard, ["leases", lease_ids], "linearizable", deadline)
+        answer = await self._router.read(shard, FindLeases(lease_ids), "linearizable", deadline)
         clock_ms = answer.clock_ms
         to_renew: dict[Generation, Generation] = {}
         """Maps each lease as it was asked for to the generation that was found."""
-        for wanted, row in zip(leases, answer.value, strict=True):
-            lease = None if row is None else LeaseAnswer(*row)
+        for wanted, lease in zip(leases, answer.value, strict=True):
             if lease is None or wanted[1] not in (ANY_GENERATION, lease.generation):
                 known[wanted] = None
             elif is_worth_renewing(lease.ttl_ms, lease.deadline_ms, clock_ms):
@@ -207,9 +206,8 @@ class Leases:
             # Callers name a generation only at a feature level that has `RenewGenerations`.
             is_named = any(generation != ANY_GENERATION for _, generation in to_renew)
             op = RenewGenerations([*to_renew.values()]) if is_named else Renew([each for each, _ in to_renew])
-            written = await self._router.write(shard, commands.encode(None, [op]), True, deadline)
-            rows = RenewResult(*written.result.results[0]).renewals
-            for wanted, row in zip(to_renew, rows, strict=True):
+            renewed = await self._router.run(shard, op, deadline)
+            for wanted, row in zip(to_renew, renewed.renewals, strict=True):
                 known[wanted] = None if row is None else Renewal(*row)
 
     async def finish(self, lease_id: bytes, generation: int, kind: int, deadline: float) -> list[ShardId]:
@@ -220,7 +218,7 @@ class Leases:
         sliced_with = None
         try:
             while True:
-                answer = await self.read_home(lease_id, ["lease_shards", generation], deadline)
+                answer = await self.read_home(lease_id, LeaseShards(generation), deadline)
                 home, shards = answer.shard, answer.value
                 if not shards:
                     break

@@ -13,9 +13,8 @@ from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
 from kvstore.node.replication.router import Router
-from kvstore.store import commands
-from kvstore.store.leases.ops import HOME_PREFIX, Own, OwnResult
-from kvstore.store.leases.queries import LeaseUse
+from kvstore.store.leases.ops import HOME_PREFIX, Own
+from kvstore.store.leases.queries import KeysOutside, LeaseOwners, LeaseUse, LeaseUses
 from kvstore.types import ShardId
 
 LEASES_PER_QUERY: Final = 500
@@ -30,12 +29,12 @@ async def owners_of(
 
     async def owners_in(part: Part) -> dict[bytes, bytes | None]:
         ids = [distinct[position] for position in part.positions]
-        answer = await router.read(part.shard, ["lease_owners", ids], "linearizable", deadline)
+        answer = await router.read(part.shard, LeaseOwners(ids), "linearizable", deadline)
         owners = dict(zip(ids, answer.value, strict=True))
         free = [lease_id for lease_id, owner in owners.items() if owner == b""]
         if free and user is not None:
-            written = await router.write(part.shard, commands.encode(None, [Own(free, user)]), True, deadline)
-            owners.update(zip(free, OwnResult(*written.result.results[0]).owners, strict=True))
+            owned = await router.run(part.shard, Own(free, user), deadline)
+            owners.update(zip(free, owned.owners, strict=True))
         return owners
 
     found = await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], owners_in)
@@ -50,10 +49,10 @@ async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -
     async def read(part: Part) -> None:
         for first in range(0, len(part.positions), LEASES_PER_QUERY):
             ids = [distinct[position] for position in part.positions[first : first + LEASES_PER_QUERY]]
-            answer = await router.read(part.shard, ["lease_uses", ids], "linearizable", deadline)
-            for lease_id, row in zip(ids, answer.value, strict=True):
-                if row is not None:
-                    use = uses[lease_id] = LeaseUse(*row)
+            answer = await router.read(part.shard, LeaseUses(ids), "linearizable", deadline)
+            for lease_id, use in zip(ids, answer.value, strict=True):
+                if use is not None:
+                    uses[lease_id] = use
                     use.shards = [*shards_with_keys(router.shard_map, part.shard, map(ShardId, use.shards))]
 
     await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], read)
@@ -76,7 +75,7 @@ async def leases_with_keys_outside(
         async def read(shard: ShardId, _is_doubtful: bool) -> None:
             left = by_shard[registered]
             while left:
-                query = ["lease_keys_outside", left[:LEASES_PER_QUERY], bounds]
+                query = KeysOutside(left[:LEASES_PER_QUERY], bounds)
                 found = (await router.read(shard, query, "linearizable", deadline)).value
                 outside.extend(each[0] for each, has_key in zip(left, found, strict=False) if has_key)
                 left = left[len(found) :]

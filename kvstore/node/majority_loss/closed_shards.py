@@ -20,12 +20,13 @@ from kvstore.node.replication.descendants import holders_of
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
-from kvstore.store.majority_loss.queries import TxnPage, TxnRow
+from kvstore.store.majority_loss.queries import TxnRow, Txns, Written
+from kvstore.store.ops import BaseOp, R
+from kvstore.store.queries import A, Query
 from kvstore.store.restore.apply import SETTLING
-from kvstore.store.restore.queries import RestoreAnswer
-from kvstore.store.results import Result, require_ok
+from kvstore.store.restore.queries import FindRestore
 from kvstore.store.txn.apply import COMMITTED
-from kvstore.store.txn.ops import Ask, Decide, TxnResult, TxnStatus
+from kvstore.store.txn.ops import Ask, Decide, TxnResult
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -93,9 +94,8 @@ class ClosedShards:
 
     async def _closed(self) -> dict[ShardId, bytes]:
         """Maps each shard that waits for settlement to the id of its recovery."""
-        answers = await gather([self._read(shard, "restore") for shard in self._survey.shards])
-        states = {answer.shard: RestoreAnswer(*answer.value) for answer in answers}
-        return {shard: found.restore_id for shard, found in states.items() if found.state == SETTLING}
+        answers = await gather([self._read(shard, FindRestore()) for shard in self._survey.shards])
+        return {each.shard: each.value.restore_id for each in answers if each.value.state == SETTLING}
 
     async def _ledgers(self) -> dict[ShardId, Ledger]:
         """The ledger of each shard, and for each participant that of the shard with its records."""
@@ -115,8 +115,8 @@ class ClosedShards:
         known: dict[bytes, Known] = {}
         after = b""
         while True:
-            answer = await self._read(shard, "txns", after, ROWS)
-            page = TxnPage(*answer.value)
+            answer = await self._read(shard, Txns(after, ROWS))
+            page = answer.value
             for row in starmap(TxnRow, page.rows):
                 known[row.txid], after = Known(row.state, row.participants, row.detail), row.txid
             if not page.has_more:
@@ -125,7 +125,7 @@ class ClosedShards:
 
     async def _ask(self, ledger: Ledger, shard: ShardId, questions: list[Ask]) -> None:
         for question in questions:
-            status = TxnStatus(*await self._write(shard, question))
+            status = await self._write(shard, question)
             if status.state == COMMITTED:
                 result = TxnResult(*status.detail)
                 status.detail = [result.succeeded, result.revision]
@@ -133,20 +133,20 @@ class ClosedShards:
 
     async def _keys_of(self, torn: Torn) -> list[bytes]:
         reads = [
-            self._read(shard, "written", revision)
+            self._read(shard, Written(revision))
             for participant, revision in torn.done.items()
             if revision
             for shard in self._holders(participant)
         ]
         return sorted({key for answer in await gather(reads) for key in answer.value})
 
-    def _read(self, shard: ShardId, *query: object) -> Promise[ReadAnswer]:
+    def _read(self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
         is_direct = shard in self._survey.childless
         return self._router.read(shard, query, "linearizable", self._deadline, is_direct=is_direct)
 
-    async def _write(self, shard: ShardId, op: commands.Op) -> Result:
+    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
         command, is_direct = commands.encode(None, (op,)), shard in self._survey.childless
-        result = (await self._router.write(shard, command, True, self._deadline, is_direct=is_direct)).result
-        if result.is_sealed:
+        answer = await self._router.write(shard, command, True, self._deadline, is_direct=is_direct)
+        if answer.result.is_sealed:
             raise ShardSealed(f"shard {shard} has split")
-        return require_ok(result.results[0])
+        return answer.result_of(op)

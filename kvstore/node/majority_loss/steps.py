@@ -45,8 +45,8 @@ from kvstore.node.meta.splitter import OBSTACLES
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
-from kvstore.store.results import require_ok
-from kvstore.store.splits.ops import Seal, SealResult
+from kvstore.store.restore.queries import FindRestore
+from kvstore.store.splits.ops import Seal
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 
 LOOK_S: Final = 0.1
@@ -219,7 +219,7 @@ class Recovery:
         self._router.hear_leader(shard, node)
         try:
             # Wait until the shard has a leader.
-            await self._router.read(shard, ("restore",), "linearizable", deadline, is_direct=True)
+            await self._router.read(shard, FindRestore(), "linearizable", deadline, is_direct=True)
         except ShardSealed:
             self._router.learn_sealed(shard + 1)
 
@@ -269,10 +269,8 @@ class Recovery:
     async def _seal(self, copy: ReplicaCopy, deadline: float) -> str | None:
         """Seals a shard that all nodes take for sealed. Returns what prevents that, if anything."""
         command = commands.encode(None, [Seal(copy.voters)])
-        result = (await self._router.write(copy.shard, command, True, deadline, is_direct=True)).result
-        return (
-            None if result.is_sealed else OBSTACLES.get(SealResult(*require_ok(result.results[0])).obstacle)
-        )
+        answer = await self._router.write(copy.shard, command, True, deadline, is_direct=True)
+        return None if answer.result.is_sealed else OBSTACLES.get(answer.result_of(Seal).obstacle)
 
     async def _on_closed(self, step: Callable[[ClosedShards], Awaitable[T]], deadline: float) -> T:
         while True:

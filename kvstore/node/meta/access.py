@@ -28,6 +28,7 @@ from kvstore.rules.access.directory import EMPTY, OBSERVE, OFF, Directory
 from kvstore.rules.access.grants import EVERYTHING, NOTHING, OF_ETCD, OF_REDIS, Rights
 from kvstore.rules.access.tokens import claimed_user, hash_of, token_in
 from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import Get
 from kvstore.types import META_SHARD, NodeId
 
 REFRESH_INTERVAL_S: Final = 0.1
@@ -234,19 +235,19 @@ class Access:
         assert pending is not None, "a refresh is scheduled"
         self._refreshed_at = self._runtime.now()
 
-        def answered(answer: ReadAnswer | None, error: BaseException | None) -> None:
+        def answered(answer: ReadAnswer[Item | None] | None, error: BaseException | None) -> None:
             if answer is None:
                 assert error is not None, "neither answer nor error"
                 pending.fail(error)
                 return
-            item = None if answer.value is None else Item(*answer.value)
+            item = answer.value
             record, revision = (b"", 0) if item is None else (item.value or b"", item.revision)
             if revision > self._as_of:
                 self._install(record, revision)
             pending.resolve(None)
 
-        query, deadline = ("get", ACCESS_KEY, None), self._refreshed_at + REFRESH_TIMEOUT_S
-        self._router.read_then(META_SHARD, query, "linearizable", deadline, answered)
+        deadline = self._refreshed_at + REFRESH_TIMEOUT_S
+        self._router.read_then(META_SHARD, Get(ACCESS_KEY), "linearizable", deadline, answered)
 
     # ---- changes ---------------------------------------------------------------------------------
 

@@ -122,14 +122,13 @@ class MapFollower:
         found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)
 
-    def _on_changes(self, answer: list[Any] | None, error: BaseException | None) -> None:
+    def _on_changes(self, page: ChangePage | None, error: BaseException | None) -> None:
         if error is not None:
             self._failed(error)
-        elif answer is None:
+        elif page is None:
             # No changes yet. The next apply triggers another read.
             self._is_asking = False
         else:
-            page = ChangePage(*answer)
             changes = starmap(ChangeRow, page.rows)
             rows = [(each.key, None if each.item is None else Item(*each.item).value) for each in changes]
             self._take(rows, page.next_revision - 1)

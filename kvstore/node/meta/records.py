@@ -18,8 +18,8 @@ from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
-from kvstore.store.kv.ops import Item, PutResult
-from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.kv.ops import Item, Put
+from kvstore.store.kv.queries import Get, Row, Scan, ScanOptions, ScanPage
 from kvstore.store.results import OK
 from kvstore.types import META_SHARD, NodeId, ShardId
 
@@ -57,8 +57,8 @@ class MetaRecords:
                 return revision
             put = commands.put(key, value, if_revision=revision)
             answer = await self._router.write(META_SHARD, commands.encode(None, [put]), False, deadline)
-            if answer.result.results[0][0] == OK:
-                return PutResult(*answer.result.results[0]).revision
+            if answer.first[0] == OK:
+                return answer.result_of(Put).revision
 
     async def get(self, key: bytes, deadline: float) -> bytes | None:
         """Return the current value, which the cluster map may not have yet. Raises: KvError."""
@@ -74,8 +74,7 @@ class MetaRecords:
         await self._router.write(META_SHARD, commands.encode(None, [commands.delete(key)]), False, deadline)
 
     async def _item(self, key: bytes, deadline: float) -> Item | None:
-        found = (await self._router.read(META_SHARD, ["get", key, None], "linearizable", deadline)).value
-        return None if found is None else Item(*found)
+        return (await self._router.read(META_SHARD, Get(key), "linearizable", deadline)).value
 
     async def raise_level(self, level: int, deadline: float) -> None:
         """Raise the stored feature level to at least `level`. Raises: as `replace`."""
@@ -89,16 +88,16 @@ class MetaRecords:
         """Return the first `limit` keys in the data shards under `prefixes`, which must end with a slash.
 
         Raises: KvError, if a shard does not answer."""
-        options = {"limit": limit, "keys_only": True}
+        options: ScanOptions = {"limit": limit, "keys_only": True}
 
-        def scan(prefix: bytes, shard: ShardId, _is_doubtful: bool) -> Promise[ReadAnswer]:
-            query = ["scan", prefix, prefix[:-1] + b"0", options]
+        def scan(prefix: bytes, shard: ShardId, _is_doubtful: bool) -> Promise[ReadAnswer[ScanPage]]:
+            query = Scan(prefix, prefix[:-1] + b"0", options)
             return self._router.read(shard, query, "linearizable", deadline)
 
-        answers: list[ReadAnswer] = []
+        answers: list[ReadAnswer[ScanPage]] = []
         for prefix in prefixes:
             answers += (await ask_shards(self._router, self._router.shards(), partial(scan, prefix))).values()
-        return sorted(Row(*row).key for answer in answers for row in ScanPage(*answer.value).rows)[:limit]
+        return sorted(Row(*row).key for answer in answers for row in answer.value.rows)[:limit]
 
     def announce(self, node: NodeId, record: NodeRecord, founding: Mapping[bytes, bytes], level: int) -> None:
         """Update this node's record, and write the feature level and the records in `founding` if they are

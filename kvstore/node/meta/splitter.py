@@ -24,7 +24,7 @@ from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_s
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
-from kvstore.store.results import Result, require_ok
+from kvstore.store.ops import BaseOp, R
 from kvstore.store.splits.ops import (
     HAS_PREPARED,
     IS_CLOSED,
@@ -32,9 +32,8 @@ from kvstore.store.splits.ops import (
     NO_OBSTACLE,
     OTHER_MEMBERS,
     Seal,
-    SealResult,
 )
-from kvstore.store.txn.ops import Pause, PauseResult
+from kvstore.store.txn.ops import Pause
 from kvstore.types import ReplicaId, ShardId
 
 log = logging.getLogger(__name__)
@@ -123,16 +122,16 @@ class Splitter:
 
     async def _seal(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> int:
         """Try to seal, and return the obstacle. Pause transactions only if nothing else is in the way."""
-        obstacle = SealResult(*await self._write(shard, Seal(voters))).obstacle
+        obstacle = (await self._write(shard, Seal(voters))).obstacle
         if obstacle != HAS_PREPARED or self._runtime.now() < self._no_pause_until:
             return obstacle
         pause_id, until = self._runtime.rng.randbytes(16), self._runtime.now() + PAUSE_MS / 1000
         try:
-            if not PauseResult(*await self._write(shard, Pause(pause_id, PAUSE_MS))).is_in_force:
+            if not (await self._write(shard, Pause(pause_id, PAUSE_MS))).is_in_force:
                 return IS_PINNED  # a backup that is beginning holds the pause
             while obstacle == HAS_PREPARED and self._runtime.now() < until:
                 await sleep(self._runtime, POLL_S)
-                obstacle = SealResult(*await self._write(shard, Seal(voters))).obstacle
+                obstacle = (await self._write(shard, Seal(voters))).obstacle
             return obstacle
         finally:
             # A seal ends the pause itself. No need to wait for the answer, because the pause also expires.
@@ -141,7 +140,5 @@ class Splitter:
                 end = commands.encode(None, (Pause(pause_id, 0),))
                 self._router.write(shard, end, True, self._runtime.now() + WRITE_S)
 
-    async def _write(self, shard: ShardId, op: Seal | Pause) -> Result:
-        command = commands.encode(None, (op,))
-        answer = await self._router.write(shard, command, True, self._runtime.now() + WRITE_S)
-        return require_ok(answer.result.results[0])
+    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+        return await self._router.run(shard, op, self._runtime.now() + WRITE_S)

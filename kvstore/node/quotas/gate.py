@@ -26,6 +26,7 @@ from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.ops import Packed, unpack
 from kvstore.store.quotas.ops import Refuse
+from kvstore.store.quotas.queries import QuotaUse
 from kvstore.store.quotas.use import NOTHING, Use, growth_of
 from kvstore.store.request_identity import RequestIdentity, TxnIdentity
 from kvstore.store.results import error_of
@@ -314,10 +315,10 @@ class QuotaGate:
         async def ask(shard: ShardId, _: object) -> Use:
             if shard == books.replica.shard:
                 return NOTHING
-            [use] = (await self._router.read(shard, ("quota_use", [prefix]), "linearizable", deadline)).value
+            [use] = (await self._router.read(shard, QuotaUse([prefix]), "linearizable", deadline)).value
             if use is None:
                 raise Unavailable(f"shard {shard} is still counting")
-            return Use(*use)
+            return use
 
         try:
             others = await ask_shards(self._router, self._router.shards(), ask)

@@ -14,6 +14,7 @@ from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.router import Router
+from kvstore.store.kv.queries import Clock
 from kvstore.types import ShardId
 
 
@@ -38,6 +39,6 @@ async def has_existed(router: Router, shard: ShardId, deadline: float) -> bool:
         return False
     while shard >= router.shard_map.sealed + router.shard_map.count:
         with suppress(ShardSealed):
-            await router.read(holders_of(router.shard_map, shard)[0], ("clock",), "linearizable", deadline)
+            await router.read(holders_of(router.shard_map, shard)[0], Clock(), "linearizable", deadline)
             return False
     return True

@@ -171,7 +171,7 @@ class Forwarder:
             return
         wait_until = None if call.is_unlogged else call.wait_until
         has_time = wait_until is not None and self._now() < wait_until - WAIT_SLACK_S
-        if has_time and call.done is not None and not queries.waiting(list(call.payload)).is_met(reply.value):
+        if has_time and call.done is not None and not queries.waiting(call.payload).is_met(reply.value):
             self._dispatch(call)
         else:
             call.finish(
@@ -283,7 +283,7 @@ class ForwardReceiver:
         call = self._read_call(node, wait, "linearizable")
         if call is None:
             return
-        if queries.may_wait(call.payload):
+        if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
             call.wait_until = self._now() + wait.wait_ms / 1000
             self._accept(call)
         else:
@@ -318,5 +318,5 @@ class ForwardReceiver:
         return done
 
 
-def _read_reply(answer: ReadAnswer) -> ReadReply:
+def _read_reply(answer: ReadAnswer[Any]) -> ReadReply:
     return ReadReply(answer.value, answer.clock_ms, answer.staleness_s)

@@ -11,7 +11,7 @@ it. From there it follows its key to a child, or fails with ShardSealed if it wa
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvstore.base.runtime.gathering import Waves
 from kvstore.base.runtime.promises import Promise
@@ -26,7 +26,7 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
 from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
@@ -34,7 +34,9 @@ from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import commands
-from kvstore.store.ops import Packed
+from kvstore.store.kv.queries import Changes, WantedChanges
+from kvstore.store.ops import BaseOp, Packed, R
+from kvstore.store.queries import A, Query, WaitingQuery
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
 
 if TYPE_CHECKING:
@@ -147,17 +149,17 @@ class Router:
     def read_then(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: Query[A],
         consistency: str,
         deadline: float,
-        done: Done,
+        done: ReadDone[A],
         max_staleness_s: float | None = None,
         key: bytes | Token | None = None,
         *,
         is_direct: bool = False,
     ) -> None:
         """Run a query and call `done` with a `ReadAnswer`. `consistency` is linearizable, lease or stale."""
-        call = Call(shard, query, deadline, done, key, consistency=consistency)
+        call = Call(shard, query.packed(), deadline, done, key, consistency=consistency, query=query)
         call.is_direct = is_direct
         if consistency == "stale" and self._serve_stale(call, max_staleness_s):
             return
@@ -181,18 +183,22 @@ class Router:
         )
         return promise
 
+    async def run(self, shard: ShardId, op: BaseOp[R], deadline: float, key: bytes | None = None) -> R:
+        """Commit one op that may be applied twice without harm, and return its result. Raises: KvError."""
+        return (await self.write(shard, commands.encode(None, (op,)), True, deadline, key)).result_of(op)
+
     def read(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: Query[A],
         consistency: str,
         deadline: float,
         max_staleness_s: float | None = None,
         key: bytes | Token | None = None,
         *,
         is_direct: bool = False,
-    ) -> Promise[ReadAnswer]:
-        promise: Promise[ReadAnswer] = Promise()
+    ) -> Promise[ReadAnswer[A]]:
+        promise: Promise[ReadAnswer[A]] = Promise()
         self.read_then(
             shard, query, consistency, deadline, promise.settle, max_staleness_s, key, is_direct=is_direct
         )
@@ -201,22 +207,23 @@ class Router:
     def wait_then(
         self,
         shard: ShardId,
-        query: Sequence[object],
+        query: WaitingQuery[A],
         wait_until: float,
         deadline: float,
-        done: Done,
+        done: ReadDone[A],
         key: bytes | None = None,
     ) -> Call | None:
         """Start a waiting read (long poll): a linearizable read that is answered once its result meets the
         condition in the query, or else at `wait_until`. Returns the call, for `cancel`, or None if too many
         reads are waiting."""
-        call = Call(shard, query, deadline, done, key, consistency="linearizable", wait_until=wait_until)
+        call = Call(shard, query.packed(), deadline, done, key, consistency="linearizable", query=query)
+        call.wait_until = wait_until
         return call if self._admit_wait(call) else None
 
     def _admit_wait(self, call: Call) -> bool:
         # The reads that serve watches are exempt from the limit: each node has at most one per shard, and
         # many watches depend on it.
-        if len(self._waits) >= self.waits_max and call.payload[0] not in ("changes", "wanted_changes"):
+        if len(self._waits) >= self.waits_max and call.payload[0] not in (Changes.NAME, WantedChanges.NAME):
             detail = f"{len(self._waits)} reads wait on this node already"
             call.fail(Overloaded(detail, limit="waiting_reads_max", retry_after=1))
             return False
@@ -233,9 +240,9 @@ class Router:
         return True
 
     def wait(
-        self, shard: ShardId, query: Sequence[object], wait_until: float, deadline: float
-    ) -> Promise[ReadAnswer]:
-        promise: Promise[ReadAnswer] = Promise()
+        self, shard: ShardId, query: WaitingQuery[A], wait_until: float, deadline: float
+    ) -> Promise[ReadAnswer[A]]:
+        promise: Promise[ReadAnswer[A]] = Promise()
         self.wait_then(shard, query, wait_until, deadline, promise.settle)
         return promise
 
@@ -289,9 +296,9 @@ class Router:
         """The cluster's feature level, as far as this node knows."""
         return self._host.features.level
 
-    def may_ask(self, query: str) -> bool:
-        """Whether the cluster's feature level allows the query of this name."""
-        return query not in self._host.features.queries
+    def may_ask(self, query: type[Query[Any]]) -> bool:
+        """Whether the cluster's feature level allows the query."""
+        return query.NAME not in self._host.features.queries
 
     def clock_of(self, shard: ShardId) -> int | None:
         """An estimate of the shard's clock (`shard_clocks.py`) in ms, for deadlines. None if it is
@@ -426,11 +433,11 @@ class Router:
             return False
         done, call.done = call.done, None
         assert done is not None, "a lease read that was answered already"
-        outcome: list[tuple[ReadAnswer | None, BaseException | None]] = []
+        outcome: list[tuple[ReadAnswer[Any] | None, BaseException | None]] = []
         probe = Call(
             call.shard, call.payload, call.deadline, lambda answer, error: outcome.append((answer, error))
         )
-        probe.is_direct = True
+        probe.is_direct, probe.query = True, call.query
         replica.serve(probe)
         if not replica.holds_lease(self._now()):
             call.done = done

@@ -17,7 +17,7 @@ from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.lineage import supersedes
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
-from kvstore.store.restore.queries import RestoreAnswer
+from kvstore.store.restore.queries import FindRestore
 
 ANSWER_S: Final = 2.0
 _RECOVERY_ID: Final = re.compile(rb".+/(\d+)")
@@ -58,13 +58,13 @@ class Retirement:
         children = router.shard_map.descendants_of(key[0])
         try:
             answers = await gather(
-                [router.read(each, ("restore",), "linearizable", deadline) for each in children]
+                [router.read(each, FindRestore(), "linearizable", deadline) for each in children]
             )
         except KvError:
             return
         finally:
             self._asking.discard(key)
-        ids = (_RECOVERY_ID.fullmatch(RestoreAnswer(*answer.value).restore_id) for answer in answers)
+        ids = (_RECOVERY_ID.fullmatch(answer.value.restore_id) for answer in answers)
         recoveries = [int(each[1]) if each else 0 for each in ids]
         if not self._host.is_stopped:
             was_recovered = any(supersedes(each, key[1]) or supersedes(key[1], each) for each in recoveries)

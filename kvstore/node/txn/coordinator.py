@@ -121,8 +121,7 @@ class ShardReply(NamedTuple):
     @property
     def result(self) -> list[Any]:
         assert self.answer is not None, "the shard did not answer"
-        result: list[Any] = self.answer.result.results[0]
-        return result
+        return self.answer.first
 
     @property
     def status(self) -> TxnStatus:
@@ -216,13 +215,13 @@ class Transactions:
             answer = await self._router.write(
                 shard, command, is_repeatable, deadline, is_doubtful=is_doubtful
             )
-            result = answer.result.results[0]
+            result = answer.first
             if result[0] != REFUSED:
                 break
         else:
             raise Unavailable("a lease's grant or the shard's clock changes too fast", retry_after=1)
-        require_ok(result if is_txn_result(result) else [IDENTITY_MISMATCH])
-        return self._done(plan, {shard: TxnResult(*result)}, [answer], replayed=answer.result.replayed)
+        named = Txn.result_of(result if is_txn_result(result) else [IDENTITY_MISMATCH])
+        return self._done(plan, {shard: named}, [answer], replayed=answer.result.replayed)
 
     async def _attach(self, plan: TxnPlan, deadline: float) -> None:
         """Adds to each put with a lease the options that attach its key to that lease (`Leases.attach`)."""

@@ -19,6 +19,7 @@ from kvstore.node.watch.interests import Interests
 from kvstore.node.watch.positions import At, before, ordinal_of, revision_of
 from kvstore.node.watch.source import Arrived, ChangeSource
 from kvstore.node.watch.watcher import Subscription
+from kvstore.store.kv.changes import ChangeOptions
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.types import ShardId
@@ -45,10 +46,10 @@ class LogCursor:
         self.at = at
         self.is_live = is_live
         self.interests = Interests()
-        self.asked: dict[str, Any] | None = None
+        self.asked: ChangeOptions | None = None
         """The options of the read in progress, or None if there is none."""
 
-    def options(self) -> dict[str, Any]:
+    def options(self) -> ChangeOptions:
         return {"limit": SLICE_CHANGES, "bytes": SLICE_BYTES, **self.interests.options()}
 
 
@@ -153,16 +154,16 @@ class Feed:
         revision, ordinal = revision_of(cursor.at), ordinal_of(cursor.at)
         self._source.read(revision, cursor.asked, arrived, wait=wait, skip=skip, ordinal=ordinal)
 
-    def _live_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
+    def _live_arrived(self, page: ChangePage | None, error: BaseException | None) -> None:
         live = self.live
         asked, live.asked = live.asked, None
         if self.is_closed:
             return
         if error is not None:
             self._failed(live, error)
-        elif answer is not None:
+        elif page is not None:
             if asked == live.options():
-                self._advance_live(ChangePage(*answer))
+                self._advance_live(page)
             # If the options changed during the read, the page may lack wanted changes and is read again.
             self.wake()
 
@@ -209,7 +210,7 @@ class Feed:
                 subscription.follow(replay)
         self._read(replay, self._replay_arrived, wait=False)
 
-    def _replay_arrived(self, answer: list[Any] | None, error: BaseException | None) -> None:
+    def _replay_arrived(self, page: ChangePage | None, error: BaseException | None) -> None:
         replay = self.replay
         assert replay is not None, "one replay at a time"
         asked, replay.asked = replay.asked, None
@@ -218,11 +219,10 @@ class Feed:
         if error is not None:
             self._failed(replay, error)
             return
-        if answer is None:
+        if page is None:
             # The local replica has not reached the replay's position. The next apply wakes the feed.
             return
         if asked == replay.options():
-            page = ChangePage(*answer)
             self._deliver(replay, page.rows)
             replay.at = before(page.next_revision, page.next_ordinal)
             self._watches.end_page()

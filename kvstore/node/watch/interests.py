@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from kvstore.core.placement import ShardMap, hash_tag
+from kvstore.store.kv.changes import ChangeOptions
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class Interests:
         self._exact: dict[bytes, dict[Subscription, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[Subscription, None]]] = {}
         self._wants_prev = 0
-        self._filter: dict[str, Any] | None = None
+        self._filter: ChangeOptions | None = None
 
     def __len__(self) -> int:
         return len(self.subscriptions)
@@ -95,14 +96,14 @@ class Interests:
                 found.extend(below)
         return found
 
-    def options(self) -> dict[str, Any]:
+    def options(self) -> ChangeOptions:
         """Return the options for reading the change log. They stay equal while the same keys are watched."""
         if self._filter is None:
             self._filter = self._make_filter()
         return self._filter
 
-    def _make_filter(self) -> dict[str, Any]:
-        options: dict[str, Any] = {"prev": True} if self._wants_prev else {}
+    def _make_filter(self) -> ChangeOptions:
+        options: ChangeOptions = {"prev": True} if self._wants_prev else {}
         prefixes = [prefix for table in self._prefixes.values() for prefix in table]
         if b"" not in prefixes and len(prefixes) + len(self._exact) <= FILTERED_MAX:
             options["keys"] = sorted(self._exact)

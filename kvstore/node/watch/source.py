@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.node.replication.calls import Call, Done
+from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
 from kvstore.node.replication.router import Router
+from kvstore.store.kv.changes import ChangeOptions
+from kvstore.store.kv.queries import ChangePage, Changes, WantedChanges
 from kvstore.types import ShardId
 
 FRESH_S: Final = 15.0
@@ -18,8 +20,8 @@ ANSWER_S: Final = 5.0
 ORDINAL_LEVEL: Final = 3
 """From this feature level on, other nodes can send a large revision in parts."""
 
-Arrived = Callable[[list[Any] | None, BaseException | None], None]
-"""Callback that receives a packed `ChangePage`, or None if there are no changes yet, or an error."""
+Arrived = Callable[[ChangePage | None, BaseException | None], None]
+"""Callback that receives a page, or None if there are no changes yet, or an error."""
 
 
 class ChangeSource:
@@ -54,7 +56,7 @@ class ChangeSource:
     def read(
         self,
         revision: int,
-        options: dict[str, Any],
+        options: ChangeOptions,
         arrived: Arrived,
         *,
         wait: bool,
@@ -70,29 +72,30 @@ class ChangeSource:
         replica = self._router.local(self.shard)
         if (ordinal or "prev" in options) and (replica is not None or self._router.level >= ORDINAL_LEVEL):
             options = {**options, "ordinal": ordinal}
-        query = ["changes", revision, options]
+        query = Changes(revision, options)
         if replica is not None:
             # Remembered for the time after the replica has left this node.
             self._heard_at = max(replica.heard_at, self._heard_at)
             if replica.machine.revision < revision:
                 arrived(None, None)
                 return
-            replica.serve(Call(self.shard, query, math.inf, _unpacked(arrived), consistency="stale"))
+            done = _unpacked(arrived)
+            replica.serve(Call(self.shard, query.packed(), math.inf, done, consistency="stale", query=query))
             return
         now = self._now()
         done = _unpacked(lambda answer, error: self._heard(answer, error, arrived))
         # A waiting read may be moved to a later revision, for which the ordinal would be wrong.
         if wait and not ordinal:
-            self._is_skipping = skip and "keys" in options and self._router.may_ask("wanted_changes")
+            self._is_skipping = skip and "keys" in options and self._router.may_ask(WantedChanges)
             if self._is_skipping:
-                query[0] = "wanted_changes"
+                query = WantedChanges(revision, options)
             self._waiting = self._router.wait_then(
                 self.shard, query, now + WAIT_S, now + WAIT_S + ANSWER_S, done
             )
         else:
             self._router.read_then(self.shard, query, "linearizable", now + ANSWER_S, done)
 
-    def _heard(self, answer: list[Any] | None, error: BaseException | None, arrived: Arrived) -> None:
+    def _heard(self, answer: ChangePage | None, error: BaseException | None, arrived: Arrived) -> None:
         if error is None:
             self._heard_at = self._now()
         arrived(answer, error)
@@ -109,8 +112,8 @@ class ChangeSource:
             self._router.cancel(self._waiting)
 
 
-def _unpacked(arrived: Arrived) -> Done:
-    def done(answer: Any, error: BaseException | None) -> None:
+def _unpacked(arrived: Arrived) -> ReadDone[ChangePage]:
+    def done(answer: ReadAnswer[ChangePage] | None, error: BaseException | None) -> None:
         arrived(None if answer is None else answer.value, error)
 
     return done

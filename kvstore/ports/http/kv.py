@@ -262,14 +262,14 @@ def _on_read(exchange: Exchange, read: Read | None, error: BaseException | None)
     head = exchange.head(read.clock_ms)
     if read.staleness_s is not None:
         head += b"KV-Staleness: %.3f\r\n" % read.staleness_s
-    if read.item is None:
+    if read.value is None:
         absent = KeyNotFound("the key does not exist")
         absent.request_id = exchange.id.decode()
         status, problem_head, body = api.problem(absent)
         exchange.respond(Response(status, problem_head + head, body))
         return
     try:
-        _answer_item(exchange, read.item, head, read.clock_ms)
+        _answer_item(exchange, read.value, head, read.clock_ms)
     except (InvalidArgument, Conflict) as refusal:
         exchange.fail(refusal)
 

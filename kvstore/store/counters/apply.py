@@ -53,7 +53,7 @@ _DUE_BYTES: Final = 8
 
 @applies(Charge)
 def apply_charge(batch: WriteBatch, op: Charge) -> Result:
-    """Returns the flat list that `ChargeResult.of` reads."""
+    """Returns the flat list that `Charge.result_of` reads."""
     now_ms = batch.clock_ms
     if len(op.counters) == 1:
         # Fast path: most checks have one counter, and an entry may hold hundreds of checks.

@@ -16,7 +16,7 @@ from msgspec import Meta
 from kvstore.errors import Corrupt
 from kvstore.rules.limits.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
 from kvstore.store.ops import BaseOp, Count, Runs, Spec
-from kvstore.store.results import Fields, Ok, Result
+from kvstore.store.results import Fields, Ok, Result, require_ok
 
 CHARGE: Final = 32
 GIVE_BACK: Final = 33
@@ -56,19 +56,11 @@ class ChargeResult(ClockResult):
     """Repeats `Charge.position`."""
     verdicts: list[CounterVerdict]
 
-    @classmethod
-    def of(cls, result: Result) -> ChargeResult:
-        """Use this instead of `ChargeResult(*result)`: the list holds the fields of all verdicts in a row."""
-        code, clock_ms, position, *flat = result
-        size = len(CounterVerdict.__struct_fields__)
-        verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]
-        return cls(code, clock_ms, position, verdicts)
 
-
-class Charge(BaseOp, frozen=True, tag=CHARGE):
+class Charge(BaseOp[ChargeResult], frozen=True, tag=CHARGE):
     """Charges all of the counters, or none if any of them refuses."""
 
-    SPEC = Spec(level=1, result=ChargeResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=1, runs=Runs.WHILE_CLOSED)
     cost: Cost
     room_bytes: Count
     """The bytes that the counters of each group may occupy in this shard."""
@@ -83,11 +75,19 @@ class Charge(BaseOp, frozen=True, tag=CHARGE):
     def problem(self) -> str | None:
         return _problem(self.counters)
 
+    @classmethod
+    def result_of(cls, result: Result) -> ChargeResult:
+        """The list holds the fields of all verdicts in a row."""
+        code, clock_ms, position, *flat = require_ok(result)
+        size = len(CounterVerdict.__struct_fields__)
+        verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]
+        return ChargeResult(code, clock_ms, position, verdicts)
 
-class GiveBack(BaseOp, frozen=True, tag=GIVE_BACK):
+
+class GiveBack(BaseOp[ClockResult], frozen=True, tag=GIVE_BACK):
     """Refunds a charge that was made at `charged_ms`. Not idempotent: the command must have an identity."""
 
-    SPEC = Spec(level=1, result=ClockResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS)
     cost: Cost
     charged_ms: Count
     counters: Counters
@@ -100,10 +100,10 @@ class ResetResult(ClockResult):
     existed: bool
 
 
-class Reset(BaseOp, frozen=True, tag=RESET):
+class Reset(BaseOp[ResetResult], frozen=True, tag=RESET):
     """Deletes a subject's counter."""
 
-    SPEC = Spec(level=1, result=ResetResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS)
     group: Group
     subject: Subject
 
@@ -114,10 +114,10 @@ class TakeResult(ClockResult):
     """How long the process may spend what was granted."""
 
 
-class Take(BaseOp, frozen=True, tag=TAKE):
+class Take(BaseOp[TakeResult], frozen=True, tag=TAKE):
     """Charges up to `wanted` in advance, for a process to spend locally (`limiter.allowance`)."""
 
-    SPEC = Spec(level=1, result=TakeResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=1, runs=Runs.WHILE_CLOSED)
     wanted: Cost
     prefetch: Annotated[float, Meta(ge=0, le=1)]
     room_bytes: Count

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import astuple
+
 from kvstore.store.counters.apply import counter_key, state_in
 from kvstore.store.counters.ops import Group, Subject
 from kvstore.store.engine.interface import Engine
@@ -22,9 +24,12 @@ class CountersAnswer(Fields):
 
 
 @since_level(1)
-class Counters(Query, frozen=True, tag="counters"):
+class Counters(Query[CountersAnswer], frozen=True, tag="counters"):
     counters: list[tuple[Group, Subject]]
     identity: RequestIdentity | None
+
+    def packed(self) -> Packed:
+        return [self.NAME, self.counters, self.identity and astuple(self.identity)]
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         identity: Any = self.identity

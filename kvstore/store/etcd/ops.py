@@ -26,11 +26,11 @@ ETCD_LARGE_TXN: Final = 53
 ETCD_LARGE_SHRINK: Final = 54
 
 
-class EtcdOpen(BaseOp, frozen=True, tag=ETCD_OPEN):
+class EtcdOpen(BaseOp[RevisionResult], frozen=True, tag=ETCD_OPEN):
     """Sets how much history the key space keeps, and takes a new shard to revision 1, where etcd begins. It
     makes no key, so a backup can still be restored into the store."""
 
-    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
+    SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     history_revisions: Count
     history_ms: Count
 
@@ -42,10 +42,10 @@ class TreeResult(RevisionResult):
     (`records.without_values`)."""
 
 
-class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
+class EtcdTxn(BaseOp[TreeResult], frozen=True, tag=ETCD_TXN):
     """Runs a tree of requests (`tree.py`). All that it changes has one revision."""
 
-    SPEC = Spec(level=2, result=TreeResult, copies=True)
+    SPEC = Spec(level=2, copies=True)
     root: Any
 
     def problem(self) -> str | None:
@@ -75,7 +75,7 @@ class EtcdTxn(BaseOp, frozen=True, tag=ETCD_TXN):
 class EtcdShrink(EtcdTxn, frozen=True, tag=ETCD_SHRINK):
     """A tree without a put, which a full disk accepts."""
 
-    SPEC = Spec(level=2, result=TreeResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK, copies=True)
 
     def problem(self) -> str | None:
         return tree.problem_of(self.root, (tree.Delete, tree.Range, tree.Txn))
@@ -84,19 +84,19 @@ class EtcdShrink(EtcdTxn, frozen=True, tag=ETCD_SHRINK):
 class EtcdLargeTxn(EtcdTxn, frozen=True, tag=ETCD_LARGE_TXN):
     """An `EtcdTxn` with a higher limit for the values that it only compares, replaces or deletes."""
 
-    SPEC = Spec(level=3, result=TreeResult, copies=True)
+    SPEC = Spec(level=3, copies=True)
 
 
 class EtcdLargeShrink(EtcdShrink, frozen=True, tag=ETCD_LARGE_SHRINK):
     """An `EtcdShrink` with the higher limit of `EtcdLargeTxn`."""
 
-    SPEC = Spec(level=3, result=TreeResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
 
 
-class EtcdCompact(BaseOp, frozen=True, tag=ETCD_COMPACT):
+class EtcdCompact(BaseOp[RevisionResult], frozen=True, tag=ETCD_COMPACT):
     """Raises the floor of the key space's history. It takes no revision."""
 
-    SPEC = Spec(level=2, result=RevisionResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK)
     revision: Int64
 
 
@@ -105,17 +105,17 @@ class RenewedResult(RevisionResult):
     """0 if the lease does not exist."""
 
 
-class EtcdRenew(BaseOp, frozen=True, tag=ETCD_RENEW):
+class EtcdRenew(BaseOp[RenewedResult], frozen=True, tag=ETCD_RENEW):
     """Resets a lease's TTL. `Renew` skips very small extensions, but etcd's clients count on the full TTL."""
 
-    SPEC = Spec(level=2, result=RenewedResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=2, runs=Runs.ALWAYS)
     lease: Int64
 
 
 class EtcdRenewGeneration(EtcdRenew, frozen=True, tag=ETCD_RENEW_GENERATION):
     """Renews a lease only if it has this generation. Otherwise the lease counts as absent."""
 
-    SPEC = Spec(level=3, result=RenewedResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=3, runs=Runs.ALWAYS)
     generation: Positive
 
 
@@ -125,11 +125,11 @@ class RevokedResult(RevisionResult):
     """Some keys did not fit into the revision, and are deleted later."""
 
 
-class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
+class EtcdRevoke(BaseOp[RevokedResult], frozen=True, tag=ETCD_REVOKE):
     """Ends a lease and deletes its keys at one revision. It needs an identity, or else a late copy could end
     a later lease with the same number."""
 
-    SPEC = Spec(level=2, result=RevokedResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK, copies=True)
     lease: Int64
 
     def is_blocked(self, intents: Intents) -> bool:
@@ -140,5 +140,5 @@ class EtcdRevoke(BaseOp, frozen=True, tag=ETCD_REVOKE):
 class EtcdRevokeGeneration(EtcdRevoke, frozen=True, tag=ETCD_REVOKE_GENERATION):
     """Revokes a lease only if it has this generation. Otherwise the lease counts as absent."""
 
-    SPEC = Spec(level=3, result=RevokedResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     generation: Positive

@@ -20,7 +20,7 @@ from kvstore.store.results import Fields, Result
 
 
 @since_level(2)
-class EtcdRead(Query, frozen=True, tag="etcd"):
+class EtcdRead(Query[Result], frozen=True, tag="etcd"):
     """Runs a tree that only reads, and answers with a result like that of `EtcdTxn`. Of large ranges it
     reads only the first page."""
 
@@ -36,7 +36,7 @@ class EtcdRead(Query, frozen=True, tag="etcd"):
 
 
 @since_level(2)
-class EtcdPage(Query, frozen=True, tag="etcd_page"):
+class EtcdPage(Query[tree.RangeResponse], frozen=True, tag="etcd_page"):
     """Answers with a further page of a range, as a `RangeResponse`. It ignores the floor of the key space, so
     that a Compact does not end a read that has begun."""
 
@@ -60,7 +60,7 @@ class State(Fields):
 
 
 @since_level(2)
-class EtcdState(Query, frozen=True, tag="etcd_state"):
+class EtcdState(Query[State], frozen=True, tag="etcd_state"):
     READS_KEYS = True
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:

@@ -31,13 +31,13 @@ class EtcdRow(NamedTuple):
     version: _Positive
 
 
-class EtcdRestore(BaseOp, frozen=True, tag=ETCD_RESTORE):
+class EtcdRestore(BaseOp[Ok], frozen=True, tag=ETCD_RESTORE):
     """Adds keys to a shard that this restore has closed. It skips keys that exist or whose lease does not.
 
     The keys take no revision and log no change: they date from before the restore, and the shard's history
     begins with the restore."""
 
-    SPEC = Spec(level=2, result=Ok, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=2, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     rows: list[EtcdRow]
 

@@ -89,8 +89,8 @@ class PutResult(RevisionResult):
     """The replaced `Item`, if the option `prev` is set."""
 
 
-class Put(KeyOp, frozen=True, tag=PUT):
-    SPEC = Spec(level=0, result=PutResult)
+class Put(KeyOp[PutResult], frozen=True, tag=PUT):
+    SPEC = Spec(level=0)
     value: bytes
     options: PutOptions | None = None
 
@@ -124,8 +124,8 @@ class DeleteResult(RevisionResult):
     """The deleted `Item`, if the option `prev` is set."""
 
 
-class Delete(KeyOp, frozen=True, tag=DELETE):
-    SPEC = Spec(level=0, result=DeleteResult, runs=Runs.ON_FULL_DISK)
+class Delete(KeyOp[DeleteResult], frozen=True, tag=DELETE):
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK)
     options: DeleteOptions | None = None
 
 
@@ -133,8 +133,8 @@ class IncrResult(RevisionResult):
     value: int
 
 
-class Incr(KeyOp, frozen=True, tag=INCR):
-    SPEC = Spec(level=0, result=IncrResult)
+class Incr(KeyOp[IncrResult], frozen=True, tag=INCR):
+    SPEC = Spec(level=0)
     by: Int64
     low: Int64 | None
     high: Int64 | None
@@ -146,15 +146,15 @@ class Incr(KeyOp, frozen=True, tag=INCR):
 class ExpiringIncr(Incr, frozen=True, tag=EXPIRING_INCR):
     """An incr that gives the key a time to live if it creates the key."""
 
-    SPEC = Spec(level=3, result=IncrResult)
+    SPEC = Spec(level=3)
     ttl_ms: Count
 
 
-class Touch(KeyOp, frozen=True, tag=TOUCH):
+class Touch(KeyOp[RevisionResult], frozen=True, tag=TOUCH):
     """Writes the key again with another deadline, or fails with KEY_NOT_FOUND. A command has at most one such
     op, because the copy of the value stays in memory until its entry is applied."""
 
-    SPEC = Spec(level=3, result=RevisionResult, copies=True)
+    SPEC = Spec(level=3, copies=True)
     ttl_ms: Count | None
     """None removes the deadline."""
 
@@ -167,10 +167,10 @@ class DeleteRangeResult(RevisionResult):
     """The shard that deleted the keys; absent for a founding shard. Its descendants replay the result."""
 
 
-class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
+class DeleteRange(BaseOp[DeleteRangeResult], frozen=True, tag=DELETE_RANGE):
     """Deletes the keys in [start, end). An `end` of None means no upper bound."""
 
-    SPEC = Spec(level=0, result=DeleteRangeResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK, copies=True)
     start: bytes
     end: bytes | None
     options: RangeOptions | None = None
@@ -179,8 +179,8 @@ class DeleteRange(BaseOp, frozen=True, tag=DELETE_RANGE):
         return any(self.start <= key and (self.end is None or key < self.end) for key in intents.locks)
 
 
-class SetLimits(BaseOp, frozen=True, tag=LIMITS):
-    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY)
+class SetLimits(BaseOp[RevisionResult], frozen=True, tag=LIMITS):
+    SPEC = Spec(level=0, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY)
     limits: StoreLimits
 
 
@@ -189,10 +189,10 @@ class ExpireResult(RevisionResult):
     has_more: bool
 
 
-class Expire(BaseOp, frozen=True, tag=EXPIRE):
+class Expire(BaseOp[ExpireResult], frozen=True, tag=EXPIRE):
     """Handles at most `limit` due deadlines. Does nothing in an entry of another term."""
 
-    SPEC = Spec(level=0, result=ExpireResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=0, runs=Runs.ALWAYS)
     term: Positive
     limit: Positive
 
@@ -206,9 +206,9 @@ class CompactResult(Ok):
     """A backup keeps the oldest history that is left."""
 
 
-class CompactHistory(BaseOp, frozen=True, tag=COMPACT_HISTORY):
+class CompactHistory(BaseOp[CompactResult], frozen=True, tag=COMPACT_HISTORY):
     """Deletes a slice of the history that has ended. It may take a revision, for a change of no key."""
 
-    SPEC = Spec(level=3, result=CompactResult, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     through: Count
     """The history up to this revision counts as ended, whatever the limits say. Pins still hold."""

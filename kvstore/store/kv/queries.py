@@ -17,7 +17,7 @@ from kvstore.store.format.records import HEAD_BYTES, Meta
 from kvstore.store.kv import changes, history
 from kvstore.store.kv.ops import Item
 from kvstore.store.ops import Packed
-from kvstore.store.queries import Query, Unsigned, WaitingQuery, since_level
+from kvstore.store.queries import A, Query, Unsigned, WaitingQuery, since_level
 from kvstore.store.results import Fields
 
 KEYS_MAX: Final = 10_000
@@ -27,9 +27,7 @@ COUNT_KEYS_MAX: Final = 100_000
 
 
 @since_level(0)
-class Get(Query, frozen=True, tag="get"):
-    """Answers with the key's `Item`, or None."""
-
+class Get(Query[Item | None], frozen=True, tag="get"):
     READS_KEYS = True
     key: bytes
     revision: Unsigned | None = None
@@ -42,8 +40,15 @@ class Get(Query, frozen=True, tag="get"):
         return (self.key,) if self.revision is None else ()
 
 
+class GetNewest(Get, frozen=True):
+    """A `Get` in its shorter form."""
+
+    def packed(self) -> Packed:
+        return [self.NAME, self.key]
+
+
 @since_level(0)
-class Wait(WaitingQuery, frozen=True, tag="wait"):
+class Wait(WaitingQuery[Item | None], frozen=True, tag="wait"):
     """Like `Get`, but waits while the key's revision is `known_revision`. With 0 it waits until the key
     exists, and with None until the key is absent."""
 
@@ -67,9 +72,7 @@ class Wait(WaitingQuery, frozen=True, tag="wait"):
 
 
 @since_level(0)
-class Gets(Query, frozen=True, tag="gets"):
-    """Answers with the newest `Item`, or None, for each key."""
-
+class Gets(Query[list[Item | None]], frozen=True, tag="gets"):
     READS_KEYS = True
     keys: list[bytes]
 
@@ -88,7 +91,7 @@ class Revisions(Fields):
 
 
 @since_level(0)
-class Revision(Query, frozen=True, tag="revision"):
+class Revision(Query[Revisions], frozen=True, tag="revision"):
     READS_KEYS = True
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
@@ -96,15 +99,15 @@ class Revision(Query, frozen=True, tag="revision"):
 
 
 @since_level(0)
-class Clock(Query, frozen=True, tag="clock"):
-    """Answers None. It is sent to learn the shard's replicated clock, which accompanies every answer."""
+class Clock(Query[None], frozen=True, tag="clock"):
+    """Is sent to learn the shard's replicated clock, which accompanies every answer."""
 
     def answer(self, engine: Engine, meta: Meta) -> None:
         return None
 
 
 @since_level(0)
-class Info(Query, frozen=True, tag="info"):
+class Info(Query[dict[str, int]], frozen=True, tag="info"):
     def answer(self, engine: Engine, meta: Meta) -> dict[str, int]:
         return {**meta._asdict(), "bytes": engine.byte_count()}
 
@@ -123,10 +126,10 @@ class ScanOptions(TypedDict, total=False):
     """Bounds the work of a scan at an earlier revision (`history.Reader.cost`), which must also look at the
     keys that were absent then. The page may be empty and have more. Send it from feature level 2 on."""
     metered: bool
-    """Append that work to the `ScanPage`. Send it from feature level 3 on."""
+    """Report that work in the `ScanPage`. Send it from feature level 3 on."""
 
 
-class RangeQuery(Query, frozen=True):
+class RangeQuery(Query[A], frozen=True):
     """Reads the keys in [start, end), in byte order. An `end` of None means no upper bound."""
 
     READS_KEYS = True
@@ -172,16 +175,17 @@ class ScanPage(Fields):
     the option `after`, and with its `revision`."""
     revision: int
     last_key: bytes | None
+    cost: int = 0
+    """Sent only with the option `metered`."""
 
 
 @since_level(0)
-class Scan(RangeQuery, frozen=True, tag="scan"):
+class Scan(RangeQuery[ScanPage], frozen=True, tag="scan"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
-        reader = history.Reader(engine)
-        page = self._page(reader, meta)
-        return [*page, reader.cost] if self.options.get("metered") else page
+        page = self._page(history.Reader(engine), meta).as_list()
+        return page if self.options.get("metered") else page[:-1]
 
-    def _page(self, reader: history.Reader, meta: Meta) -> Packed:
+    def _page(self, reader: history.Reader, meta: Meta) -> ScanPage:
         revision = history.readable(meta, self.options.get("revision"))
         limit = min(self.options.get("limit") or KEYS_MAX, KEYS_MAX)
         bytes_left = min(self.options.get("bytes") or BYTES_MAX, BYTES_MAX)
@@ -192,15 +196,15 @@ class Scan(RangeQuery, frozen=True, tag="scan"):
         for key, record in self.versions(reader, meta, revision):
             if record is None:
                 if reader.cost >= cost_max:
-                    return ScanPage(rows, True, revision, key).as_list()
+                    return ScanPage(rows, True, revision, key, reader.cost)
                 continue
             if len(rows) >= limit or ((bytes_left <= 0 or reader.cost >= cost_max) and rows):
-                return ScanPage(rows, True, revision, last).as_list()
+                return ScanPage(rows, True, revision, last, reader.cost)
             last = key
             item = records.item(record)
             rows.append([key, None, *item[1:]] if keys_only else [key, *item])
             bytes_left -= len(key) if keys_only else len(key) + len(record) - HEAD_BYTES
-        return ScanPage(rows, False, revision, last).as_list()
+        return ScanPage(rows, False, revision, last, reader.cost)
 
 
 class CountPage(Fields):
@@ -213,7 +217,7 @@ class CountPage(Fields):
 
 
 @since_level(0)
-class CountKeys(RangeQuery, frozen=True, tag="count"):
+class CountKeys(RangeQuery[CountPage], frozen=True, tag="count"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         revision = history.readable(meta, self.options.get("revision"))
         limit = min(self.options.get("limit") or COUNT_KEYS_MAX, COUNT_KEYS_MAX)
@@ -252,8 +256,8 @@ class ChangePage(Fields):
 
 
 @since_level(0)
-class Changes(WaitingQuery, frozen=True, tag="changes"):
-    """Answers with a `ChangePage`. Waits while no key has changed at or after `from_revision`."""
+class Changes(WaitingQuery[ChangePage], frozen=True, tag="changes"):
+    """Waits while no key has changed at or after `from_revision`."""
 
     READS_KEYS = True
     from_revision: Unsigned

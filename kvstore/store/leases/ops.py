@@ -43,19 +43,19 @@ class GenerationResult(Ok):
     generation: int
 
 
-class Grant(BaseOp, frozen=True, tag=GRANT):
+class Grant(BaseOp[GenerationResult], frozen=True, tag=GRANT):
     """Creates a lease. Fails with PRECONDITION_FAILED if the id is in use."""
 
-    SPEC = Spec(level=0, result=GenerationResult)
+    SPEC = Spec(level=0)
     lease_id: LeaseId
     ttl_ms: Positive
 
 
-class GrantTo(BaseOp, frozen=True, tag=GRANT_TO):
+class GrantTo(BaseOp[GenerationResult], frozen=True, tag=GRANT_TO):
     """Like `Grant`, but the lease has an owner. Unlike `Grant`, it also runs during a restore or recovery,
     because it did so in release 0.2.0 and all replicas must apply it alike."""
 
-    SPEC = Spec(level=1, result=GenerationResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=1, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
     ttl_ms: Positive
     owner: Owner
@@ -66,10 +66,10 @@ class OwnResult(Ok):
     """The owner of each lease after the op; None if the lease does not exist."""
 
 
-class Own(BaseOp, frozen=True, tag=OWN):
+class Own(BaseOp[OwnResult], frozen=True, tag=OWN):
     """Assigns `owner` to those of the leases that have no owner yet."""
 
-    SPEC = Spec(level=1, result=OwnResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
     owner: Owner
 
@@ -84,29 +84,29 @@ class RenewResult(Ok):
     """A `Renewal` for each lease; None if the lease does not exist."""
 
 
-class Renew(BaseOp, frozen=True, tag=RENEW):
-    SPEC = Spec(level=0, result=RenewResult, runs=Runs.ALWAYS)
+class Renew(BaseOp[RenewResult], frozen=True, tag=RENEW):
+    SPEC = Spec(level=0, runs=Runs.ALWAYS)
     lease_ids: list[LeaseId]
 
 
-class RenewGenerations(BaseOp, frozen=True, tag=RENEW_GENERATIONS):
+class RenewGenerations(BaseOp[RenewResult], frozen=True, tag=RENEW_GENERATIONS):
     """Like `Renew`, but a lease of another generation counts as absent."""
 
-    SPEC = Spec(level=3, result=RenewResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=3, runs=Runs.ALWAYS)
     generations: list[tuple[LeaseId, Positive]]
 
 
-class Revoke(BaseOp, frozen=True, tag=REVOKE):
-    SPEC = Spec(level=0, result=GenerationResult, runs=Runs.ON_FULL_DISK)
+class Revoke(BaseOp[GenerationResult], frozen=True, tag=REVOKE):
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK)
     lease_id: LeaseId
     generation: Count
     """0 if the caller found no such lease. The result is then LEASE_NOT_FOUND."""
 
 
-class Attach(BaseOp, frozen=True, tag=ATTACH):
+class Attach(BaseOp[GenerationResult], frozen=True, tag=ATTACH):
     """Registers `shard` as possibly having keys of this generation."""
 
-    SPEC = Spec(level=0, result=GenerationResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=0, runs=Runs.WHILE_CLOSED)
     lease_id: LeaseId
     generation: Positive
     shard: Shard
@@ -118,17 +118,17 @@ class EndedResult(RevisionResult):
     """For each generation, whether the shard has no keys of it left."""
 
 
-class Ended(BaseOp, frozen=True, tag=ENDED):
+class Ended(BaseOp[EndedResult], frozen=True, tag=ENDED):
     """Deletes at most `limit` of the shard's keys that are attached to these ended generations."""
 
-    SPEC = Spec(level=0, result=EndedResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=0, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     generations: list[EndedGeneration]
     limit: Positive
 
 
-class ShardDone(BaseOp, frozen=True, tag=SHARD_DONE):
+class ShardDone(BaseOp[Ok], frozen=True, tag=SHARD_DONE):
     """Reports that shards have no keys of an ended generation left."""
 
-    SPEC = Spec(level=0, result=Ok, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=0, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     done: list[tuple[Positive, Shard]]
     """Pairs of generation and shard."""

@@ -17,6 +17,7 @@ from kvstore.store.leases.apply import unpack_ended
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields
+from kvstore.types import ShardId
 
 LIST_MAX: Final = 10_000
 SEEKS_MAX: Final = 500
@@ -32,7 +33,7 @@ class LeaseAnswer(Fields):
 
 
 @since_level(0)
-class FindLease(Query, frozen=True, tag="lease"):
+class FindLease(Query[LeaseAnswer | None], frozen=True, tag="lease"):
     """Answers None if the lease does not exist."""
 
     lease_id: bytes
@@ -52,9 +53,7 @@ class FindLease(Query, frozen=True, tag="lease"):
 
 
 @since_level(0)
-class FindLeases(Query, frozen=True, tag="leases"):
-    """Answers with a `LeaseAnswer`, or None, for each id."""
-
+class FindLeases(Query[list[LeaseAnswer | None]], frozen=True, tag="leases"):
     lease_ids: list[bytes]
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
@@ -63,7 +62,7 @@ class FindLeases(Query, frozen=True, tag="leases"):
 
 
 @since_level(1)
-class LeaseOwners(Query, frozen=True, tag="lease_owners"):
+class LeaseOwners(Query[list[bytes | None]], frozen=True, tag="lease_owners"):
     """Answers with the owner of each lease: empty if it has none, and None if the lease does not exist."""
 
     lease_ids: list[bytes]
@@ -83,9 +82,7 @@ class LeaseUse(Fields):
 
 
 @since_level(3)
-class LeaseUses(Query, frozen=True, tag="lease_uses"):
-    """Answers with a `LeaseUse`, or None, for each id."""
-
+class LeaseUses(Query[list[LeaseUse | None]], frozen=True, tag="lease_uses"):
     lease_ids: list[bytes]
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
@@ -110,7 +107,7 @@ class LeasePage(Fields):
 
 
 @since_level(0)
-class LeaseList(Query, frozen=True, tag="lease_list"):
+class LeaseList(Query[LeasePage], frozen=True, tag="lease_list"):
     after: bytes
     limit: Unsigned
 
@@ -125,7 +122,7 @@ class LeaseList(Query, frozen=True, tag="lease_list"):
 
 
 @since_level(0)
-class LeaseShards(Query, frozen=True, tag="lease_shards"):
+class LeaseShards(Query[list[ShardId]], frozen=True, tag="lease_shards"):
     """Answers with the shards that are registered for a generation."""
 
     generation: Unsigned
@@ -141,7 +138,7 @@ class LeaseKeysPage(Fields):
 
 
 @since_level(0)
-class LeaseKeys(Query, frozen=True, tag="lease_keys"):
+class LeaseKeys(Query[LeaseKeysPage], frozen=True, tag="lease_keys"):
     """Lists the shard's keys that are attached to one generation of a lease."""
 
     lease_id: bytes
@@ -163,7 +160,7 @@ class LeaseKeys(Query, frozen=True, tag="lease_keys"):
 
 
 @since_level(3)
-class KeysOutside(Query, frozen=True, tag="lease_keys_outside"):
+class KeysOutside(Query[list[bool]], frozen=True, tag="lease_keys_outside"):
     """Answers for each generation whether this shard has a key of it that lies in none of some ranges. The
     answer may end early, but never before the first generation."""
 
@@ -202,7 +199,7 @@ class EndedRow(Fields):
 
 
 @since_level(0)
-class EndedLeases(Query, frozen=True, tag="lease_ends"):
+class EndedLeases(Query[list[EndedRow]], frozen=True, tag="lease_ends"):
     """Answers with an `EndedRow` for each ended generation above `after` that may still have keys."""
 
     after: Unsigned

@@ -55,10 +55,10 @@ class EnterRefused(Fields):
     """The next attempt needs a `not_after_ms` above this."""
 
 
-class Enter(BaseOp, frozen=True, tag=ENTER):
+class Enter(BaseOp[LockResult], frozen=True, tag=ENTER):
     """Acquires the lock, or joins its queue if the lock is held and `wait_ms` is not 0."""
 
-    SPEC = Spec(level=0, result=LockResult)
+    SPEC = Spec(level=0)
     name: Name
     claim: Claim
     attempt: Count
@@ -75,7 +75,7 @@ class Enter(BaseOp, frozen=True, tag=ENTER):
 class EnterSemaphore(Enter, frozen=True, tag=ENTER_SEMAPHORE):
     """Like `Enter`, for a lock that `permits` claims may hold at once."""
 
-    SPEC = Spec(level=3, result=LockResult)
+    SPEC = Spec(level=3)
     permits: Annotated[int, Meta(ge=2, le=PERMITS_MAX)]
 
 
@@ -84,10 +84,10 @@ class LeaveResult(LockResult):
     """This op, or an earlier release, removed the claim from the queue."""
 
 
-class Leave(BaseOp, frozen=True, tag=LEAVE):
+class Leave(BaseOp[LeaveResult], frozen=True, tag=LEAVE):
     """Removes a claim from the queue, or withdraws one of its attempts. Built by `release` and `give_up`."""
 
-    SPEC = Spec(level=0, result=LeaveResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=0, runs=Runs.ALWAYS)
     name: Name
     claim: Claim
     attempt: Count
@@ -98,8 +98,8 @@ class Leave(BaseOp, frozen=True, tag=LEAVE):
         return self.name in intents.locks
 
 
-class Renew(BaseOp, frozen=True, tag=RENEW):
-    SPEC = Spec(level=0, result=LockResult, runs=Runs.ALWAYS)
+class Renew(BaseOp[LockResult], frozen=True, tag=RENEW):
+    SPEC = Spec(level=0, runs=Runs.ALWAYS)
     name: Name
     claim: Claim
 

@@ -17,7 +17,7 @@ class ClaimAnswer(Fields):
 
 
 @since_level(0)
-class FindClaim(WaitingQuery, frozen=True, tag="claim"):
+class FindClaim(WaitingQuery[ClaimAnswer | None], frozen=True, tag="claim"):
     """Answers None if the claim is not in the queue. Waits while the claim is queued behind the holder."""
 
     READS_KEYS = True
@@ -47,7 +47,7 @@ class HolderAnswer(Fields):
 
 
 @since_level(0)
-class FindHolder(Query, frozen=True, tag="holder"):
+class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
     """Answers None if the lock is free."""
 
     READS_KEYS = True

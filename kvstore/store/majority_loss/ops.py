@@ -15,15 +15,15 @@ BEGIN_RECOVERY: Final = 40
 SETTLE: Final = 41
 END_RECOVERY: Final = 42
 
-_SETTLING: Final[dict[int, type[BaseOp]]] = {DECIDE: Decide, ASK: Ask}
+_SETTLING: Final[dict[int, type[BaseOp[Ok]]]] = {DECIDE: Decide, ASK: Ask}
 
 RecoveryId = Annotated[bytes, Meta(min_length=1, max_length=256)]
 
 
-class BeginRecovery(BaseOp, frozen=True, tag=BEGIN_RECOVERY):
+class BeginRecovery(BaseOp[StateResult], frozen=True, tag=BEGIN_RECOVERY):
     """Closes the shard to clients, and also to the coordinators and resolvers of transactions."""
 
-    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     recovery_id: RecoveryId
 
 
@@ -32,10 +32,10 @@ class SettleResult(Ok):
     """The `TxnStatus.state` of each transaction."""
 
 
-class Settle(BaseOp, frozen=True, tag=SETTLE):
+class Settle(BaseOp[SettleResult], frozen=True, tag=SETTLE):
     """Decides transactions in a shard that this recovery has closed."""
 
-    SPEC = Spec(level=1, result=SettleResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     recovery_id: RecoveryId
     ops: list[Any]
     """Each is a `Decide`, or an `Ask` that makes the shard vote no if it has not voted yet."""
@@ -46,10 +46,10 @@ class Settle(BaseOp, frozen=True, tag=SETTLE):
         return None
 
 
-class EndRecovery(BaseOp, frozen=True, tag=END_RECOVERY):
+class EndRecovery(BaseOp[StateResult], frozen=True, tag=END_RECOVERY):
     """Opens the shard again."""
 
-    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     recovery_id: RecoveryId
     revision: Count
     """The shard's revision is raised to at least this value."""

@@ -38,7 +38,7 @@ class TxnPage(Fields):
 
 
 @since_level(1)
-class Txns(Query, frozen=True, tag="txns"):
+class Txns(Query[TxnPage], frozen=True, tag="txns"):
     """Lists the transactions that the shard has a record of, ordered by id."""
 
     after: bytes
@@ -66,7 +66,7 @@ def _row(txid: bytes, packed: bytes) -> TxnRow:
 
 
 @since_level(1)
-class Written(Query, frozen=True, tag="written"):
+class Written(Query[list[bytes]], frozen=True, tag="written"):
     """Answers with the keys that changed at a revision. The list is empty if that history is deleted."""
 
     revision: Unsigned

@@ -18,7 +18,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
 from kvstore.store.queues.layout import Hold, Layout, Summary, decoded, due_key_of, due_parts, hold_in
 from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, HolderOp, Purge, Take
-from kvstore.store.results import ITEM_LOST, OK, REFUSED, Result
+from kvstore.store.results import ITEM_LOST, OK, REFUSED, Ok, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -80,7 +80,7 @@ class StoredQueue:
     def write(self, key: bytes, value: bytes | None) -> None:
         _write(self.batch, key, value)
 
-    def hold_of(self, op: HolderOp) -> Hold | None:
+    def hold_of(self, op: HolderOp[Ok]) -> Hold | None:
         """The hold that the op's token names, unless it has ended."""
         hold = decoded(self.read(self.keys.hold(op.item_id)), Hold)
         is_held = hold is not None and hold.secret == op.secret and self.batch.clock_ms < hold.due_ms

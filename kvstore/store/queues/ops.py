@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import Meta
 
 from kvstore.reserved import QUEUES
-from kvstore.store.ops import BaseOp, Count, Runs, Spec
+from kvstore.store.ops import BaseOp, Count, R, Runs, Spec
 from kvstore.store.queues.layout import Layout
 from kvstore.store.results import Ok
 
@@ -31,7 +31,7 @@ DELAY_MS_MAX: Final = 43_200_000
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
 
-class QueueOp(BaseOp, frozen=True):
+class QueueOp(BaseOp[R], frozen=True):
     name: Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 
     def is_blocked(self, intents: Intents) -> bool:
@@ -44,8 +44,8 @@ class EnqueueResult(Ok):
     item_id: int
 
 
-class Enqueue(QueueOp, frozen=True, tag=ENQUEUE):
-    SPEC = Spec(level=3, result=EnqueueResult)
+class Enqueue(QueueOp[EnqueueResult], frozen=True, tag=ENQUEUE):
+    SPEC = Spec(level=3)
     value: bytes
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
@@ -61,16 +61,16 @@ class TakeResult(Ok):
     """Only the value. In this form a session stores None in place of a large one."""
 
 
-class Take(QueueOp, frozen=True, tag=TAKE):
+class Take(QueueOp[TakeResult], frozen=True, tag=TAKE):
     """Holds the item that has come back first, or else the oldest fresh one. If there is none the result is
     REFUSED, which sessions do not store: the request can try again under the same identity."""
 
-    SPEC = Spec(level=3, result=TakeResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     secret: Secret
     ttl_ms: Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]
 
 
-class HolderOp(QueueOp, frozen=True):
+class HolderOp(QueueOp[R], frozen=True):
     """Its result is ITEM_LOST unless the secret holds the item."""
 
     item_id: Count
@@ -81,16 +81,16 @@ class ExtendResult(Ok):
     ttl_ms: int
 
 
-class Extend(HolderOp, frozen=True, tag=EXTEND):
-    SPEC = Spec(level=3, result=ExtendResult, runs=Runs.ON_FULL_DISK)
+class Extend(HolderOp[ExtendResult], frozen=True, tag=EXTEND):
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
 
 
-class Acknowledge(HolderOp, frozen=True, tag=ACKNOWLEDGE):
-    SPEC = Spec(level=3, result=Ok, runs=Runs.ON_FULL_DISK)
+class Acknowledge(HolderOp[Ok], frozen=True, tag=ACKNOWLEDGE):
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
 
 
-class GiveBack(HolderOp, frozen=True, tag=GIVE_BACK):
-    SPEC = Spec(level=3, result=Ok, runs=Runs.ON_FULL_DISK)
+class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
     is_undelivered: bool
     """The take's caller has left, so the delivery does not count. It does nothing to a confirmed hold, which
@@ -102,7 +102,7 @@ class PurgeResult(Ok):
     has_more: bool
 
 
-class Purge(QueueOp, frozen=True, tag=PURGE):
+class Purge(QueueOp[PurgeResult], frozen=True, tag=PURGE):
     """Deletes a limited number of items, whether they are held or not."""
 
-    SPEC = Spec(level=3, result=PurgeResult, runs=Runs.ON_FULL_DISK, copies=True)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)

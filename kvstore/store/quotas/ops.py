@@ -11,11 +11,11 @@ from kvstore.store.write_batch import WriteBatch
 REFUSE: Final = 100
 
 
-class Refuse(BaseOp, frozen=True, tag=REFUSE):
+class Refuse(BaseOp[Ok], frozen=True, tag=REFUSE):
     """Changes nothing, and fails with its fields. It goes through the log so that the other ops of its
     command run, and so that a retry of a write that was applied gets that write's result."""
 
-    SPEC = Spec(level=3, result=Ok)
+    SPEC = Spec(level=3)
     quota: str
     unit: Literal["bytes", "keys"]
     limit: Count

@@ -16,7 +16,7 @@ from kvstore.store.results import Fields
 
 
 @since_level(3)
-class QuotaUse(Query, frozen=True, tag="quota_use"):
+class QuotaUse(Query[list[Use | None]], frozen=True, tag="quota_use"):
     """Answers with a `Use` for each prefix, or None while it is not counted. Only a machine's meters know."""
 
     prefixes: list[bytes]
@@ -33,7 +33,7 @@ class SizePage(Fields):
 
 
 @since_level(3)
-class Sizes(Query, frozen=True, tag="sizes"):
+class Sizes(Query[SizePage], frozen=True, tag="sizes"):
     """Adds up a page of the keys under `prefix`, by their part up to the next delimiter. Keys without one
     count for `prefix` itself. etcd's keys, each Redis database and each queue are one group."""
 

@@ -26,11 +26,11 @@ class KeptReplies(Ok):
     packed: bytes
 
 
-class Write(BaseOp, frozen=True, tag=WRITE):
+class Write(BaseOp[WriteResult], frozen=True, tag=WRITE):
     """Puts and deletes keys at one revision. It has no effect if the Raft term or a key in `guards` has
     changed, if a transaction has locked one of its keys, or if one of its requests was already applied."""
 
-    SPEC = Spec(level=2, result=WriteResult)
+    SPEC = Spec(level=2)
     term: Count
     revision: Count
     """The shard's revision when `guards` were read. If it is unchanged, they need not be checked."""
@@ -52,4 +52,4 @@ class Write(BaseOp, frozen=True, tag=WRITE):
 class WriteShrink(Write, frozen=True, tag=WRITE_SHRINK):
     """A `Write` that deletes more data than it adds. It is accepted even when the disk is full."""
 
-    SPEC = Spec(level=2, result=WriteResult, runs=Runs.ON_FULL_DISK)
+    SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK)

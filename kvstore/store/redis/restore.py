@@ -26,13 +26,13 @@ class RedisRow(NamedTuple):
     ttl_ms: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None
 
 
-class RedisRestore(BaseOp, frozen=True, tag=REDIS_RESTORE):
+class RedisRestore(BaseOp[Ok], frozen=True, tag=REDIS_RESTORE):
     """Adds records to a shard that this restore has closed. It skips those that exist.
 
     It also skips a collection that has expired since an earlier attempt of the restore added it, because its
     members are about to be swept."""
 
-    SPEC = Spec(level=2, result=Ok, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=2, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     rows: list[RedisRow]
 

@@ -112,7 +112,7 @@ class Restoring:
 
     def check_query(self, name: str) -> None:
         """Raises NotReady if the query reads keys, and the shard is closed or has only a part of a cut."""
-        if self.refuses_some and name in QUERIES and QUERIES[name].READS_KEYS:
+        if name in QUERIES and QUERIES[name].READS_KEYS:
             if self.is_closed:
                 require_ok(self.refusal())
             if self.standby.is_torn:

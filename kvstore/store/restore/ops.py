@@ -22,7 +22,7 @@ BACKUP_ID_BYTES_MAX: Final = 64
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
-_RESTORING: Final[dict[int, type[BaseOp]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
+_RESTORING: Final[dict[int, type[BaseOp[Ok]]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
 
 
 class PinResult(Ok):
@@ -32,19 +32,19 @@ class PinResult(Ok):
     newest: int
 
 
-class PinHistory(BaseOp, frozen=True, tag=PIN_HISTORY):
+class PinHistory(BaseOp[PinResult], frozen=True, tag=PIN_HISTORY):
     """Keeps a revision readable for `length_ms`, regardless of the history limits."""
 
-    SPEC = Spec(level=1, result=PinResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS)
     revision: Count | None
     """None pins the current revision."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
 
 
-class PinNamed(BaseOp, frozen=True, tag=PIN_NAMED):
+class PinNamed(BaseOp[PinResult], frozen=True, tag=PIN_NAMED):
     """Like `PinHistory`, for a pin that belongs to one backup and ends with it."""
 
-    SPEC = Spec(level=3, result=PinResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=3, runs=Runs.ALWAYS)
     backup_id: Annotated[bytes, Meta(min_length=1, max_length=BACKUP_ID_BYTES_MAX)]
     revision: Count | None
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
@@ -62,10 +62,10 @@ class BeginRestoreResult(StateResult):
     key_count: int
 
 
-class BeginRestore(BaseOp, frozen=True, tag=BEGIN_RESTORE):
+class BeginRestore(BaseOp[BeginRestoreResult], frozen=True, tag=BEGIN_RESTORE):
     """Closes the shard for this restore, provided that the shard is open and has no keys."""
 
-    SPEC = Spec(level=1, result=BeginRestoreResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=1, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     revision: Count
     """The shard's revision is raised to at least this value."""
@@ -78,10 +78,10 @@ class RestoreResult(Ok):
     """One for each op; None for a put whose key exists."""
 
 
-class Restore(BaseOp, frozen=True, tag=RESTORE):
+class Restore(BaseOp[RestoreResult], frozen=True, tag=RESTORE):
     """Applies ops in a shard that this restore has closed. Existing keys are not overwritten."""
 
-    SPEC = Spec(level=1, result=RestoreResult, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=1, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     ops: list[Any]
 
@@ -98,18 +98,18 @@ class HoldRow(NamedTuple):
     """The clock of the key's shard at the backup."""
 
 
-class RestoreHolds(BaseOp, frozen=True, tag=RESTORE_HOLDS):
+class RestoreHolds(BaseOp[Ok], frozen=True, tag=RESTORE_HOLDS):
     """Writes the holds of queues' items into a shard that this restore has closed. Their times begin now."""
 
-    SPEC = Spec(level=3, result=Ok, runs=Runs.WHILE_CLOSED)
+    SPEC = Spec(level=3, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId
     rows: list[HoldRow]
 
 
-class EndRestore(BaseOp, frozen=True, tag=END_RESTORE):
+class EndRestore(BaseOp[StateResult], frozen=True, tag=END_RESTORE):
     """Opens the shard again."""
 
-    SPEC = Spec(level=1, result=StateResult, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS)
     restore_id: RestoreId
     is_complete: bool
     """False aborts the restore: each such op deletes some keys, and the one that empties the shard opens

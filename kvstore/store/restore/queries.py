@@ -17,7 +17,7 @@ class RestoreAnswer(Fields):
 
 
 @since_level(1)
-class FindRestore(Query, frozen=True, tag="restore"):
+class FindRestore(Query[RestoreAnswer], frozen=True, tag="restore"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         record = state_of(engine)
         return RestoreAnswer(record.restore_id, record.state, meta.key_count).as_list()

@@ -25,10 +25,10 @@ class SealResult(Ok):
     """`NO_OBSTACLE` if this op has sealed the shard. Otherwise the op has changed nothing."""
 
 
-class Seal(BaseOp, frozen=True, tag=SEAL):
+class Seal(BaseOp[SealResult], frozen=True, tag=SEAL):
     """Ends the shard: every later op gets SEALED, including another `Seal`. It must be the only op of a
     command without an identity."""
 
-    SPEC = Spec(level=2, result=SealResult, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY)
+    SPEC = Spec(level=2, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY)
     voters: Annotated[tuple[ReplicaId, ...], Meta(min_length=1)]
     """The replicas that are ready to make the children, in any order."""

@@ -95,18 +95,18 @@ class LedgerResult(Ok):
     """The packed `Ledger` after the op, which shows whether the op took effect."""
 
 
-class BeginStandby(BaseOp, frozen=True, tag=BEGIN_STANDBY):
+class BeginStandby(BaseOp[StandbyResult], frozen=True, tag=BEGIN_STANDBY):
     """Makes the shard a standby, if it has no keys and was never promoted."""
 
-    SPEC = Spec(level=3, result=StandbyResult, runs=Runs.ON_STANDBY)
+    SPEC = Spec(level=3, runs=Runs.ON_STANDBY)
     id: StandbyId
     source: Label
 
 
-class Claim(BaseOp, frozen=True, tag=CLAIM):
+class Claim(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
     """Gives a new epoch to a mirror, unless another one is at work. The first claim creates the ledger."""
 
-    SPEC = Spec(level=3, result=LedgerResult, runs=_EVEN_IF_FULL)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
     source_id: Label
     source: Label
@@ -115,10 +115,10 @@ class Claim(BaseOp, frozen=True, tag=CLAIM):
     """The Unix time, so that epochs also grow if the ledger's shard has lost entries with its majority."""
 
 
-class Stage(BaseOp, frozen=True, tag=STAGE):
+class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):
     """Stores rows where no reader sees them."""
 
-    SPEC = Spec(level=3, result=StandbyResult, runs=Runs.ON_STANDBY)
+    SPEC = Spec(level=3, runs=Runs.ON_STANDBY)
     id: StandbyId
     mark: Mark
     rows: list[tuple[Annotated[int, Meta(ge=0, lt=1 << 31)], Any]]
@@ -132,10 +132,10 @@ class Stage(BaseOp, frozen=True, tag=STAGE):
         return None
 
 
-class Commit(BaseOp, frozen=True, tag=COMMIT):
+class Commit(BaseOp[LedgerResult], frozen=True, tag=COMMIT):
     """Shows that the mirror of this epoch is at work. With `facts`, its batches up to `batch` are a cut."""
 
-    SPEC = Spec(level=3, result=LedgerResult, runs=_EVEN_IF_FULL)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     epoch: Number
     batch: Number
     facts: CutFacts | None = None
@@ -143,33 +143,33 @@ class Commit(BaseOp, frozen=True, tag=COMMIT):
     position: bytes = b""
 
 
-class Drain(BaseOp, frozen=True, tag=DRAIN):
+class Drain(BaseOp[StandbyResult], frozen=True, tag=DRAIN):
     """Applies the staged rows up to `mark`, which must be committed. Without `facts` it drops them."""
 
-    SPEC = Spec(level=3, result=StandbyResult, runs=_EVEN_IF_FULL, copies=True)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL, copies=True)
     id: StandbyId
     mark: Mark
     facts: CutFacts | None
 
 
-class Promote(BaseOp, frozen=True, tag=PROMOTE):
+class Promote(BaseOp[LedgerResult], frozen=True, tag=PROMOTE):
     """Ends all epochs for good, if there is a whole cut."""
 
-    SPEC = Spec(level=3, result=LedgerResult, runs=_EVEN_IF_FULL)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
 
 
-class Adopt(BaseOp, frozen=True, tag=ADOPT):
+class Adopt(BaseOp[Ok], frozen=True, tag=ADOPT):
     """Registers shards that have keys of mirrored leases. A lease that has ended is created as overdue."""
 
-    SPEC = Spec(level=3, result=Ok, runs=_EVEN_IF_FULL)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
     uses: list[tuple[LeaseId, Shard]]
 
 
-class EndStandby(BaseOp, frozen=True, tag=END_STANDBY):
+class EndStandby(BaseOp[StandbyResult], frozen=True, tag=END_STANDBY):
     """Starts the time of the shard's holds and leases, and makes it writable above `revision`."""
 
-    SPEC = Spec(level=3, result=StandbyResult, runs=_EVEN_IF_FULL)
+    SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
     revision: Number | None
     """None gives up a standby that not all shards could join."""

@@ -22,7 +22,7 @@ class StandbyAnswer(Fields):
 
 
 @since_level(3)
-class FindStandby(Query, frozen=True, tag="standby"):
+class FindStandby(Query[StandbyAnswer], frozen=True, tag="standby"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         return [*engine.get_many([keys.STANDBY, keys.LEDGER]), meta.key_count]
 
@@ -32,7 +32,7 @@ def lease_order(lease_id: bytes) -> bytes:
 
 
 @since_level(3)
-class UsedLeases(Query, frozen=True, tag="standby_leases"):
+class UsedLeases(Query[list[bytes]], frozen=True, tag="standby_leases"):
     """Answers with the next `LEASES_MAX` ids of the leases that a standby's keys have, in `lease_order`."""
 
     after: bytes

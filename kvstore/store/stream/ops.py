@@ -14,10 +14,10 @@ from kvstore.store.write_batch import WriteBatch
 PIN_FOLLOWER: Final = 80
 
 
-class PinFollower(BaseOp, frozen=True, tag=PIN_FOLLOWER):
+class PinFollower(BaseOp[Ok], frozen=True, tag=PIN_FOLLOWER):
     """Keeps the changes after a revision for `length_ms`, in place of the follower's earlier pin."""
 
-    SPEC = Spec(level=3, result=Ok, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=3, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     name: Annotated[bytes, Meta(max_length=64)]
     """Empty to release the pins of all followers."""
     revision: Count

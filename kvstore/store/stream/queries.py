@@ -11,14 +11,14 @@ from kvstore.store.format.records import Meta
 from kvstore.store.journal import Journal
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
-from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.queries import A, Query, Unsigned, since_level
 from kvstore.store.results import Fields
 from kvstore.store.txn.intents import Intents
 
 PAGE_LEASES: Final = 500
 
 
-class JournalQuery(Query, frozen=True):
+class JournalQuery(Query[A], frozen=True):
     READS_KEYS = True
 
     def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
@@ -37,7 +37,7 @@ class CommitsAnswer(Fields):
 
 
 @since_level(3)
-class Commits(JournalQuery, frozen=True, tag="commits"):
+class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
     """Tells of the transactions across shards that a cut might split (`node/backup/running_cut.py`)."""
 
     after: Unsigned | None
@@ -57,7 +57,7 @@ class LeaseChanges(Fields):
 
 
 @since_level(3)
-class ChangedLeases(JournalQuery, frozen=True, tag="lease_changes"):
+class ChangedLeases(JournalQuery[LeaseChanges], frozen=True, tag="lease_changes"):
     """Answers with the leases that have changed above the applied index `since`, as they are now. Without
     `since`, it answers with a page of all leases, from the id `after` on."""
 

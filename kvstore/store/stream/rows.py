@@ -53,7 +53,7 @@ class RowSlice(Fields):
 
 
 @since_level(3)
-class ChangedRows(Query, frozen=True, tag="changed_rows"):
+class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
     """Reads the changes from a place through the revision `until`, without the revisions `skip`, and with the
     later revisions `ahead`."""
 

@@ -75,8 +75,8 @@ class GetResult(Ok):
     """The `Item`, or None if the key is absent."""
 
 
-class Get(BaseOp, frozen=True, tag=GET):
-    SPEC = Spec(level=0, result=GetResult)
+class Get(BaseOp[GetResult], frozen=True, tag=GET):
+    SPEC = Spec(level=0)
     key: Key
 
 
@@ -87,10 +87,10 @@ class TxnResult(RevisionResult):
     """The compares held, so the then-branch ran."""
 
 
-class Txn(BaseOp, frozen=True, tag=TXN):
+class Txn(BaseOp[TxnResult], frozen=True, tag=TXN):
     """A transaction whose keys are all in one shard."""
 
-    SPEC = Spec(level=0, result=TxnResult, copies=True)
+    SPEC = Spec(level=0, copies=True)
     compares: list[Compare]
     then: list[Any]
     otherwise: list[Any]
@@ -133,10 +133,10 @@ class TxnStatus(Ok):
     """The `Vote` in state YES, the `TxnResult` in states COMMITTED and EARLIER. Absent in other states."""
 
 
-class Prepare(BaseOp, frozen=True, tag=PREPARE):
+class Prepare(BaseOp[TxnStatus], frozen=True, tag=PREPARE):
     """Locks the keys of one shard's part of a transaction, and votes."""
 
-    SPEC = Spec(level=0, result=TxnStatus, copies=True)
+    SPEC = Spec(level=0, copies=True)
     txid: Txid
     not_after_ms: Count
     participants: list[Participant]
@@ -165,34 +165,30 @@ class Prepare(BaseOp, frozen=True, tag=PREPARE):
         return _parts_problem(self)
 
 
-class Decide(BaseOp, frozen=True, tag=DECIDE):
+class Decide(BaseOp[TxnStatus], frozen=True, tag=DECIDE):
     """Commits or aborts a prepared transaction."""
 
-    SPEC = Spec(
-        level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True
-    )
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True)
     txid: Txid
     commit: bool
     branch: bool
     """Whether the compares held in all shards."""
 
 
-class Ask(BaseOp, frozen=True, tag=ASK):
+class Ask(BaseOp[TxnStatus], frozen=True, tag=ASK):
     """Asks for the state of a transaction in this shard."""
 
-    SPEC = Spec(
-        level=0, result=TxnStatus, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True
-    )
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY, copies=True)
     txid: Txid
     not_after_ms: Count
     force: bool
     """If the shard does not know the transaction, it votes no, and that vote is final."""
 
 
-class Finish(BaseOp, frozen=True, tag=FINISH):
+class Finish(BaseOp[RevisionResult], frozen=True, tag=FINISH):
     """Reports that all participants have committed these transactions."""
 
-    SPEC = Spec(level=0, result=RevisionResult, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY)
+    SPEC = Spec(level=0, runs=Runs.ON_FULL_DISK | Runs.IN_RESTORE | Runs.ON_STANDBY)
     txids: list[Txid]
 
 
@@ -203,10 +199,10 @@ class PauseResult(Ok):
     prepared_count: int
 
 
-class Pause(BaseOp, frozen=True, tag=PAUSE):
+class Pause(BaseOp[PauseResult], frozen=True, tag=PAUSE):
     """Makes the shard vote no to new transactions for `length_ms`, for a backup. 0 ends the pause."""
 
-    SPEC = Spec(level=1, result=PauseResult, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     pause_id: Txid
     length_ms: Annotated[int, Meta(ge=0, le=PAUSE_MS_MAX)]
 

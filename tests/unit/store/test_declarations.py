@@ -16,7 +16,7 @@ import kvstore.store
 from kvstore.errors import InvalidArgument
 from kvstore.node.features import SUPPORTED
 from kvstore.store import commands, queries
-from kvstore.store.counters.ops import ChargeResult
+from kvstore.store.kv.queries import GetNewest
 from kvstore.store.ops import KEY_CODES, OPS, BaseOp, KeyOp, Runs, Spec, applies
 from kvstore.store.queries import QUERIES, Query, WaitingQuery
 from kvstore.store.quotas.ops import REFUSE
@@ -44,7 +44,7 @@ def test_every_op_has_its_own_spec_and_a_function_that_applies_it() -> None:
 
 
 def test_every_query_is_registered_and_has_its_methods() -> None:
-    assert set(tagged(Query)) == set(QUERIES.values())
+    assert set(tagged(Query)) == {*QUERIES.values(), GetNewest}
     for shape in QUERIES.values():
         assert 0 <= vars(shape)["LEVEL"] <= SUPPORTED
         if issubclass(shape, JournalQuery):
@@ -59,18 +59,17 @@ def test_every_query_is_registered_and_has_its_methods() -> None:
 def test_importing_the_package_fills_the_tables() -> None:
     script = "from kvstore.store import ops, queries; print(len(ops.OPS), len(queries.QUERIES))"
     counts = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    assert counts == [str(len(list(tagged(BaseOp))) - 1), str(len(list(tagged(Query))))]
+    assert counts == [str(len(list(tagged(BaseOp))) - 1), str(len(list(tagged(Query))) - 1)]
 
 
 def test_every_op_answers_with_its_declared_result() -> None:
     seen = set()
     for line in golden().values():
         command, result = (msgspec.msgpack.decode(bytes.fromhex(part)) for part in line.split(":")[:2])
-        declared = OPS[command[1][0]].shape.SPEC.result
+        shape = OPS[command[1][0]].shape
         if result[0] == OK:
             seen.add(command[1][0])
-            named = ChargeResult.of(result) if declared is ChargeResult else declared(*result)
-            msgspec.convert(named.as_list(), declared, builtin_types=(bytes,))
+            msgspec.convert(shape.result_of(result).as_list(), shape.RESULT, builtin_types=(bytes,))
     assert seen == OPS.keys() - {REFUSE}, "only that op always fails"
 
 
@@ -88,8 +87,8 @@ def test_the_ops_of_released_versions_run_where_they_always_did() -> None:
 
 
 def test_a_new_op_on_one_key_needs_only_a_struct_and_a_function(tablet: Tablet) -> None:
-    class Touch(KeyOp, frozen=True, tag=99):
-        SPEC = Spec(level=SUPPORTED + 1, result=RevisionResult)
+    class Touch(KeyOp[RevisionResult], frozen=True, tag=99):
+        SPEC = Spec(level=SUPPORTED + 1)
 
     @applies(Touch)
     def apply_touch(batch: WriteBatch, op: Touch) -> Result:

@@ -11,7 +11,7 @@ from kvstore.reserved import prefix_end
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.kv.queries import Row, Scan
 from kvstore.types import META_SHARD, NodeId
 
 _ALARMS: Final = {"disk_space": "NOSPACE", "state_hash": "CORRUPT"}
@@ -71,7 +71,7 @@ class Cluster:
         context.caller.use(ADMIN)
 
     async def _read_records(self, context: Context) -> dict[NodeId, NodeRecord]:
-        query: tuple[object, ...] = ("scan", NODE_PREFIX, prefix_end(NODE_PREFIX), {})
+        query = Scan(NODE_PREFIX, prefix_end(NODE_PREFIX), {})
         answer = await self._backend.router.read(META_SHARD, query, "linearizable", context.deadline)
-        rows = (Row(*row) for row in ScanPage(*answer.value).rows)
+        rows = (Row(*row) for row in answer.value.rows)
         return {NodeId(row.key[len(NODE_PREFIX) :].decode()): decode_node(row.value or b"") for row in rows}

@@ -16,6 +16,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
+from kvstore.store.etcd.queries import EtcdRead
 from kvstore.store.etcd.space import PREFIX, TO_THE_END, lease_id
 from kvstore.store.etcd.tree import (
     Delete,
@@ -29,7 +30,6 @@ from kvstore.store.etcd.tree import (
     TxnResponse,
 )
 from kvstore.store.ops import Packed
-from kvstore.store.results import RevisionResult, require_ok
 
 SMALL_VALUE_BYTES: Final = 4096
 STEP_OPS: Final = 16
@@ -70,13 +70,13 @@ class Keys:
         if context.caller is not UNRESTRICTED and Put in kinds:
             await self._authorize_attachments(context, root)
         if reading is None:
-            result = TreeResult(*require_ok(await space.write_with_others(EtcdTxn(root), deadline)))
+            result = EtcdTxn.result_of(await space.write_with_others(EtcdTxn(root), deadline))
             return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
             reading.may_wait = False
             result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
             return await self._answer(root, result, reading)
-        query = ("etcd", tree.packed(root))
+        query = EtcdRead(tree.packed(root))
         with suppress(MustWait):
             return await self._answer(root, await self._read(query, deadline, is_serializable), reading)
         await reading.wait()
@@ -88,8 +88,8 @@ class Keys:
         """Returns the newest revision. The caller must be allowed to write all keys, as all lose history."""
         require_write(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
-        result = await self._space.write(EtcdCompact(revision), context.deadline)
-        return RevisionResult(*require_ok(result)).revision
+        op = EtcdCompact(revision)
+        return op.result_of(await self._space.write(op, context.deadline)).revision
 
     async def _check_requests(self, context: Context, root: Tree, reading: Reading | None) -> set[type]:
         """Checks keys and grants, and returns the kinds of the tree's requests."""
@@ -127,19 +127,19 @@ class Keys:
         if attachments := [(PREFIX + put.key, lease_id(put.lease)) for put in puts]:
             await self._backend.lease_grants.authorize_attachments(context, attachments)
 
-    async def _read(self, query: tuple[str, Packed], deadline: float, is_serializable: bool) -> TreeResult:
+    async def _read(self, query: EtcdRead, deadline: float, is_serializable: bool) -> TreeResult:
         """Reads at the leader if a serializable read finds the local replica behind. Go's STM learns a
         revision at one node and reads it at another, and fails if that is called a future revision."""
         if is_serializable:
             with suppress(RevisionInFuture):
-                return TreeResult(*require_ok(await self._space.read(query, deadline, "stale")))
-        return TreeResult(*require_ok(await self._space.read(query, deadline)))
+                return EtcdTxn.result_of(await self._space.read(query, deadline, "stale"))
+        return EtcdTxn.result_of(await self._space.read(query, deadline))
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
         """Writes an op. A resent op gets its first result, which the shard may have stored only in part. In
         that case the op runs again, provided that it wrote nothing."""
         while True:
-            result = TreeResult(*require_ok(await self._space.write(op, deadline)))
+            result = op.result_of(await self._space.write(op, deadline))
             if result.boxed[0] is not None:
                 return result
             if result.has_written:

@@ -10,6 +10,7 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import KvError, Overloaded, Unavailable
 from kvstore.ports.etcd.service.space import Space
+from kvstore.store.kv.queries import Clock
 
 LEADERLESS_S: Final = 3.0
 PROBE_S: Final = 0.5
@@ -48,7 +49,7 @@ class LeaderProbe:
     async def _finds_leader(self, deadline: float) -> bool:
         while True:
             try:
-                await self._space.read(("clock",), deadline)
+                await self._space.read(Clock(), deadline)
             except Overloaded:
                 return True
             except KvError:

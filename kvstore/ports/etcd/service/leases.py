@@ -19,13 +19,16 @@ from kvstore.store.etcd.ops import (
     EtcdRenewGeneration,
     EtcdRevoke,
     EtcdRevokeGeneration,
-    RenewedResult,
-    RevokedResult,
 )
 from kvstore.store.etcd.space import PREFIX, TAG, lease_id, lease_number
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Grant, GrantTo
-from kvstore.store.leases.queries import LeaseAnswer, LeaseKeysPage, LeasePage, LeaseRow
+from kvstore.store.leases.queries import (
+    FindLease,
+    LeaseKeys,
+    LeaseList,
+    LeaseRow,
+)
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 
 TTL_S_MIN: Final = 2
@@ -77,7 +80,7 @@ class EtcdLeases:
         if generation is None:
             return Lease((await self._space.state(context.deadline)).revision, number, 0)
         op = EtcdRenew(number) if generation == ANY_GENERATION else EtcdRenewGeneration(number, generation)
-        renewed = RenewedResult(*require_ok(await self._space.write(op, context.deadline)))
+        renewed = op.result_of(await self._space.write(op, context.deadline))
         return Lease(renewed.revision, number, renewed.ttl_ms // 1000)
 
     async def revoke(self, context: Context, number: int) -> int:
@@ -87,7 +90,7 @@ class EtcdLeases:
         if generation is None:
             raise LeaseNotFound("there is no such lease; it may have expired")
         op = EtcdRevoke(number) if generation == ANY_GENERATION else EtcdRevokeGeneration(number, generation)
-        revoked = RevokedResult(*require_ok(await self._space.write(op, context.deadline)))
+        revoked = op.result_of(await self._space.write(op, context.deadline))
         if revoked.has_more:
             await self._backend.leases.finish(lease_id(number), revoked.generation, REVOKED, context.deadline)
         return revoked.revision
@@ -97,8 +100,8 @@ class EtcdLeases:
         generation = await self._authorize(context, number, writes=False)
         stored_id, deadline = lease_id(number), context.deadline
         revision = (await self._space.state(deadline)).revision
-        answer = await self._backend.leases.read_home(stored_id, ["lease", stored_id, None], deadline)
-        lease = None if answer.value is None else LeaseAnswer(*answer.value)
+        answer = await self._backend.leases.read_home(stored_id, FindLease(stored_id, None), deadline)
+        lease = answer.value
         if lease is None or generation not in (ANY_GENERATION, lease.generation):
             return LeaseDetails(revision, 0, -1, [])
         keys = await self._keys_of(context, stored_id, lease.generation) if with_keys else []
@@ -112,7 +115,7 @@ class EtcdLeases:
         found: list[LeaseRow] = []
         while True:
             after = found[-1].lease_id if found else TAG
-            page = LeasePage(*await self._space.read(("lease_list", after, PAGE_ITEMS), context.deadline))
+            page = await self._space.read(LeaseList(after, PAGE_ITEMS), context.deadline)
             rows = [LeaseRow(*row) for row in page.rows]
             found += (row for row in rows if row.lease_id.startswith(TAG))
             if not page.has_more or not rows[-1].lease_id.startswith(TAG):
@@ -124,8 +127,8 @@ class EtcdLeases:
         keys: list[bytes] = []
         byte_count, bytes_max = 0, self._backend.config.etcd.answer_bytes_max
         while True:
-            query = ("lease_keys", stored_id, generation, PREFIX + keys[-1] if keys else b"", PAGE_ITEMS)
-            page = LeaseKeysPage(*await self._space.read(query, context.deadline))
+            query = LeaseKeys(stored_id, generation, PREFIX + keys[-1] if keys else b"", PAGE_ITEMS)
+            page = await self._space.read(query, context.deadline)
             if not all(may_read(context.caller, key) for key in page.keys):
                 raise Denied("the lease has a key that the caller may not read", grant=ADMIN)
             keys += (key.removeprefix(PREFIX) for key in page.keys)

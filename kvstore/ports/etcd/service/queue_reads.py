@@ -13,9 +13,9 @@ from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import TreeResult
+from kvstore.store.etcd.ops import EtcdTxn
+from kvstore.store.etcd.queries import EtcdRead
 from kvstore.store.etcd.tree import Range, RangeResponse
-from kvstore.store.results import require_ok
 
 
 class QueueReads:
@@ -53,7 +53,7 @@ class QueueReads:
     async def _read(self, context: Context, request: Range) -> Found:
         with Reading(self._line, context) as reading:
             reading.may_wait = False  # A lock must change hands also while large reads stand in line.
-            result = await self._space.read(("etcd", tree.packed(request)), reading.deadline)
-            [first] = TreeResult(*require_ok(result)).boxed
+            result = await self._space.read(EtcdRead(tree.packed(request)), reading.deadline)
+            [first] = EtcdTxn.result_of(result).boxed
             assert first is not None, "only a replayed write lacks its response"
             return await self._ranges.complete(request, RangeResponse(*first), reading)

@@ -15,6 +15,7 @@ from kvstore.ports.etcd.service.space import Space
 from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Backend
 from kvstore.store.etcd import selection
+from kvstore.store.etcd.queries import EtcdPage
 from kvstore.store.etcd.tree import Range, RangeResponse, packed
 from kvstore.store.ops import Packed
 
@@ -82,12 +83,12 @@ class Ranges:
             del self._counts[next(iter(self._counts))]
 
     async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
-        query = ("etcd_page", packed(request), revision)
+        query = EtcdPage(packed(request), revision)
         try:
             # Any replica that has the revision gives the same page.
-            return RangeResponse(*await self._space.read(query, deadline, "stale"))
+            return await self._space.read(query, deadline, "stale")
         except RevisionInFuture:
-            return RangeResponse(*await self._space.read(query, deadline))
+            return await self._space.read(query, deadline)
 
     def _hold(self, reading: Reading, added_bytes: int, added_count: int) -> None:
         backend, held = self._backend, reading.held

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
@@ -14,8 +13,9 @@ from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
 from kvstore.store import commands
 from kvstore.store.etcd.ops import EtcdOpen
-from kvstore.store.etcd.queries import State
+from kvstore.store.etcd.queries import EtcdState, State
 from kvstore.store.etcd.space import PREFIX
+from kvstore.store.queries import A, Query
 from kvstore.store.results import Result, require_ok
 from kvstore.types import ShardId
 
@@ -51,20 +51,17 @@ class Space:
         settings = self._backend.config.etcd
         limits = [settings.history_revisions, round(settings.history_minutes * 60_000)]
         # A stale read, so that a node without a quorum can still serve serializable ranges.
-        if State(*await self.read(("etcd_state",), deadline, "stale")).history_limits != limits:
+        if (await self.read(EtcdState(), deadline, "stale")).history_limits != limits:
             require_ok(await self.write(EtcdOpen(*limits), deadline))
         self.is_open = True
 
     async def state(self, deadline: float, consistency: str = "linearizable") -> State:
         """Opens the key space, and reads its revision and the floor of its history."""
         await self.open(deadline)
-        return State(*await self.read(("etcd_state",), deadline, consistency))
+        return await self.read(EtcdState(), deadline, consistency)
 
-    def read(
-        self, query: Sequence[object], deadline: float, consistency: str = "linearizable"
-    ) -> Promise[Any]:
-        """Returns the answer to a query."""
-        promise: Promise[Any] = Promise()
+    def read(self, query: Query[A], deadline: float, consistency: str = "linearizable") -> Promise[A]:
+        promise: Promise[A] = Promise()
         done = partial(_on_read, promise)
         self._router.read_then(self.shard, query, consistency, deadline, done, None, PREFIX)
         return promise
@@ -103,5 +100,5 @@ class Space:
         self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)
 
 
-def _on_read(promise: Promise[Any], answer: ReadAnswer | None, error: BaseException | None) -> None:
+def _on_read(promise: Promise[A], answer: ReadAnswer[A] | None, error: BaseException | None) -> None:
     promise.settle(None if answer is None else answer.value, error)

@@ -23,6 +23,7 @@ from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import Cancel, Ran, Replies, Request, pack, unpack_request
 from kvstore.service.backend import Backend
+from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 
 READ_S_MAX: Final = 60.0
@@ -118,7 +119,7 @@ def _resent(message: Request | Cancel) -> Request | Cancel:
 def read(backend: Backend, replica: Replica, call: Call) -> None:
     """Runs a request that only reads on a snapshot of `replica`, once that has all committed writes."""
 
-    def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+    def on_read(answer: ReadAnswer[Revisions] | None, error: BaseException | None) -> None:
         if error is not None:
             call.fail(error)
         elif answer is None or answer.shard != replica.shard:
@@ -139,7 +140,7 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
             call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
 
     backend.router.read_then(
-        replica.shard, ("revision",), "linearizable", call.deadline, on_read, None, call.key
+        replica.shard, Revision(), "linearizable", call.deadline, on_read, None, call.key
     )
 
 

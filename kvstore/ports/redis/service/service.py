@@ -20,7 +20,7 @@ from kvstore.ports.redis.service.wire import NATIVE_DB, Pipeline
 from kvstore.reserved import REDIS
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.store.kv.queries import Revisions
+from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.store.redis.space import prefix_of
 
 
@@ -82,11 +82,11 @@ class Redis:
                 done(None, replies[0])
             else:
                 shard = router.shard_of(key)
-                router.read_then(shard, ("revision",), "linearizable", context.deadline, on_read, None, key)
+                router.read_then(shard, Revision(), "linearizable", context.deadline, on_read, None, key)
 
-        def on_read(answer: ReadAnswer | None, error: BaseException | None) -> None:
+        def on_read(answer: ReadAnswer[Revisions] | None, error: BaseException | None) -> None:
             if answer is not None:
-                done(Revisions(*answer.value).newest, None)
+                done(answer.value.newest, None)
             elif error is not None:
                 done(None, reply_for(error))
 

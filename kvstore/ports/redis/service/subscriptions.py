@@ -29,7 +29,7 @@ from kvstore.ports.redis.service.checks import Checks
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.revisions import read_revisions
-from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import Get
 from kvstore.store.redis.space import PREFIXES
 
 PATTERNS_MAX: Final = 10_000
@@ -154,9 +154,8 @@ class Subscriptions:
         for database, token in list(self._counted.items()):
             key = messages.key_of(database)
             with suppress(KvError):
-                query = ("get", key, None)
-                answer = await router.read(router.shard_of(key), query, "linearizable", deadline, key=key)
-                revision = 0 if answer.value is None else Item(*answer.value).revision
+                answer = await router.read(router.shard_of(key), Get(key), "linearizable", deadline, key=key)
+                revision = 0 if answer.value is None else answer.value.revision
                 while self._tails and self._delivered_to[database] < revision and runtime.now() < deadline:
                     delivered: Promise[None] = Promise()
                     timer = runtime.call_later(deadline - runtime.now(), delivered.resolve, None)

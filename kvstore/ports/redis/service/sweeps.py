@@ -24,7 +24,7 @@ from kvstore.store import commands
 from kvstore.store.engine.interface import TooManyDeleted
 from kvstore.store.format import keys, records
 from kvstore.store.machine import Machine
-from kvstore.store.redis.ops import Record, WriteResult, WriteShrink
+from kvstore.store.redis.ops import Record, WriteShrink
 from kvstore.store.redis.space import DROPPED, FLUSHING, KEYS, MEMBERS, PREFIXES, dropped_key
 from kvstore.store.results import OK
 from kvstore.types import ShardId, Term
@@ -98,8 +98,9 @@ class RedisSweeps:
         del self._sweeps[sweep.prefix]
 
     def _on_answer(self, sweep: _Sweep, answer: Answer | None, error: BaseException | None) -> None:
-        result = None if answer is None else answer.result.results[0]
-        is_applied = result is not None and result[0] == OK and not WriteResult(*result).is_void
+        is_applied = (
+            answer is not None and answer.first[0] == OK and not answer.result_of(WriteShrink).is_void
+        )
         if is_applied and not sweep.has_ended:
             sweep.is_first_slice = False
             self._host.runtime.call_soon(self._propose, sweep)

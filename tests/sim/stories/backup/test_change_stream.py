@@ -119,7 +119,7 @@ def delay_reads(script: Script, rng: Random) -> None:
             continue
 
         def late(shard: Any, query: Any, *rest: Any, read: Any = router.read, at: Any = process) -> Any:
-            if query[0] not in ("commits", "revision"):
+            if query.NAME not in ("commits", "revision"):
                 return read(shard, query, *rest)
             promise: Any = Promise()
             at.node.runtime.call_later(
@@ -230,7 +230,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
     read = router.read
 
     def hold_shard_0(shard: Any, query: Any, *rest: Any) -> Any:
-        if (shard, query[0]) != (0, "revision"):
+        if (shard, query.NAME) != (0, "revision"):
             return read(shard, query, *rest)
         held.append(Promise[Any]())
         return held[0]

@@ -24,7 +24,7 @@ from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.node.watch.watcher import Watcher
 from kvstore.service.scans import Scan
 from kvstore.service.watch import Watching
-from kvstore.store.kv.queries import Changes
+from kvstore.store.kv.queries import Changes, Revision
 from kvstore.types import NodeId
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -135,7 +135,7 @@ def _begin_with_what_is_known_here(patch: pytest.MonkeyPatch) -> None:
     read = Router.read
 
     def stale(router: Router, shard: Any, query: Any, consistency: str, deadline: float) -> Any:
-        return read(router, shard, query, "stale" if query == ("revision",) else consistency, deadline)
+        return read(router, shard, query, "stale" if query == Revision() else consistency, deadline)
 
     patch.setattr(Router, "read", stale)
 
@@ -262,7 +262,7 @@ def _name_what_is_newest(patch: pytest.MonkeyPatch) -> None:
     async def page(scan: Any, limit: int | None = None) -> Any:
         found = await cursor(scan, limit)
         answers = [
-            await scan._backend.router.read(part.shard, ("revision",), "linearizable", scan._deadline)
+            await scan._backend.router.read(part.shard, Revision(), "linearizable", scan._deadline)
             for part in scan._parts
         ]
         scan.position = lambda: positions.seal_all([positions.behind(each.value[0]) for each in answers])

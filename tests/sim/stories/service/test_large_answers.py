@@ -15,6 +15,7 @@ from kvstore.node.replication.host import READS_S
 from kvstore.ports.http import ranges
 from kvstore.service import answer_budget
 from kvstore.store import answer_size
+from kvstore.store.kv.queries import Get
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
 
@@ -214,7 +215,7 @@ def test_large_replies_to_another_node_are_not_piled_up_and_encoded_together(
     monkeypatch.setattr(peer, "encode", measured)
     deadline = script.process(N1).node.host.runtime.now() + 60
     for key in KEYS:
-        router.read_then(0, ("get", key.encode()), "linearizable", deadline, lambda it, _: found.append(it))
+        router.read_then(0, Get(key.encode()), "linearizable", deadline, lambda it, _: found.append(it))
     script.run_until(lambda: len(found) == len(KEYS), 5.0, "all reads are answered")
     assert all(found)
     assert len(VALUE) < max(piles) < 2 * len(VALUE)
@@ -239,7 +240,7 @@ def test_a_pass_serves_reads_for_a_bounded_time_and_every_shard_gets_its_turn(
     for shard in (0, 0, 0, 0, 1, 1, 1, 1):
         router.read_then(
             shard,
-            ("get", b"k"),
+            Get(b"k"),
             "linearizable",
             now() + 5,
             lambda found, _: served.append((present[0], found.shard)),

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.core.raft.messages import VoteRequest
 from kvstore.core.wire import peer
+from kvstore.store.kv.queries import Get
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -147,9 +148,9 @@ def test_the_parent_answers_no_read_once_it_is_sealed(consistency: str) -> None:
     for name in (N1, N2, N3):
         answers: list[Any] = []
         node, done = script.process(name).node, lambda answer, error: answers.append(answer or error)  # noqa: B023
-        node.router.read_then(0, ("get", b"k"), consistency, node.host.runtime.now() + 5, done, key=b"k")
+        node.router.read_then(0, Get(b"k"), consistency, node.host.runtime.now() + 5, done, key=b"k")
         script.run_until(lambda: bool(answers), 7.0, "the read")  # noqa: B023
-        assert (answers[0].shard, answers[0].value[0]) == (script.cluster.shard_of("k"), b"new")
+        assert (answers[0].shard, answers[0].value.value) == (script.cluster.shard_of("k"), b"new")
 
 
 @pytest.mark.parametrize("is_retired", [False, True])

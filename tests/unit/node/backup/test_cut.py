@@ -10,6 +10,7 @@ from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NoLeader, Unavailable
 from kvstore.node.backup.cut import AGAIN_S, CutPoint, cut
 from kvstore.node.replication.calls import ReadAnswer
+from kvstore.store.majority_loss.queries import TxnPage
 from kvstore.store.results import OK
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import PAUSE
@@ -102,9 +103,11 @@ def partial_cut(desk: Desk, txns: dict[ShardId, list[list[Any]]]) -> Promise[dic
     """A cut of X and Y, whose lists of transactions come one row to a page."""
 
     def read(shard: ShardId, query: Any, consistency: str, deadline: float) -> Promise[ReadAnswer]:
-        rest = [row for row in txns[shard] if row[0] > query[1]]
+        rest = [row for row in txns[shard] if row[0] > query.after]
         promise: Promise[ReadAnswer] = Promise()
-        desk.runtime.call_later(0.1, promise.resolve, ReadAnswer(shard, [None, rest[:1], len(rest) > 1], 0))
+        desk.runtime.call_later(
+            0.1, promise.resolve, ReadAnswer(shard, TxnPage(None, rest[:1], len(rest) > 1), 0)
+        )
         return promise
 
     desk.shards.read = read  # type: ignore[attr-defined]

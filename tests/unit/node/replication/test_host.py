@@ -19,6 +19,7 @@ from kvstore.node.replication import frames
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.store import commands
+from kvstore.store.kv.queries import Get
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, result_of
@@ -233,7 +234,7 @@ class TestPass:
             group.write(N1, commands.put(b"a", b"%d" % number)).wait()
         group.run_until(lambda: replica.core.commit == group[N1].replica().core.commit)
         assert replica.machine.applied < replica.core.commit
-        assert group.read(N2, b"a", "stale").wait().value[0] == b"9"
+        assert group.read(N2, b"a", "stale").wait().value.value == b"9"
 
     def test_a_stale_read_made_from_a_callback_starts_no_apply_within_the_apply(
         self, group: HostGroup
@@ -254,20 +255,20 @@ class TestPass:
         group.run_until(lambda: bool(node.replica().committed))
         node.router.read_then(
             SHARD,
-            ["get", b"a", None],
+            Get(b"a"),
             "linearizable",
             node.now + 5.0,
             lambda _answer, _error: stale.append(group.read(N2, b"a", "stale")),
         )
         group.run(0.1)
-        assert stale[0].answer.value[0] == b"1"
+        assert stale[0].answer.value.value == b"1"
         assert deepest == 1
 
     def test_a_follower_that_is_asked_has_applied_what_was_answered(self, group: HostGroup) -> None:
         for number in range(20):
             group.write(N1, commands.put(b"a", b"%d" % number)).wait()
             read = group.read(N2, b"a").wait()
-            assert read.value[0] == b"%d" % number
+            assert read.value.value == b"%d" % number
 
     def test_a_follower_in_a_stream_of_writes_stays_fresh(self, group: HostGroup) -> None:
         ages = []

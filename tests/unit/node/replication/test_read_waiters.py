@@ -14,9 +14,11 @@ from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdTxn
 from kvstore.store.etcd.space import PREFIX
+from kvstore.store.kv.queries import Wait
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import Ended, Grant, Revoke
 from kvstore.store.locks.ops import Enter
+from kvstore.store.queries import waiting
 from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
@@ -29,7 +31,7 @@ def wait_for(
     group: HostGroup, name: NodeId, query: list[Any], *, wait_s: float = 5.0, more_s: float = 2.0
 ) -> Outcome:
     outcome, node = Outcome(group.world), group[name]
-    node.router.wait_then(SHARD, query, node.now + wait_s, node.now + wait_s + more_s, outcome)
+    node.router.wait_then(SHARD, waiting(query), node.now + wait_s, node.now + wait_s + more_s, outcome)
     return outcome
 
 
@@ -122,7 +124,7 @@ class TestAtAReplica:
         group.run(1.0)
         assert not wait.is_done
         group.write(N1, commands.put(b"a", b"1")).wait()
-        events, following = wait.wait().value
+        events, following, _ = wait.wait().value.as_list()
         assert ([event[:3] for event in events], following) == ([[1, 0, b"a"]], 2)
 
     def test_apply_keeps_nothing_while_nobody_waits(self, group: HostGroup) -> None:
@@ -194,7 +196,7 @@ class TestSkippers:
         wait = self.skipping(group)
         for op in ops:
             group.write(N1, op).wait()
-        assert [row[2] for row in wait.wait(1.0).value[0]] == [key]
+        assert [row[2] for row in wait.wait(1.0).value.rows] == [key]
 
     def test_a_restore_ends_the_poll_instead_of_moving_it_over_the_gap(self, group: HostGroup) -> None:
         for op in [commands.put(b"other", b"1")] * 20:
@@ -264,7 +266,7 @@ class TestBounds:
 
     def test_a_caller_that_went_leaves_its_place_at_once(self, group: HostGroup) -> None:
         outcome, node = Outcome(group.world), group[N1]
-        call = node.router.wait_then(SHARD, ["wait", b"a", 0], node.now + 5, node.now + 7, outcome)
+        call = node.router.wait_then(SHARD, Wait(b"a", 0), node.now + 5, node.now + 7, outcome)
         group.run(0.5)
         assert call is not None
         node.router.cancel(call)

@@ -29,6 +29,7 @@ from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.counters import ops as counter_commands
+from kvstore.store.kv.queries import Get, Wait
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, result_of, value_of
 
@@ -422,7 +423,7 @@ class TestASilentLeader:
     def test_what_waits_for_it_goes_to_the_next_one_too(self, group: HostGroup) -> None:
         outcome = Outcome(group.world)
         node = group[NodeId("n4")]
-        node.router.wait_then(SHARD, ["wait", b"a", 0], node.now + 20, node.now + 22, outcome)
+        node.router.wait_then(SHARD, Wait(b"a", 0), node.now + 20, node.now + 22, outcome)
         group.run(4.0)
         group.write(N2, commands.put(b"a", b"1")).wait()
         assert value_of(outcome.wait(9.0)) == b"1"
@@ -581,7 +582,7 @@ class TestSweeping:
     def test_promises_settle_like_callbacks(self, group: HostGroup) -> None:
         router, deadline = group[N1].router, group[N1].now + 2.0
         write = router.write(SHARD, commands.encode(None, [INCR]), False, deadline)
-        read = router.read(SHARD, ["get", b"n", None], "linearizable", deadline)
+        read = router.read(SHARD, Get(b"n"), "linearizable", deadline)
         nothing = router.write(ShardId(9), commands.encode(None, [INCR]), False, group[N1].now + 0.1)
         group.run(0.5)
         assert result_of(write.result()) == [0, 1, 1]

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.base.http.messages import Request
 from kvstore.errors import OutcomeUnknown, Unavailable
+from kvstore.node.replication.calls import ReadAnswer
 from kvstore.store import commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.types import ShardId
@@ -100,7 +101,7 @@ def test_what_was_granted_at_the_last_moment_is_kept(node: ApiNode) -> None:
     waiting, node.router.waiting = node.router.waiting, []
     assert node.ask("DELETE", f"{JOBS}/{first['token']}").status == 200
     for call in waiting:
-        call.finish(type("Over", (), {"value": [0], "clock_ms": 0, "staleness_s": None})())
+        call.finish(ReadAnswer(call.shard, [0], 0))
     assert taken(waits)["fence"] == holder(node)[1]
 
 
@@ -282,7 +283,7 @@ def test_a_withdrawal_that_is_held_up_is_tried_again_in_the_background(node: Api
     shard = shard_of(node)
     node.router.fail[shard] = Unavailable("no leader")
     call = node.router.waiting.pop()
-    call.finish(type("Over", (), {"value": [0], "clock_ms": 0, "staleness_s": None})())
+    call.finish(ReadAnswer(call.shard, [0], 0))
     node.problem(waits, 503, "unavailable")
     assert ops_of(node)[-2:] == [25, 25]
 

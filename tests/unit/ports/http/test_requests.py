@@ -107,7 +107,7 @@ def test_a_fault_in_one_handler_is_not_the_others(node: ApiNode, monkeypatch: py
     read = node.router.read_then
 
     def broken(shard: Any, query: Any, *more: Any) -> None:
-        if query[1] == b"bad":
+        if query.key == b"bad":
             raise ZeroDivisionError
         read(shard, query, *more)
 

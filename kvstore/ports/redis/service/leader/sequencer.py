@@ -39,8 +39,8 @@ from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import Cancel, Ran, Request, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store import commands
-from kvstore.store.redis.ops import Write, WriteResult
-from kvstore.store.results import require_ok
+from kvstore.store.kv.queries import Revision
+from kvstore.store.redis.ops import Write
 
 log = logging.getLogger("kvstore.service.redis.leader")
 
@@ -248,7 +248,7 @@ class Sequencer:
             return await self._propose(op)
         if not commit.requests:
             return True
-        await self._call_replica(("revision",), "linearizable")
+        await self._call_replica(Revision().packed(), "linearizable")
         if not self.check_term():
             return False
         try:
@@ -268,9 +268,9 @@ class Sequencer:
                 return False
         self._is_proposed = True
         answer = await self._call_replica(command, None)
-        return not WriteResult(*require_ok(answer.result.results[0])).is_void
+        return not answer.result_of(Write).is_void
 
-    def _call_replica(self, payload: Any, consistency: str | None) -> Promise[Any]:
+    def _call_replica(self, payload: bytes | list[Any], consistency: str | None) -> Promise[Any]:
         """Proposes a command, or runs a query, at this replica only. There is no deadline, because the next
         group commit must not begin before the outcome is known."""
         promise: Promise[Any] = Promise()

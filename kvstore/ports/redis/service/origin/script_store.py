@@ -22,7 +22,7 @@ from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.origin.sender import REQUEST_BYTES_MAX, EndWait, Sender
 from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, Pipeline, distinct_commands
 from kvstore.service.backend import Backend
-from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import Get
 from kvstore.store.redis.space import prefix_of
 
 _WITH_SOURCE: Final = {b"evalsha": b"eval", b"evalsha_ro": b"eval_ro"}
@@ -149,11 +149,11 @@ class _Sources:
             key, router = prefix_of(0) + stored_scripts.key_of(sha), self._router
             try:
                 answer = await router.read(
-                    router.shard_of(key), ("get", key, None), "linearizable", self._deadline, key=key
+                    router.shard_of(key), Get(key), "linearizable", self._deadline, key=key
                 )
             except KvError as error:
                 raise Unavailable(f"the scripts in database 0 could not be read: {error}") from error
-            self._found[sha] = None if answer.value is None else Item(*answer.value).value
+            self._found[sha] = None if answer.value is None else answer.value.value
         return self._found[sha]
 
 

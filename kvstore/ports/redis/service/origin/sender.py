@@ -276,8 +276,8 @@ class Sender:
         deadline: float,
         may_have_run: bool,
         is_blocked: bool,
-    ) -> Promise[UnloggedAnswer | KvError]:
-        promise: Promise[UnloggedAnswer | KvError] = Promise()
+    ) -> Promise[UnloggedAnswer[bytes] | KvError]:
+        promise: Promise[UnloggedAnswer[bytes] | KvError] = Promise()
 
         def on_answer(answer: Any, error: BaseException | None) -> None:
             assert error is None or isinstance(error, KvError), error
@@ -294,7 +294,7 @@ class Sender:
         return promise
 
     def _read_answer(
-        self, request: Request, key: bytes, answer: UnloggedAnswer
+        self, request: Request, key: bytes, answer: UnloggedAnswer[bytes]
     ) -> list[Replies] | wire.Waiting | KvError:
         """Decodes the answer. A large one is acknowledged, by a command without ops."""
         try:

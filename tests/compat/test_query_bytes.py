@@ -1,0 +1,118 @@
+"""Queries travel as the lists that released nodes send, and the answers of those nodes are understood."""
+
+import msgpack
+import msgspec
+import pytest
+
+from kvstore.store import commands
+from kvstore.store.counters.queries import Counters
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.queries import EtcdPage, EtcdRead, EtcdState
+from kvstore.store.kv.queries import (
+    Changes,
+    Clock,
+    CountKeys,
+    Get,
+    GetNewest,
+    Gets,
+    Info,
+    Revision,
+    Scan,
+    Wait,
+    WantedChanges,
+)
+from kvstore.store.leases.ops import Grant
+from kvstore.store.leases.queries import (
+    EndedLeases,
+    FindLease,
+    FindLeases,
+    KeysOutside,
+    LeaseKeys,
+    LeaseList,
+    LeaseOwners,
+    LeaseShards,
+    LeaseUses,
+)
+from kvstore.store.locks.queries import FindClaim, FindHolder
+from kvstore.store.majority_loss.queries import Txns, Written
+from kvstore.store.ops import type_argument
+from kvstore.store.queries import QUERIES, decode
+from kvstore.store.quotas.queries import QuotaUse, Sizes
+from kvstore.store.request_identity import RequestIdentity
+from kvstore.store.restore.queries import FindRestore
+from kvstore.store.standby.queries import FindStandby, UsedLeases
+from kvstore.store.stream.queries import ChangedLeases, Commits
+from kvstore.store.stream.rows import ChangedRows
+from tests.support.sim_files import SimFiles
+from tests.support.tablets import Tablet
+
+IDENTITY = RequestIdentity(b"session", 7)
+RANGE = tree.packed(tree.Range(b"a", b"z"))
+SENT = [
+    (Get(b"k"), ("get", b"k", None)),
+    (Get(b"k", 1), ("get", b"k", 1)),
+    (GetNewest(b"k"), ("get", b"k")),
+    (Wait(b"k", None), ("wait", b"k", None)),
+    (Gets([b"k", b"x"]), ("gets", [b"k", b"x"])),
+    (Revision(), ("revision",)),
+    (Clock(), ("clock",)),
+    (Info(), ("info",)),
+    (Scan(b"", None, {"limit": 1, "metered": True}), ("scan", b"", None, {"limit": 1, "metered": True})),
+    (CountKeys(b"a", b"z", {}), ("count", b"a", b"z", {})),
+    (Changes(1, {}), ("changes", 1, {})),
+    (WantedChanges(1, {"keys": [b"k"]}), ("wanted_changes", 1, {"keys": [b"k"]})),
+    (FindLease(b"l", None), ("lease", b"l", None)),
+    (FindLeases([b"l"]), ("leases", [b"l"])),
+    (LeaseOwners([b"l"]), ("lease_owners", [b"l"])),
+    (LeaseUses([b"l"]), ("lease_uses", [b"l"])),
+    (LeaseList(b"", 5), ("lease_list", b"", 5)),
+    (LeaseShards(1), ("lease_shards", 1)),
+    (LeaseKeys(b"l", 1, b"", 5), ("lease_keys", b"l", 1, b"", 5)),
+    (KeysOutside([(b"l", 1)], [b"a"]), ("lease_keys_outside", [(b"l", 1)], [b"a"])),
+    (EndedLeases(0, 5), ("lease_ends", 0, 5)),
+    (FindClaim(b"n", b"c"), ("claim", b"n", b"c")),
+    (FindHolder(b"n"), ("holder", b"n")),
+    (Counters([(b"g", b"s")], None), ("counters", [(b"g", b"s")], None)),
+    (Counters([], IDENTITY), ("counters", [], msgspec.structs.astuple(IDENTITY))),
+    (QuotaUse([b"p"]), ("quota_use", [b"p"])),
+    (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),
+    (FindRestore(), ("restore",)),
+    (FindStandby(), ("standby",)),
+    (UsedLeases(b"l"), ("standby_leases", b"l")),
+    (EtcdRead(RANGE), ("etcd", RANGE)),
+    (EtcdPage(RANGE, 1), ("etcd_page", RANGE, 1)),
+    (EtcdState(), ("etcd_state",)),
+    (Txns(b"", 5), ("txns", b"", 5)),
+    (Written(1), ("written", 1)),
+    (Commits(None), ("commits", None)),
+    (ChangedLeases(None, b"l"), ("lease_changes", None, b"l")),
+    (ChangedRows(1, 0, 1, [2], []), ("changed_rows", 1, 0, 1, [2], [])),
+]
+
+
+def test_every_query_has_a_sample():
+    assert {sent[0] for _, sent in SENT} == QUERIES.keys()
+
+
+@pytest.mark.parametrize(("query", "sent"), SENT, ids=[sent[0] for _, sent in SENT])
+def test_a_query_keeps_its_bytes_and_gets_the_answer_that_it_declares(query, sent):
+    assert msgpack.packb(query.packed()) == msgpack.packb(sent)
+    tablet = Tablet(MemoryEngines(SimFiles()), "t")
+    tablet.run(commands.put(b"k", b"v"), Grant(b"l", 5000))
+    answer = msgpack.unpackb(msgpack.packb(tablet.machine.query(decode(msgpack.packb(sent)))))
+    declared = msgspec.convert(answer, type_argument(type(query)), builtin_types=(bytes,))
+    assert type(query.named(answer)) is type(declared)
+    assert msgspec.msgpack.encode(query.named(answer)) == msgspec.msgpack.encode(declared)
+
+
+def test_an_answer_may_lack_the_fields_that_later_releases_added():
+    assert FindHolder(b"n").named([b"v", 3, 900, 0]).permits == 1
+    assert Changes(1, {}).named([[], 2]).next_ordinal == 0
+    assert Scan(b"", None, {}).named([[], False, 1, None]).cost == 0
+    assert not FindLeases([b"l"]).named([[1, 5000, 9000]])[0].is_registered
+
+
+def test_a_scan_reports_its_cost_only_if_asked():
+    tablet = Tablet(MemoryEngines(SimFiles()), "t")
+    assert tablet.machine.query(["scan", b"", None, {}]) == [[], False, 0, None]
