@@ -30,7 +30,7 @@ FLAGS: Final = {
     "noscript": "is refused in a script",
     "no_multi": "is refused in a MULTI",
     "no_auth": "runs before AUTH",
-    "sliced": "may return `Unfinished`, so it is alone in its batch",
+    "sliced": "may return `Unfinished`, so it is alone in its pipeline",
 }
 _QUOTED_BYTES_MAX: Final = 128
 
