@@ -17,10 +17,11 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from kvstore.base.config import ConfigError, split_address
-from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.base.runtime.aio import run_on_best_loop
 from kvstore.base.runtime.allocator import keep_large_blocks
 from kvstore.base.runtime.open_files import raise_limit
+from kvstore.base.tcp.listener import TlsPort
 from kvstore.errors import Fatal
 from kvstore.gateway.access_log import AccessLog
 from kvstore.gateway.admin import Admin, Readiness

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
-from kvstore.base.http.server import HttpServer
+from kvstore.base.runtime.metrics import Metrics
 from kvstore.node.node import Node
 from kvstore.ports.http.routes import Route
+
+if TYPE_CHECKING:
+    from kvstore.base.http.server import HttpServer
+    from kvstore.base.tcp.listener import Listener
 
 
 class ClientProtocol(Protocol):
@@ -29,5 +33,18 @@ class ClientProtocol(Protocol):
     def attach(self, node: Node) -> None:
         """Add background work to the node, before it starts."""
 
-    def listener(self, beside: HttpServer) -> HttpServer:
+    def listener(self, beside: HttpServer) -> Listener:
         """Build the port. It has the limits of the client port `beside`, and shares its caps."""
+
+
+def export_connections(listener: Listener, metrics: Metrics, port: str) -> None:
+    connections = metrics.gauge(f"kv_{port.lower()}_connections", f"Open connections of the {port} port.")
+    dropped = metrics.counter(
+        f"kv_{port.lower()}_connections_dropped_total",
+        f"Connections of the {port} port closed by a limit or an error.",
+    )
+
+    def fill() -> None:
+        connections.of().value, dropped.of().value = listener.connection_count, listener.dropped
+
+    metrics.on_scrape(fill)

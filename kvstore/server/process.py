@@ -20,12 +20,13 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, split_address
-from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.base.runtime.aio import AioRuntime, run_on_best_loop
 from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
 from kvstore.base.runtime.stacks import sample_stacks
+from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate
 from kvstore.base.tls.failures import is_broken_connection
 from kvstore.errors import Fatal

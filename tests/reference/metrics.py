@@ -2,8 +2,8 @@
 
 from kvstore.gateway.metrics import GatewayMetrics, WorkerMetrics
 from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.protocol import export_connections
 from kvstore.ports.redis.resp.port import RedisPort
-from kvstore.ports.side_port import export_connections
 from tests.reference.markdown import codes, page, paragraph, prose, table
 from tests.support.api_node import ApiNode
 

@@ -11,7 +11,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.messages import Request, Response
-from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.http.server import HttpLimits, HttpServer
+from kvstore.base.tcp.listener import TlsPort
 from tests.support.steady_clock import ignore_stalls
 
 HOST = b"Host: x\r\n"

@@ -23,7 +23,8 @@ import msgpack
 from msgspec.structs import replace
 
 from kvstore.base.http.messages import Request, Response
-from kvstore.base.http.server import HttpLimits, HttpServer, TlsPort
+from kvstore.base.http.server import HttpLimits, HttpServer
+from kvstore.base.tcp.listener import TlsPort
 from kvstore.client import Item
 from kvstore.core.placement import ShardMap
 from kvstore.ports.http.dispatch import Api

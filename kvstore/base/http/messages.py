@@ -24,7 +24,6 @@ NO_HEADERS: Headers = CIMultiDictProxy(CIMultiDict())
 
 JSON = b"Content-Type: application/json\r\n"
 MSGPACK = b"Content-Type: application/msgpack\r\n"
-PROBLEM = b"Content-Type: application/problem+json\r\n"
 
 _encode_json = msgspec.json.Encoder().encode
 

@@ -2,31 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from kvstore.base.http.messages import RelayedResponse, Response
 
-
-class StreamedExchange(Protocol):
-    method: str
-    takes_chunks: bool
-    is_last: bool
-    closing: bytes
-
-
-class StreamedConnection(Protocol):
-    """The part of a connection that a stream uses. `transport` is None once the peer has disconnected."""
-
-    transport: asyncio.Transport | None
-    is_paused: bool
-
-    def status_line(self, status: int) -> bytes: ...
-
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-
-    def finish(self, exchange: StreamedExchange) -> None: ...
+if TYPE_CHECKING:
+    from kvstore.base.http.connection import Connection
+    from kvstore.base.http.exchanges import Exchange
 
 
 class Stream:
@@ -35,20 +18,7 @@ class Stream:
     The pieces are sent as they are in two cases: if a relayed response has a Content-Length, or if the peer
     speaks HTTP/1.0. Without a length, closing the connection then ends the body."""
 
-    __slots__ = (
-        "_callback",
-        "_connection",
-        "_exchange",
-        "_head",
-        "_is_chunked",
-        "_is_ended",
-        "_is_framed",
-        "_waiting",
-    )
-
-    def __init__(
-        self, connection: StreamedConnection, exchange: StreamedExchange, response: Response
-    ) -> None:
+    def __init__(self, connection: Connection, exchange: Exchange, response: Response) -> None:
         self._connection = connection
         self._exchange = exchange
         is_sized = isinstance(response, RelayedResponse) and response.is_sized
@@ -56,7 +26,7 @@ class Stream:
         self._is_framed = exchange.takes_chunks or is_sized
         if not self._is_framed:
             exchange.is_last, exchange.closing = True, b"Connection: close\r\n"
-        first = b"" if response.is_relayed else connection.status_line(response.status)
+        first = b"" if response.is_relayed else connection.listener.status_line(response.status)
         coding = b"Transfer-Encoding: chunked\r\n" if self._is_chunked else b""
         self._head = b"".join((first, response.head, coding, exchange.closing, b"\r\n"))
         self._waiting: list[bytes] | None = [response.body] if response.body else []
@@ -80,7 +50,7 @@ class Stream:
 
     def on_drain(self, callback: Callable[[], None]) -> None:
         if not self.is_open or (self._waiting is None and not self._connection.is_paused):
-            self._connection.call_soon(callback)
+            self._connection.listener.loop.call_soon(callback)
         else:
             self._callback = callback
 

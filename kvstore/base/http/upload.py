@@ -1,44 +1,27 @@
 """A request body that a handler consumes while it arrives.
 
-The connection pushes the pieces it reads. If the handler pauses, the connection stops reading from the peer.
+The `RequestReader` pushes the pieces it reads. If the handler pauses, reading from the peer stops.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from kvstore.errors import KvError
+
+if TYPE_CHECKING:
+    from kvstore.base.http.reader import RequestReader
 
 WAITING_BYTES_MAX = 65_536
 """The number of bytes that may wait for the handler before reading from the peer pauses. One read may
 overshoot it."""
 
 
-class UploadConnection(Protocol):
-    def hold_upload(self) -> None: ...
-
-    def continue_upload(self) -> None: ...
-
-
 class Upload:
     """A request body that is still arriving. `size` is its Content-Length, or None if it is chunked."""
 
-    __slots__ = (
-        "_connection",
-        "_fail",
-        "_is_held",
-        "_is_paused",
-        "_pieces",
-        "_take",
-        "bytes_max",
-        "error",
-        "is_complete",
-        "size",
-        "waiting_bytes",
-    )
-
-    def __init__(self, connection: UploadConnection, size: int | None) -> None:
+    def __init__(self, reader: RequestReader, size: int | None) -> None:
         self.size = size
         self.bytes_max: int | None = None
         """The size limit of the body, which the handler may set. The upload fails as soon as it exceeds the
@@ -47,7 +30,7 @@ class Upload:
         """The whole body has arrived, though the handler may not have consumed it yet."""
         self.error: KvError | None = None
         self.waiting_bytes = 0
-        self._connection = connection
+        self._reader = reader
         self._pieces: list[bytes] = []
         self._take: Callable[[bytes, bool], None] | None = None
         self._fail: Callable[[KvError], None] | None = None
@@ -73,9 +56,9 @@ class Upload:
             self._hand_on()
         if not self._is_paused and not self.is_complete:
             self._is_held = False
-            self._connection.continue_upload()
+            self._reader.continue_upload()
 
-    # --- for the connection -----------------------------------------------------------------------
+    # --- for the reader ---------------------------------------------------------------------------
 
     def push(self, piece: bytes, is_last: bool) -> None:
         self.is_complete = is_last
@@ -86,7 +69,7 @@ class Upload:
             self._hand_on()
         elif self.waiting_bytes > WAITING_BYTES_MAX and not is_last and not self._is_held:
             self._is_held = True
-            self._connection.hold_upload()
+            self._reader.hold_upload()
 
     def break_off(self, error: KvError) -> None:
         self.error = error

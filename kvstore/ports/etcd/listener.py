@@ -11,49 +11,44 @@ from msgspec.structs import replace
 
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.server import HttpServer
+from kvstore.base.tcp import connection as tcp
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport import http2
 from kvstore.ports.etcd.transport.frame_meter import PREFACE
 from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from kvstore.ports.etcd.transport.json_api import JsonApi
-from kvstore.ports.side_port import SideConnection, export_connections
+from kvstore.ports.protocol import export_connections
 
 
 class EtcdListener(HttpServer):
-    """Has the limits of the client port `beside`, and shares its caps on connections."""
+    """An HTTP server for the JSON API, which passes gRPC connections on to `_GrpcSocket`."""
 
     def __init__(self, service: Etcd, beside: HttpServer) -> None:
         self.port = EtcdPort(service)
         api = JsonApi(self.port)
         super().__init__(api.handle, replace(beside.limits, idle_s=math.inf), api.body_limit, api.refusal)
         self.share_caps_with(beside)
-        self.grpc_connections: dict[http2.Http2, None] = {}
         export_connections(self, service.backend.metrics, "etcd")
 
     def _new_connection(self) -> Connection:
-        return _EtcdConnection(self)
+        return _HttpOrGrpc(self)
 
     def end_waits(self) -> None:
         self.port.stop()
 
     def _sweep(self) -> None:
         super()._sweep()
-        for connection in tuple(self.grpc_connections):
-            connection.sweep()
+        for connection in tuple(self._connections):
+            if isinstance(connection, _GrpcSocket):
+                connection.sweep()
         self.port.sweep()
 
 
-class _EtcdConnection(SideConnection):
-    """Passes the events of its transport to HTTP/2 between the preface and `hang_up`, and is an ordinary
-    HTTP/1.1 connection otherwise. Implements `http2.Socket`."""
-
-    def __init__(self, listener: EtcdListener) -> None:
-        super().__init__(listener)
-        self._listener = listener
-        self._opening: bytes | None = b""
-        """The input so far, while it may still become the preface."""
-        self._http2: http2.Http2 | None = None
+class _HttpOrGrpc(Connection):
+    listener: EtcdListener
+    _opening: bytes | None = b""
+    """The input so far, while it may still become the preface."""
 
     def data_received(self, data: bytes) -> None:
         if self._opening is not None:
@@ -62,30 +57,29 @@ class _EtcdConnection(SideConnection):
                 self._opening = data
                 return
             if data.startswith(PREFACE) and self.plain_paths is None and not self.is_lingering:
-                self._become_grpc()
-        if self._http2 is None:
-            super().data_received(data)
-        else:
-            self._http2.receive(data)
+                successor = _GrpcSocket(self.listener, self.address, self.client_name)
+                self.listener.replace(self, successor)
+                successor.data_received(data)
+                return
+        super().data_received(data)
 
-    def _become_grpc(self) -> None:
-        listener, own = self._listener, self._limits
-        self.is_in_head = False
-        self._stop_waiting_for_peer()
+
+class _GrpcSocket(tcp.Connection):
+    """Passes the events of its transport to HTTP/2 until `hang_up`. Implements `http2.Socket`."""
+
+    def __init__(self, listener: EtcdListener, address: str, client_name: str) -> None:
+        super().__init__(listener)
+        self.address, self.client_name, own = address, client_name, listener.limits
         limits = http2.Limits(
             own.header_bytes_max, own.header_s, own.body_s, own.write_s, own.write_bytes_min
         )
-        grpc = GrpcConnection(listener.port, self, limits, self.address, self.client_name)
-        self._http2 = grpc.http2
-        listener.grpc_connections[grpc.http2] = None
-        if self._is_stopping:
-            grpc.http2.announce_end()
+        self._http2: http2.Http2 | None = GrpcConnection(
+            listener.port, self, limits, address, client_name
+        ).http2
 
-    def _leave_grpc(self) -> None:
-        connection, self._http2 = self._http2, None
-        if connection is not None:
-            del self._listener.grpc_connections[connection]
-            connection.on_lost()
+    def data_received(self, data: bytes) -> None:
+        if self._http2 is not None:
+            self._http2.receive(data)
 
     def connection_lost(self, error: BaseException | None) -> None:
         super().connection_lost(error)
@@ -103,28 +97,32 @@ class _EtcdConnection(SideConnection):
         else:
             self._http2.set_paused(False)
 
+    def sweep(self) -> None:
+        if self._http2 is not None:
+            self._http2.sweep()
+
     def stop(self) -> None:
-        super().stop()
         if self._http2 is not None:
             self._http2.announce_end()
 
     def end_idle(self) -> None:
-        if self._http2 is None:
-            super().end_idle()
-        else:
+        if self._http2 is not None:
             self._http2.end_when_idle()
 
     @property
     def is_idle(self) -> bool:
-        return super().is_idle if self._http2 is None else not self._http2.streams
-
-    # ---- for HTTP/2 ------------------------------------------------------------------------------
+        return self._http2 is not None and not self._http2.streams
 
     def write(self, content: bytes) -> None:
         if content and (transport := self._open_transport()):
-            self.since_s = self._listener.now_s
+            self.since_s = self.listener.now_s
             transport.write(content)
 
     def hang_up(self, *, is_dropped: bool) -> None:
         self._leave_grpc()
         super().hang_up(is_dropped=is_dropped)
+
+    def _leave_grpc(self) -> None:
+        connection, self._http2 = self._http2, None
+        if connection is not None:
+            connection.on_lost()

@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar
 
-from kvstore.base.http.server import HttpServer
 from kvstore.node.node import Node
 from kvstore.ports.etcd.import_route import routes
 from kvstore.ports.http.routes import bound
 from kvstore.service.backend import Backend
 
 if TYPE_CHECKING:
+    from kvstore.base.http.server import HttpServer
+    from kvstore.base.tcp.listener import Listener
     from kvstore.ports.etcd.service.service import Etcd
 
 
@@ -36,7 +37,7 @@ class EtcdProtocol:
     def attach(self, node: Node) -> None:
         """etcd's leases are ordinary ones, so the node ends them already."""
 
-    def listener(self, beside: HttpServer) -> HttpServer:
+    def listener(self, beside: HttpServer) -> Listener:
         from kvstore.ports.etcd.listener import EtcdListener
 
         return EtcdListener(self.service, beside)

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 
 from msgspec.structs import replace
 
-from kvstore.base.http.connection import Connection
-from kvstore.base.http.messages import Request
-from kvstore.base.http.server import HttpServer
-from kvstore.errors import KvError
+from kvstore.base.tcp.connection import Connection
+from kvstore.base.tcp.listener import Listener
+from kvstore.ports.protocol import export_connections
 from kvstore.ports.redis.engine.replies import Error, encode
 from kvstore.ports.redis.resp import connection as redis
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.ports.redis.service.service import Redis
-from kvstore.ports.side_port import SideConnection, export_connections
 from kvstore.service.backend import Backend
 
 
-class RedisListener(HttpServer):
-    """Has the limits of the client port `beside`, and shares its caps on connections."""
-
-    def __init__(self, backend: Backend, service: Redis, beside: HttpServer) -> None:
-        super().__init__(_no_request, replace(beside.limits, idle_s=math.inf))
+class RedisListener(Listener):
+    def __init__(self, backend: Backend, service: Redis, beside: Listener) -> None:
+        super().__init__(replace(beside.limits, idle_s=math.inf))
         self.share_caps_with(beside)
         self.port = RedisPort(backend, service)
         export_connections(self, backend.metrics, "Redis")
@@ -34,19 +29,18 @@ class RedisListener(HttpServer):
     def end_waits(self) -> None:
         self.port.stop()
 
-    def drop_slowest(self) -> None:
+    def free_memory(self) -> None:
         """Drop the connection whose input takes the most memory."""
-        largest = max(self._connections, key=lambda each: each._buffered_bytes)
+        largest = max(self._connections, key=lambda each: each.buffered_bytes)
         assert isinstance(largest, _RedisConnection)
         largest.drop()
 
 
-def _no_request(request: Request) -> None:
-    raise AssertionError("the Redis port parses no HTTP")
+class _RedisConnection(Connection):
+    """Passes the events of its transport to a Redis connection, for which it is the `Socket`.
 
-
-class _RedisConnection(SideConnection):
-    """Passes the events of its transport to a Redis connection, for which it is the `Socket`."""
+    Idle clients never time out. At the cap on connections, one that has sent nothing or has not authenticated
+    is dropped first: its `since_s` stays 0."""
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)
@@ -55,16 +49,8 @@ class _RedisConnection(SideConnection):
         """Made at the first input, when the client's certificate is known."""
         self._has_input_ended = self._is_input_awaited = False
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        # A client may be silent for ever, but at a cap it goes first, as does one that has not authenticated.
-        self.is_in_head = self.is_slow = False
-        self._server.slow.pop(self, None)
-        if not self.is_lingering:
-            self.since_s = 0.0
-
     def data_received(self, data: bytes) -> None:
-        if self._is_refusing:
+        if self.is_refusing:
             return
         if self._redis is None:
             if self.plain_paths is not None:
@@ -77,7 +63,7 @@ class _RedisConnection(SideConnection):
 
     def eof_received(self) -> bool:
         self._has_input_ended = True
-        if self._redis is None or self._is_refusing:
+        if self._redis is None or self.is_refusing:
             return False
         self._redis.end()
         return True
@@ -89,24 +75,23 @@ class _RedisConnection(SideConnection):
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        if self._redis is not None and not self._is_refusing:
+        if self._redis is not None and not self.is_refusing:
             self.await_input(self._is_input_awaited)
-            # Not from within the transport's own writing.
-            self._server.loop.call_soon(self._redis.on_drain)
+            # Deferred, because the transport calls this while it is writing.
+            self.listener.loop.call_soon(self._redis.on_drain)
 
     # ---- for the listener ------------------------------------------------------------------------
 
-    def refuse_busy(self, error: KvError) -> None:
+    def refuse_busy(self) -> None:
         self._refuse_with(b"ERR max number of clients reached")
 
     def expire(self) -> None:
-        self._server.dropped -= 1  # `hang_up` counts it.
-        self._refuse_with(b"ERR the command did not arrive whole within %g s" % self._limits.body_s)
+        self._refuse_with(b"ERR the command did not arrive whole within %g s" % self.wait_limit_s)
 
     def end_idle(self) -> None:
         if self._redis is not None:
             self._redis.end()
-        elif not self._is_refusing:
+        elif not self.is_refusing:
             self.hang_up(is_dropped=False)
 
     @property
@@ -127,19 +112,19 @@ class _RedisConnection(SideConnection):
     def write(self, content: bytes) -> None:
         if transport := self._open_transport():
             if not self.is_slow and self._redis is not None and self._redis.is_trusted:
-                self.since_s = self._server.now_s
+                self.since_s = self.listener.now_s
             transport.write(content)
 
     def await_input(self, is_awaited: bool) -> None:
         self._is_input_awaited = is_awaited
         if not is_awaited:
-            self._stop_waiting_for_peer()
+            self.stop_waiting_for_peer()
         elif not self.is_paused and self._open_transport():
-            self._wait_for_peer()
+            self.wait_for_peer()
 
     def account(self, held_bytes: int) -> None:
-        if held_bytes != self._buffered_bytes and self._open_transport():
-            self._account_body(held_bytes)
+        if held_bytes != self.buffered_bytes and (not held_bytes or self._open_transport()):
+            super().account(held_bytes)
 
     def hang_up(self, *, is_dropped: bool) -> None:
         self.account(0)
@@ -148,6 +133,6 @@ class _RedisConnection(SideConnection):
             transport.close()
 
     def drop(self) -> None:
-        self._server.buffered_bytes -= self._buffered_bytes
-        self._buffered_bytes, self._is_refusing = 0, True
-        self._server._drop(self)
+        self.listener.buffered_bytes -= self.buffered_bytes
+        self.buffered_bytes, self.is_refusing = 0, True
+        self.listener.drop(self)

@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from kvstore.base.config.extras import has_redis_extra
-from kvstore.base.http.server import HttpServer
 from kvstore.core.wire import peer
 from kvstore.errors import Fatal
 from kvstore.node.features import REDIS_LEVEL
@@ -24,6 +23,8 @@ from kvstore.store.machine import Machine
 from kvstore.store.redis.space import PREFIXES
 
 if TYPE_CHECKING:
+    from kvstore.base.http.server import HttpServer
+    from kvstore.base.tcp.listener import Listener
     from kvstore.ports.redis.service.browsing import Browser
     from kvstore.ports.redis.service.scripts import Interpreter
     from kvstore.ports.redis.service.service import Redis
@@ -77,7 +78,7 @@ class RedisProtocol:
         else:
             node.runtime.call_later(LOOK_FOR_KEYS_S, self.attach, node)
 
-    def listener(self, beside: HttpServer) -> HttpServer:
+    def listener(self, beside: HttpServer) -> Listener:
         from kvstore.ports.redis.listener import RedisListener
 
         return RedisListener(self._backend, self.service, beside)

@@ -26,15 +26,19 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world.cluster.Sink (sockets, HTTP)": (
         "kvstore.base.http.body",
         "kvstore.base.http.connection",
+        "kvstore.base.http.exchanges",
         "kvstore.base.http.known_heads",
         "kvstore.base.http.parser",
+        "kvstore.base.http.reader",
         "kvstore.base.http.refusals",
         "kvstore.base.http.server",
         "kvstore.base.http.stream",
         "kvstore.base.http.upgrade",
+        "kvstore.base.tcp",
+        "kvstore.base.tcp.connection",
+        "kvstore.base.tcp.listener",
     ),
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
-        "kvstore.base.config.extras",
         "kvstore.ports.etcd.transport.frame_meter",
         "kvstore.ports.etcd.transport.grpc",
         "kvstore.ports.etcd.transport.http2",
@@ -43,10 +47,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.ports.etcd.transport.outbox",
         "kvstore.ports.etcd.listener",
     ),
-    "tests.sim.world.redis_link (the socket of the Redis port)": (
-        "kvstore.ports.redis.listener",
-        "kvstore.ports.side_port",
-    ),
+    "tests.sim.world.redis_link (the socket of the Redis port)": ("kvstore.ports.redis.listener",),
     "tests.sim.world.interpreter (the Lua process)": (
         "kvstore.ports.redis.lua.child",
         "kvstore.ports.redis.lua.frames",

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from kvstore.base.http.server import TlsPort
+from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate, client_context
 from kvstore.client import AsyncClient, Client, InvalidArgument, Unavailable
 from kvstore.client.routes import Routes

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from kvstore.base.http.messages import Request, Response
-from kvstore.base.http.server import TlsPort
+from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate, PemFiles, client_context
 from tests.support.certificates import Certificates
 from tests.support.http_socket import (

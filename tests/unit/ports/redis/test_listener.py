@@ -1,5 +1,6 @@
 """The Redis port of real nodes, over loopback."""
 
+import asyncio
 import json
 import socket
 import ssl
@@ -9,12 +10,15 @@ import time
 import urllib.request
 from contextlib import ExitStack, suppress
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.base.config import split_address
+from kvstore.base.tcp.listener import Listener, ListenerLimits
 from kvstore.node.meta.cluster_map import NodeRecord, decode_node, encode
 from kvstore.server import main
+from tests.support.api_node import ApiNode
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import kvctl
 from tests.support.real_redis import read_reply
@@ -220,6 +224,18 @@ def test_subscribers_get_every_message_once_through_a_join_a_kill_and_a_split(tm
                 while received[-1:] != published[-1:]:
                     received.append(peer.read()[-1])
                 assert [each for each in received if each not in in_doubt] == published
+
+
+async def test_a_lost_connection_gives_back_the_memory_of_its_unfinished_command():
+    listener = ApiNode().redis.listener(Listener(ListenerLimits()))
+    listener.loop = asyncio.get_running_loop()
+    connection = listener._new_connection()
+    extras = {"peername": ("127.0.0.1", 1), "socket": Mock()}
+    connection.connection_made(Mock(is_closing=lambda: False, get_extra_info=extras.get))
+    connection.data_received(b"*2\r\n$4\r\nECHO\r\n$2000\r\n" + bytes(1000))
+    assert listener.buffered_bytes >= 1000
+    connection.connection_lost(None)
+    assert (listener.buffered_bytes, listener.connection_count, listener.slow) == (0, 0, {})
 
 
 def test_without_lupa_a_node_starts_and_says_what_is_missing(tmp_path, monkeypatch, caplog):

@@ -1,0 +1,281 @@
+"""Accepts the connections of one port, and bounds the memory and the time that a peer can take up.
+
+There is no task or timer per connection. One periodic sweep enforces all deadlines, so they are only as exact
+as its period.
+
+When a new connection exceeds a cap, the listener drops another: preferably one that has already sent its last
+response, else the one that has waited longest for its peer, else the one idle longest. If there is none, it
+refuses the new connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from kvstore.base.tcp.connection import Connection
+from kvstore.base.tls.certificates import common_name_of
+from kvstore.base.tls.transport import ServerTransport
+
+
+class ListenerLimits(msgspec.Struct, frozen=True):
+    connections_max: int = 4096
+    connections_per_address_max: int = 2048
+    buffered_bytes_max: int = 268_435_456
+    """Limit for the partial requests of all connections together. Above it, one connection is dropped."""
+    body_s: float = 30.0
+    """Time allowed for the rest of a request, such as an HTTP body."""
+    write_s: float = 30.0
+    """Time allowed for a peer to read `write_bytes_min` while our write buffer is full."""
+    write_bytes_min: int = 65_536
+    unread_bytes_max: int = 268_435_456
+    """Limit for the unread responses of all connections together. Above it, the slowest reader is dropped."""
+    idle_s: float = 75.0
+    linger_s: float = 2.0
+    """How long input is discarded after a refusal, so that the peer can read the error before the close."""
+    sweep_s: float = 1.0
+    backlog: int = 1024
+    last_call_s: float = 0.25
+    """How long idle peers may still send a request when the server stops."""
+    close_wait_s: float = 0.5
+    """How long a stopping server waits for peers to close their end before it aborts the connections."""
+
+
+class TlsPort(msgspec.Struct, frozen=True):
+    """The TLS settings of a port. Plaintext requests are refused unless a field below allows them."""
+
+    context: Callable[[], ssl.SSLContext]
+    """Returns the current TLS context. It is called for each connection, because certificates can be
+    reloaded."""
+    takes_plain: bool = False
+    plain_paths: frozenset[str] = frozenset()
+    """Paths that are served in plaintext even without `takes_plain`."""
+
+
+class Listener:
+    """A protocol subclasses this and `Connection`, and implements `_new_connection`."""
+
+    def __init__(self, limits: ListenerLimits) -> None:
+        self.limits = limits
+        self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
+        self.now_s = 0.0
+        """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
+        self.slow: dict[Connection, None] = {}
+        """Connections that are waiting for their peers, longest wait first."""
+        self.buffered_bytes = 0
+        self.accepted = 0
+        self.dropped = 0
+        """Connections closed by a deadline or a cap."""
+        self._connections: dict[Connection, None] = {}
+        self._addresses: Counter[str] = Counter()
+        self._sharing = [self]
+        """The listeners that share the caps on connections. The first one's limits count."""
+        self._lingering: dict[Connection, None] = {}
+        self._servers: list[asyncio.Server] = []
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._is_stopping = False
+        self._all_served = asyncio.Event()
+        self._all_gone = asyncio.Event()
+
+    @property
+    def connection_count(self) -> int:
+        return len(self._connections)
+
+    @property
+    def addresses(self) -> list[tuple[str, int]]:
+        """The addresses that the port listens on."""
+        return [each.getsockname()[:2] for server in self._servers for each in server.sockets]
+
+    async def start(
+        self, host: str | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
+    ) -> None:
+        """Listen. With `is_shared`, other processes of the same user may listen on the port too
+        (SO_REUSEPORT). Raises OSError if the address is in use."""
+        self.loop = asyncio.get_running_loop()
+        server = await self.loop.create_server(
+            lambda: self._new_connection() if tls is None else self._tls_connection(tls),
+            host,
+            port,
+            backlog=self.limits.backlog,
+            family=socket.AF_UNSPEC,
+            reuse_port=is_shared or None,
+        )
+        self._servers.append(server)
+        if self._sweeper is None:
+            self._sweep()
+
+    def share_caps_with(self, other: Listener) -> None:
+        """Count the connections of both listeners together, against the caps of `other`."""
+        self._sharing = other._sharing
+        self._sharing.append(self)
+
+    def _new_connection(self) -> Connection:
+        raise NotImplementedError
+
+    def _tls_connection(self, tls: TlsPort) -> ServerTransport:
+        """Create a connection behind a transport that detects TLS from the peer's first byte."""
+        connection = self._new_connection()
+
+        def on_plain() -> None:
+            if not tls.takes_plain:
+                connection.plain_paths = tls.plain_paths
+
+        def on_certificate(certificate: dict[str, Any]) -> None:
+            connection.client_name = common_name_of(certificate)
+
+        return ServerTransport(connection, tls.context(), on_plain, on_certificate=on_certificate)
+
+    def end_waits(self) -> None:
+        """Called before `stop`, to end the requests that would wait for ever."""
+
+    async def stop(self, grace_s: float = 5.0) -> None:
+        """Stop accepting, finish the requests in progress, and close. Abort the rest after `grace_s`."""
+        self._is_stopping = True
+        for server in self._servers:
+            server.close()
+        for connection in tuple(self._connections):
+            connection.stop()
+        self._signal_stop_progress()
+        last_call_s = min(self.limits.last_call_s, grace_s)
+        await _wait_for(self._all_served, last_call_s)
+        for connection in tuple(self._connections):
+            connection.end_idle()
+        await _wait_for(self._all_served, grace_s - last_call_s)
+        await _wait_for(self._all_gone, self.limits.close_wait_s)
+        for connection in tuple(self._connections):
+            connection.abort()
+        await asyncio.sleep(0)
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            self._sweeper = None
+        self._servers.clear()
+
+    # --- connections ------------------------------------------------------------------------------
+
+    def admit(self, connection: Connection) -> None:
+        """Register a new connection. At a cap, drop another connection or refuse this one."""
+        address = connection.address
+        self.accepted += 1
+        listeners, caps = self._sharing, self._sharing[0].limits
+        if sum(each._addresses[address] for each in listeners) >= caps.connections_per_address_max:
+            self._make_room(address, connection)
+        elif sum(each.connection_count for each in listeners) >= caps.connections_max:
+            self._make_room(None, connection)
+        self._connections[connection] = None
+        self._addresses[address] += 1
+        if self._is_stopping:
+            connection.stop()
+
+    def _make_room(self, address: str | None, newcomer: Connection) -> None:
+        for find in (Listener._oldest_lingering, Listener._slowest, Listener._idlest):
+            for listener in self._sharing:
+                if (victim := find(listener, address)) is not None:
+                    listener.drop(victim)
+                    return
+        newcomer.refuse_busy()
+
+    def replace(self, old: Connection, new: Connection) -> None:
+        """Pass an open socket on to a connection of another protocol, which has the same `address`."""
+        assert old.transport is not None
+        old.stop_waiting_for_peer()
+        new.transport, new.since_s = old.transport, old.since_s
+        new.transport.set_protocol(new)
+        del self._connections[old]
+        self._connections[new] = None
+        if self._is_stopping:
+            new.stop()
+
+    def _oldest_lingering(self, address: str | None) -> Connection | None:
+        """Find a connection that has sent its last response and only waits to close. These are dropped first,
+        so that refused peers cannot use up the cap."""
+        return next((each for each in self._lingering if address is None or each.address == address), None)
+
+    def _slowest(self, address: str | None) -> Connection | None:
+        return next((each for each in self.slow if address is None or each.address == address), None)
+
+    def _idlest(self, address: str | None) -> Connection | None:
+        idle = (
+            each
+            for each in self._connections
+            if each.is_idle and (address is None or each.address == address)
+        )
+        return min(idle, key=lambda each: each.since_s, default=None)
+
+    def drop(self, victim: Connection) -> None:
+        self.dropped += 1
+        self.forget(victim)
+        victim.abort()
+
+    def free_memory(self) -> None:
+        """Drop a connection, because all together hold more than `buffered_bytes_max`."""
+        raise NotImplementedError
+
+    def linger(self, connection: Connection) -> None:
+        self._lingering[connection] = None
+        if self._is_stopping:
+            self._signal_stop_progress()
+
+    def forget(self, connection: Connection) -> None:
+        if self._connections.pop(connection, self) is None:
+            self._addresses[connection.address] -= 1
+            if not self._addresses[connection.address]:
+                del self._addresses[connection.address]
+        self.slow.pop(connection, None)
+        self._lingering.pop(connection, None)
+        if self._is_stopping:
+            self._signal_stop_progress()
+
+    def _signal_stop_progress(self) -> None:
+        if len(self._connections) == len(self._lingering):
+            self._all_served.set()
+        if not self._connections:
+            self._all_gone.set()
+
+    # --- deadlines --------------------------------------------------------------------------------
+
+    def _sweep(self) -> None:
+        self.now_s = now_s = self.loop.time()
+        self._sweep_slow(now_s)
+        for connection in [each for each in self._lingering if now_s - each.since_s > self.limits.linger_s]:
+            connection.abort()
+        idle_since = now_s - self.limits.idle_s
+        for connection in [each for each in self._connections if each.since_s < idle_since and each.is_idle]:
+            self.dropped += 1
+            connection.abort()
+        self._sweeper = self.loop.call_later(self.limits.sweep_s, self._sweep)
+
+    def _sweep_slow(self, now_s: float) -> None:
+        limits = self.limits
+        unread_bytes = sum(each.unread_now() for each in self.slow if each.is_paused)
+        for connection in tuple(self.slow):
+            waited_s = now_s - connection.since_s
+            if connection.is_paused:
+                if unread_bytes > limits.unread_bytes_max:
+                    unread_bytes -= connection.unread_now()
+                    self.drop(connection)
+                elif waited_s > limits.write_s:
+                    self._check_read_rate(connection, now_s)
+            elif waited_s > connection.wait_limit_s:
+                connection.expire()
+
+    def _check_read_rate(self, connection: Connection, now_s: float) -> None:
+        """Abort the connection unless its peer has read `write_bytes_min` in the last `write_s` seconds."""
+        unread = connection.unread_now()
+        if connection.unread_bytes - unread < self.limits.write_bytes_min:
+            self.dropped += 1
+            connection.abort()
+        else:
+            connection.since_s, connection.unread_bytes = now_s, unread
+
+
+async def _wait_for(event: asyncio.Event, limit_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            await event.wait()
