@@ -495,7 +495,7 @@ GROUPS = {
             "it is cut",
         ),
         ("names in `INFO`, `CONFIG GET` or `COMMAND`", "ports.redis.resp.server:NAMES_MAX", REFUSED),
-        ("the name of a client or its library", "ports.redis.resp.greeting:LABEL_BYTES_MAX", REFUSED),
+        ("the name of a client or its library", "ports.redis.resp.client_commands:LABEL_BYTES_MAX", REFUSED),
         (
             "a floating-point number, as text",
             "ports.redis.engine.arguments:FLOAT_BYTES_MAX",

@@ -27,7 +27,7 @@ from kvstore.base.config.settings import MIB
 from kvstore.ports.redis.engine.database import MEMBER_BYTES_MAX
 from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
 from kvstore.ports.redis.engine.table import ALL_KEYS, COMMANDS, ONE_KEY
-from kvstore.ports.redis.resp.greeting import LABEL_BYTES_MAX
+from kvstore.ports.redis.resp.client_commands import LABEL_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, VALUE, WAIT_S, Case, Cases, pieces
 from tests.support.real_redis import RespPeer
 

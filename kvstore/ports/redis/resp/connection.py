@@ -1,8 +1,8 @@
 """One client of the Redis port: bytes in, bytes out, and the state between its commands.
 
 Commands are served strictly in order, by one coroutine that runs while there is input. Memory is bounded
-from both sides: no command starts while the client is behind with reading, and input is held back while
-commands wait for their turn.
+from both sides: no command starts while the client is slow to read its replies, and reading from the socket
+pauses while commands wait for their turn.
 """
 
 from __future__ import annotations
@@ -35,57 +35,58 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore.ports.redis.connection")
 
 READ_AHEAD_BYTES_MAX: Final = 64 << 10
-"""Input that may wait while a batch is under way."""
+"""Reading pauses when this much input is buffered while earlier commands run."""
 BACKLOG_BYTES_MAX: Final = 64 << 20
-"""Input that may wait for the client to read, or for a blocking command. Clients write a whole pipeline
-before they read, and a close can be seen only behind all input, so reading must go on in these cases."""
+"""The limit on buffered input while replies are unread or a command blocks. Reading must go on then: clients
+write a whole pipeline before they read, and a disconnect shows only after all earlier input is read."""
 FLUSH_BYTES: Final = 64 << 10
 COMMANDS_IN_A_TURN_MAX: Final = 100
-"""Many connections may bring long pipelines in the same turn of the loop."""
-_NO_HTTP: Final = (
+"""A connection yields to the event loop after parsing this many commands. A time slice would be too long,
+because many connections may receive long pipelines in the same turn."""
+_REPLY_TO_HTTP: Final = (
     b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
     b"This is the Redis port.\n"
 )
-_OF_HTTP: Final = (b"post", b"host:")
-"""A web page can make a browser send commands as the body of a request. These words come before it."""
-_WITHOUT_WAITING: Final = frozenset({"multi", "exec", "discard", "unwatch"})
-"""These need no result of earlier commands, so a whole transaction can share a batch with others."""
+_HTTP_WORDS: Final = (b"post", b"host:")
+"""A web page can make a browser send commands in an HTTP body. These words precede it and give it away."""
+_NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"})
+"""These do not wait for earlier commands, so a whole transaction can share a pipeline with others."""
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
-_WHILE_SUBSCRIBED: Final = frozenset(
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     {"subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"}
 )
-_ALONE: Final = frozenset({"blocking", "sliced"})
-_CUT_SHORT: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
-"""How the reply begins when a wait is ended early: it has found nothing, or no leader."""
+_RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced"})
+_INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
+"""A blocking command that was interrupted replies with one of these: it found no element, or no leader."""
 _MINUS: Final = ord("-")
 
 
 class Socket(Protocol):
     is_paused: bool
-    """The client is behind with reading. `Connection.on_drain` must be called when that ends."""
+    """The write buffer is full. The socket must call `Connection.on_drain` when it has room again."""
 
     def write(self, content: bytes) -> None: ...
 
     def unread_now(self) -> int:
-        """Bytes that were written and are not sent yet."""
+        """Return the size of the write buffer."""
 
     def hold_input(self, is_held: bool) -> None: ...
 
     def await_input(self, is_awaited: bool) -> None:
-        """Start or stop the clock within which the rest of a command must arrive."""
+        """Start or stop the timeout for the rest of a partly received command."""
 
     def account(self, held_bytes: int) -> None:
         """Report the memory that the client's input takes. The socket may abort the connection."""
 
     def hang_up(self, *, is_dropped: bool) -> None:
-        """Close after what was written. `is_dropped` says that a limit or an error is the reason."""
+        """Send what was written, then close. `is_dropped` is true if a limit or an error is the reason."""
 
     def drop(self) -> None:
-        """Close at once, and discard what is not sent."""
+        """Close at once, and discard unsent output."""
 
 
 class CommandContext(msgspec.Struct, gc=False):
-    """A `service.context.Context`."""
+    """Implements `service.context.Context`."""
 
     caller: Caller
     credentials: Credentials
@@ -99,7 +100,7 @@ class CommandContext(msgspec.Struct, gc=False):
 
 
 class Connection:
-    """No method raises or blocks."""
+    """The methods that handle the socket's events never raise or block."""
 
     def __init__(
         self, port: RedisPort, socket: Socket, number: int, peer: tuple[str, int], certificate_name: str
@@ -112,7 +113,7 @@ class Connection:
         self.protocol: Literal[2, 3] = 2
         self.database = 0
         self.labels = {"name": b"", "lib-name": b"", "lib-ver": b""}
-        """What the client has said about itself."""
+        """The values of CLIENT SETNAME and CLIENT SETINFO."""
         self.opened_s = self.active_s = port.now()
         self.last_command = "NULL"
         self.pipeline = CommandQueue(self)
@@ -121,7 +122,7 @@ class Connection:
         self.is_open = True
         self.is_serving = False
         self.is_trusted = False
-        """The client need not authenticate any more."""
+        """The client has authenticated, or authentication is off."""
         self.is_ending = False
         """The connection closes once the input so far is answered."""
         self.input_bytes = 0
@@ -152,8 +153,8 @@ class Connection:
             spawn(self._serve()).on_done(self._on_served)
 
     def end(self) -> None:
-        """Answer the commands that have arrived, and close. Blocking commands do not wait any more. Call it
-        when the client has closed its half, which looks the same as a whole close, or when the node stops."""
+        """Answer the commands that have arrived, interrupt a blocking one, and close. Call this when the node
+        stops, or at the end of the input: a half-close cannot be told from a disconnect."""
         self.is_ending = True
         if self.is_serving:
             self.pipeline.end_wait()
@@ -171,7 +172,7 @@ class Connection:
             del self.port.connections[self.id]
             self._input.clear()
             self._output.clear()
-            # The connection is part of reference cycles, so what it holds would wait for the collector.
+            # Free the buffers now. Reference cycles keep the connection until the next collection.
             self._parser = Parser(0)
             self.transaction.clear()
             self.subscriber.clear()
@@ -179,7 +180,7 @@ class Connection:
             self.on_drain()
 
     def authorize_again(self) -> None:
-        """Close the connection if it waits or is subscribed, and the grant for that is gone."""
+        """Close a blocked or subscribed connection whose user has lost the grant for that."""
         try:
             if self.subscriber.count:
                 self.authorize([[b"subscribe", b""]])
@@ -200,7 +201,7 @@ class Connection:
         return CommandContext(self.caller, self.credentials, now_s, deadline)
 
     def authorize(self, commands: Iterable[list[bytes]]) -> None:
-        """Judge accepted commands again, by the present grants. Raises: CommandError."""
+        """Check accepted commands again, against the current grants. Raises: CommandError."""
         if (caller := self.caller) is not UNRESTRICTED:
             for words in commands:
                 self.port.checks.check(caller, self.database, lookup(words))
@@ -209,7 +210,7 @@ class Connection:
         self.pipeline.add_reply(encode(reply, self.protocol))
 
     async def encoded(self, reply: Reply) -> bytes:
-        """For a reply that may be long."""
+        """Encode a reply that may be long, and yield to the event loop in between."""
         pieces: list[bytes] = []
         for piece in encode_in_pieces(reply, self.protocol):
             if pieces:
@@ -234,7 +235,7 @@ class Connection:
         return self._output_bytes + self.socket.unread_now()
 
     async def pause(self) -> None:
-        """Wait while the client is behind with reading, and give other work its turn."""
+        """Wait until the write buffer has room. Yield to the event loop if the time slice is used up."""
         if self._output_bytes >= FLUSH_BYTES or self.socket.is_paused:
             self.flush()
         while self.socket.is_paused and self.is_open:
@@ -293,7 +294,7 @@ class Connection:
                     self._regulate_input()
                 await self._slices.pause()
             elif pipeline.is_empty:
-                # The loop may bring many pieces of a long command in one turn.
+                # The event loop may deliver many pieces of a long command in one turn, so yield to it.
                 if parser.held_bytes > READ_AHEAD_BYTES_MAX:
                     await self._slices.pause()
                 if not self._input:
@@ -342,9 +343,9 @@ class Connection:
             command = self._accept(words, caller)
         except CommandError as error:
             name = words[0].lower()
-            if name in _OF_HTTP:
+            if name in _HTTP_WORDS:
                 log.warning("closed a connection of %s that sent HTTP to the Redis port", self.peer[0])
-                self.socket.write(_NO_HTTP)
+                self.socket.write(_REPLY_TO_HTTP)
                 self.drop()
             else:
                 self.reply(self.transaction.on_refused(name, error))
@@ -357,13 +358,13 @@ class Connection:
             if self.transaction.is_open and name_of_command not in _NEVER_QUEUED:
                 self.transaction.queue(command, words, self._parser.command_bytes)
             elif name_of_command in HANDLERS:
-                if name_of_command not in _WITHOUT_WAITING:
+                if name_of_command not in _NEED_NO_EARLIER_REPLY:
                     await self.pipeline.finish()
                 if self.is_open:
                     reply = await HANDLERS[name_of_command](self, words[command.name_words :])
                     if not isinstance(reply, Answered):
                         self.pipeline.add_reply(await self.encoded(reply))
-            elif not command.flags.isdisjoint(_ALONE) or (
+            elif not command.flags.isdisjoint(_RUN_ALONE_FLAGS) or (
                 self.database == NATIVE_DB and name_of_command == "publish"
             ):
                 await self._run_alone(command, words)
@@ -381,7 +382,7 @@ class Connection:
             if isinstance(caller, CommandError):
                 raise caller
             checks.check(caller, self.database, command)
-        if self.subscriber.count and self.protocol == 2 and command.name not in _WHILE_SUBSCRIBED:
+        if self.subscriber.count and self.protocol == 2 and command.name not in _ALLOWED_WHILE_SUBSCRIBED:
             raise CommandError(
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
                 "RESET are allowed in this context"
@@ -402,13 +403,13 @@ class Connection:
         if "blocking" in command.flags:
             pipeline.blocked_in = words
             self._regulate_input()
-        # The window has no record for messages.
+        # The native database cannot store messages, so PUBLISH uses database 0.
         database = 0 if command.name == "publish" else self.database
         replies = await pipeline.run(database, [words])
         pipeline.blocked_in = None
         for reply in replies:
-            if self.is_ending and reply.startswith(_CUT_SHORT) and _would_wait(command, words):
-                # Later commands were meant to run after the wait.
+            if self.is_ending and reply.startswith(_INTERRUPTED_REPLIES) and _would_wait(command, words):
+                # Close without a reply: the client's later commands must not run before the wait is over.
                 self.close()
             else:
                 self.write(reply)

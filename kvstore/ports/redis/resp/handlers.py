@@ -1,5 +1,4 @@
-"""The commands that a connection answers itself. `ports/redis/engine/commands/connection.py` declares
-them."""
+"""The handlers of local commands, which need no database. `engine/commands/connection.py` declares them."""
 
 from __future__ import annotations
 
@@ -14,13 +13,13 @@ if TYPE_CHECKING:
 
 
 class Answered:
-    """What a handler returns if it has seen to its replies itself."""
+    """A handler returns this if it has already written or queued its replies."""
 
 
 ANSWERED: Final = Answered()
 
 Handler = Callable[["Connection", Arguments], Awaitable["Reply | Answered"]]
-"""Gets the words after the command's name. It may raise `CommandError`."""
+"""A handler gets the command's arguments, and may raise `CommandError`."""
 
 HANDLERS: Final[dict[str, Handler]] = {}
 

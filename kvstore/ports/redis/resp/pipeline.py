@@ -1,4 +1,4 @@
-"""Gathers a connection's commands into batches, and keeps its replies in the order of its commands."""
+"""Gathers a connection's commands into pipelines, and keeps its replies in the order of its commands."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
 
 FULL_BYTES: Final = 1 << 20
-"""A batch takes no further command once it has this size."""
+"""A pipeline takes no further command once it has this size."""
 SAMPLED_MAX: Final = 8
-"""The commands of a MULTI, and the keys of a command, that count as hot keys."""
+"""The statistics of hot keys look at this many commands of a MULTI, and this many keys of a command."""
 SCRIPT_WORDS_MAX: Final = 32
-"""A script's channels are unknown until it runs. So receivers are counted for this many of its arguments."""
+"""A script may PUBLISH to any of its arguments, so subscribers are counted in advance for this many."""
 
 
 class CommandQueue:
-    """Has at most one batch under way."""
+    """Passes commands to the service, one pipeline at a time."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._port = connection.port
         self._commands: list[CommandOrMulti] = []
         self._replies: deque[bytes | None] = deque()
-        """The replies from the first step on, with None in the place of each step's."""
+        """The replies that wait for queued commands. None stands for the reply to a queued command."""
         self._byte_count = 0
         self._cancel: Callable[..., None] | None = None
         self._answer: Promise[list[bytes]] | None = None
         self.blocked_in: list[bytes] | None = None
-        """The blocking command that is under way."""
+        """The blocking command that is running, if any."""
 
     @property
     def is_empty(self) -> bool:
@@ -66,18 +66,18 @@ class CommandQueue:
         self._byte_count += byte_count
 
     def add_reply(self, encoded: bytes) -> None:
-        """Send a reply after those of the steps so far."""
+        """Send a reply after those of the queued commands."""
         if self._commands:
             self._replies.append(encoded)
         else:
             self._connection.write(encoded)
 
     async def finish(self) -> None:
-        """Run the steps in the connection's database, and write all replies."""
+        """Run the queued commands in the connection's database, and write all replies."""
         connection = self._connection
         while self._commands and connection.is_open:
             replies = await self.run(connection.database, self._commands)
-            # After large replies the other steps have not run, so that a slow reader holds them up.
+            # The service stops after large replies, so that a slow reader delays its remaining commands.
             self._commands = self._commands[len(replies) :]
             self._write(replies)
             if self._commands:
@@ -87,7 +87,7 @@ class CommandQueue:
         self._commands, self._byte_count = [], 0
 
     async def run(self, database: int, commands: list[CommandOrMulti]) -> list[bytes]:
-        """Return the replies to the first steps: at least one, unless the connection is closed."""
+        """Return the replies to the first commands: at least one, unless the connection is closed."""
         connection, port = self._connection, self._port
         connection.flush()
         receivers: dict[bytes, int] = {}
@@ -109,25 +109,25 @@ class CommandQueue:
         activity, seconds = port.backend.activity, port.now() - context.started_s
         activity.note_all(
             range(len(replies)),
-            lambda at: () if replies[at][:1] == b"-" else _uses_of(database, commands[at]),
+            lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at]),
         )
         if not self.is_blocked:
             port.durations.observe(seconds)
             if seconds >= SLOW_S and replies:
-                # Other codes are not shown, because a script can put a value in their place.
+                # Other error codes are hidden, because a script could put a user's value there.
                 error = next((reply for reply in replies if reply[:1] == b"-"), None)
                 status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
-                name, key = _summary_of(database, commands[: len(replies)])
+                name, key = _name_and_key(database, commands[: len(replies)])
                 activity.note_slow("redis", name, status, seconds, context.caller.name, key)
         return replies
 
     def end_wait(self) -> None:
-        """Make a blocking command answer now, as at its timeout. A long read gets less time."""
+        """Make a blocking command reply now, as if it had timed out. A long read gets a shorter deadline."""
         if self._cancel and self._answer and not self._answer.is_done:
             self._cancel(True)
 
     def cancel(self) -> None:
-        """The connection is closed."""
+        """Abandon all commands, because the connection has closed."""
         self._commands, self._replies = [], deque()
         if self._cancel and self._answer and not self._answer.is_done:
             self._cancel()
@@ -143,7 +143,7 @@ class CommandQueue:
                 write(ready)
 
     def _refuse_unauthorized(self) -> None:
-        """The steps have waited for the client, and grants may have changed meanwhile."""
+        """Check the queued commands again: grants may have changed while the client was slow to read."""
         commands, replies = iter(self._commands), self._replies
         self._commands, self._replies = [], deque()
         for reply in replies:
@@ -172,8 +172,8 @@ class CommandQueue:
                 byte_count += sum(map(len, guesses))
 
 
-def _uses_of(database: int, command: CommandOrMulti) -> Iterator[tuple[bytes, bool]]:
-    """The first keys of a step in the form of `Activity`, and whether each is written."""
+def _sampled_keys(database: int, command: CommandOrMulti) -> Iterator[tuple[bytes, bool]]:
+    """Yield the stored form of a command's first keys, and whether the command writes them."""
     prefix = b"" if database == NATIVE_DB else prefix_of(database)
     for words in islice(_commands_of(command), SAMPLED_MAX):
         with suppress(CommandError):
@@ -181,12 +181,12 @@ def _uses_of(database: int, command: CommandOrMulti) -> Iterator[tuple[bytes, bo
             yield from ((prefix + key, "write" in spec.flags) for key in spec.keys(words)[:SAMPLED_MAX])
 
 
-def _summary_of(database: int, commands: list[CommandOrMulti]) -> tuple[str, bytes | None]:
-    """The name of a batch, and its key if it is a single command with one key."""
+def _name_and_key(database: int, commands: list[CommandOrMulti]) -> tuple[str, bytes | None]:
+    """Return a name for the list of slow requests, and the key if there is one command with one key."""
     first = commands[0]
     if len(commands) > 1 or isinstance(first, Multi):
         return "pipeline" if len(commands) > 1 else "exec", None
-    uses = list(_uses_of(database, first))
+    uses = list(_sampled_keys(database, first))
     return lookup(first).name, uses[0][0] if len(uses) == 1 else None
 
 

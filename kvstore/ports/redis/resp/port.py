@@ -1,4 +1,4 @@
-"""What the Redis connections of one node share."""
+"""The state and metrics that all Redis connections of a node share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.ports.redis.engine.table import COMMANDS
-from kvstore.ports.redis.resp import greeting, pubsub, server, transactions  # noqa: F401 - they fill HANDLERS
+from kvstore.ports.redis.resp import client_commands, pubsub, server, transactions  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
 from kvstore.ports.redis.service.checks import Checks
 from kvstore.ports.redis.service.service import Redis
@@ -17,7 +17,7 @@ from kvstore.service.backend import Backend
 ERROR_CODES: Final = frozenset(
     b"ERR CROSSSLOT EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE".split()
 )
-"""The labels of the metric of errors. Scripts can make up further codes, which count as `other`."""
+"""These codes are labels of `kv_redis_errors_total`. Scripts can invent further ones, counted as `other`."""
 
 
 class RedisPort:

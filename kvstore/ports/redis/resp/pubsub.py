@@ -1,4 +1,4 @@
-"""SUBSCRIBE and its relatives, and PUBSUB, which tells of the subscribers on this node."""
+"""(P)SUBSCRIBE and (P)UNSUBSCRIBE, and PUBSUB, which reports the subscribers on this node."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
 
 UNSENT_BYTES_MAX: Final = 8 << 20
-"""A subscriber that is further behind is disconnected."""
+"""A subscriber with more unsent bytes than this is disconnected."""
 _UNSUBSCRIBE: Final = {Kind.CHANNEL: b"unsubscribe", Kind.PATTERN: b"punsubscribe"}
 
 
 class Subscriber:
-    """The subscriptions of one connection; a `subscriptions.Subscriber`."""
+    """The subscriptions of one connection. Implements `subscriptions.Subscriber`."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -51,7 +51,7 @@ class Subscriber:
                 self.remove(kind, name)
 
     async def catch_up(self) -> None:
-        """As in Redis, a message whose PUBLISH has counted this subscriber arrives before it leaves."""
+        """Call before unsubscribing: as in Redis, a subscriber that PUBLISH has counted gets the message."""
         if self.count:
             await self._subscriptions.catch_up(self._connection.new_context().deadline)
 
@@ -79,7 +79,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     connection.flush()
     after = await subscriptions.present(connection.new_context())
     for name in names:
-        # Each wait lets grants change, and others take the room.
+        # Check again after each await: grants may have changed, or the limit on subscriptions be reached.
         connection.authorize([[kind.value, name]])
         subscriptions.check(kind, [name])
         if not connection.is_open:

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.port import RedisPort
 
 REDIS_VERSION: Final = "7.0.15"
-"""The release whose behaviour the port has."""
+"""The port behaves like this release of Redis."""
 NAMES_MAX: Final = 1000
-"""Of the sections, settings or commands that one command asks for."""
-LINK_S: Final = 30.0
-"""A standby whose last cut is older reports its link as down."""
-_FLAGS_OF_REDIS: Final = {
+"""One INFO, CONFIG GET or COMMAND may name this many sections, settings or commands."""
+LINK_DOWN_AFTER_S: Final = 30.0
+"""A standby that lags more than this behind its source reports `master_link_status:down`."""
+_REPORTED_FLAGS: Final = {
     "write",
     "readonly",
     "blocking",
@@ -95,7 +95,7 @@ async def info(connection: Connection, arguments: Arguments) -> Reply:
 
 
 def _sections(port: RedisPort) -> dict[str, dict[str, object]]:
-    """The figures are those of this node."""
+    """The figures describe this node, not the cluster."""
     backend, uptime_s = port.backend, int(port.now() - port.started_s)
     return {
         "Server": {
@@ -128,14 +128,16 @@ def _sections(port: RedisPort) -> dict[str, dict[str, object]]:
 
 
 def _replication(port: RedisPort) -> dict[str, object]:
-    """A standby is a replica. It knows only the name of its source, and has no offset."""
+    """A standby cluster reports itself as a replica. It knows only its source's name, and no offset."""
     if not (standby := port.backend.view.standby()):
         return {"role": "master"}
     return {
         "role": "slave",
         "master_host": standby.source,
         "master_port": 0,
-        "master_link_status": "up" if standby.lag_s is not None and standby.lag_s <= LINK_S else "down",
+        "master_link_status": "up"
+        if standby.lag_s is not None and standby.lag_s <= LINK_DOWN_AFTER_S
+        else "down",
         "master_last_io_seconds_ago": -1 if standby.lag_s is None else int(standby.lag_s),
         "master_sync_in_progress": int(standby.lag_s is None),
         "slave_repl_offset": 0,
@@ -154,7 +156,7 @@ async def role(connection: Connection, arguments: Arguments) -> Reply:
 
 
 async def _key_counts(connection: Connection) -> dict[str, object]:
-    """Of the databases that the caller may use."""
+    """Count the keys of each database that the caller may use."""
     counts: dict[str, object] = {}
     for database in range(NATIVE_DB):
         if not may_use(connection.caller, database):
@@ -168,7 +170,7 @@ async def _key_counts(connection: Connection) -> dict[str, object]:
 
 
 def with_key_count(text: bytes, database: int, count: int) -> Verbatim:
-    """Replaces the count of one database in a text of INFO, whose last section is `keyspace`."""
+    """Replaces one database's key count in a reply of INFO whose last section is `keyspace`."""
     before, title, section = text.rpartition(b"# Keyspace\r\n")
     lines = {int(line[2:].partition(b":")[0]): line for line in section.splitlines(keepends=True)}
     lines[database] = b"db%d:keys=%d\r\n" % (database, count) if count else b""
@@ -180,7 +182,7 @@ def with_key_count(text: bytes, database: int, count: int) -> Verbatim:
 
 @handles("config|get")
 async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
-    """Answers with those of Redis' settings that have a true value here."""
+    """Reports only those settings of Redis that have a counterpart here."""
     config = connection.port.backend.config
     settings = {
         b"appendfsync": b"always",
@@ -208,18 +210,18 @@ async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
 @handles("command")
 @handles("command|info")
 async def describe_commands(connection: Connection, names: Arguments) -> Reply:
-    return [_description(name) if _is_known(name) else None for name in _names(names) or _top_names()]
+    return [_description(name) if _is_known(name) else None for name in _names(names) or _top_level_names()]
 
 
 @handles("command|count")
 async def count_commands(connection: Connection, arguments: Arguments) -> Reply:
-    return len(_top_names())
+    return len(_top_level_names())
 
 
 @handles("command|docs")
 async def document_commands(connection: Connection, names: Arguments) -> Reply:
-    """Gives only names and groups, from which redis-cli completes commands."""
-    return _documents([name for name in _names(names) or _top_names() if _is_known(name)])
+    """Reports only names and groups, which redis-cli needs to complete commands."""
+    return _documents([name for name in _names(names) or _top_level_names() if _is_known(name)])
 
 
 async def list_subcommands(container: str, connection: Connection, arguments: Arguments) -> Reply:
@@ -243,7 +245,7 @@ def _documents(names: list[bytes]) -> Map:
 
 def _description(name: bytes) -> Reply:
     command: Command | None = COMMANDS.get(name)
-    flags = sorted(command.flags & _FLAGS_OF_REDIS) if command else []
+    flags = sorted(command.flags & _REPORTED_FLAGS) if command else []
     positions = command.key_positions if command else NO_KEYS
     if callable(positions):
         flags, positions = [*flags, "movablekeys"], NO_KEYS
@@ -253,25 +255,25 @@ def _description(name: bytes) -> Reply:
     return [name, arity, Set([Status(flag.encode()) for flag in flags]), *positions, *[nothing] * 3, inner]
 
 
-def _top_names() -> list[bytes]:
+def _top_level_names() -> list[bytes]:
     return sorted({name.partition(b"|")[0] for name in COMMANDS})
 
 
 @cache
-def _containers() -> dict[bytes, list[bytes]]:
-    containers: dict[bytes, list[bytes]] = {}
+def _subcommands_by_parent() -> dict[bytes, list[bytes]]:
+    by_parent: dict[bytes, list[bytes]] = {}
     for name in COMMANDS:
         if b"|" in name:
-            containers.setdefault(name.partition(b"|")[0], []).append(name)
-    return containers
+            by_parent.setdefault(name.partition(b"|")[0], []).append(name)
+    return by_parent
 
 
 def _subcommands(name: bytes) -> list[bytes]:
-    return _containers().get(name, [])
+    return _subcommands_by_parent().get(name, [])
 
 
 def _is_known(name: bytes) -> bool:
-    return name in COMMANDS or name in _containers()
+    return name in COMMANDS or name in _subcommands_by_parent()
 
 
 def _names(arguments: Arguments) -> list[bytes]:

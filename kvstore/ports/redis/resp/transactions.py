@@ -1,4 +1,4 @@
-"""MULTI, EXEC, DISCARD, WATCH and UNWATCH. A transaction stays in the connection until EXEC."""
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH. The connection buffers a transaction until EXEC."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvstore.ports.redis.engine.replies import (
 )
 from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
 from kvstore.ports.redis.engine.table import Arguments, Command, lookup
-from kvstore.ports.redis.resp.greeting import database_of
+from kvstore.ports.redis.resp.client_commands import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.resp.server import with_key_count
 from kvstore.ports.redis.service.checks import may_use
@@ -39,9 +39,9 @@ class Transaction:
     def clear(self) -> None:
         self.is_open = False
         self.commands: list[list[bytes] | bytes] = []
-        self.own_places: list[int] = []
-        """Of the commands that the connection answers itself."""
-        self._first_write_place: int | None = None
+        self.local_indexes: list[int] = []
+        """The indexes in `commands` of the local commands, which the connection answers itself."""
+        self._first_write_index: int | None = None
         self.has_errors = False
         self.watches: dict[tuple[int, bytes], int] = {}
         """The revision of each watched key, by database and key."""
@@ -63,20 +63,20 @@ class Transaction:
         try:
             self._check(command, words)
             if command.name == "publish":
-                byte_count += len(words[1])  # The batch repeats the channel with its number of receivers.
+                byte_count += len(words[1])  # The pipeline repeats the channel, with its subscriber count.
             self.grow(byte_count)
         except CommandError:
             self.has_errors = True
             raise
         if command.handler is None:
-            self.own_places.append(len(self.commands))
-        if self._first_write_place is None and "write" in command.flags:
-            self._first_write_place = len(self.commands)
+            self.local_indexes.append(len(self.commands))
+        if self._first_write_index is None and "write" in command.flags:
+            self._first_write_index = len(self.commands)
         self.commands.append(words)
         self._connection.pipeline.add_reply(_QUEUED)
 
     def _check(self, command: Command, words: list[bytes]) -> None:
-        """Refuses what would change the connection."""
+        """Refuses commands that would change the connection's state."""
         is_refused = "no_multi" in command.flags
         if command.name == "select":
             with suppress(CommandError):
@@ -85,28 +85,29 @@ class Transaction:
             raise CommandError("ERR Command not allowed inside a transaction")
 
     def grow(self, byte_count: int) -> None:
-        """Raises `CommandError` if the commands and watches would pass their limit."""
+        """Raises `CommandError` if the commands and watches would exceed their size limit."""
         connection, total = self._connection, self.byte_count + byte_count
         if total > connection.port.backend.config.redis.write_bytes_max:
             raise connection.too_large("transaction", total)
         self.byte_count = total
 
-    async def answer_own(self) -> dict[int, bytes]:
-        """Replaces the connection's own commands by their replies. They change nothing.
+    async def answer_local(self) -> dict[int, bytes]:
+        """Replaces the local commands by their replies. This is safe, because they change nothing.
 
-        `INFO keyspace` behind a write becomes a DBSIZE instead. Returns the texts of these by place."""
+        `INFO keyspace` after a write must count that write, so it is replaced by DBSIZE. Returns the text of
+        each such INFO by its index, for `_with_infos`."""
         connection, infos = self._connection, {}
         await connection.pipeline.finish()
-        for place in self.own_places:
+        for index in self.local_indexes:
             if not connection.is_open:
                 break
-            commands, words = self.commands, self.commands[place]
+            commands, words = self.commands, self.commands[index]
             assert isinstance(words, list)
             connection.authorize([words])
             reply = await self._answer(lookup(words), words)
-            encoded = commands[place] = await connection.encoded(reply)
-            if isinstance(reply, Verbatim) and self._counts_own_writes(place, words):
-                commands[place], infos[place] = [b"dbsize"], reply.text
+            encoded = commands[index] = await connection.encoded(reply)
+            if isinstance(reply, Verbatim) and self._counts_own_writes(index, words):
+                commands[index], infos[index] = [b"dbsize"], reply.text
             self.grow(len(encoded) - sum(map(len, words)) - ARGUMENT_BYTES * (len(words) - 1))
             await connection.pause()
         return infos
@@ -121,11 +122,11 @@ class Transaction:
         assert not isinstance(reply, Answered)
         return reply
 
-    def _counts_own_writes(self, place: int, words: list[bytes]) -> bool:
+    def _counts_own_writes(self, index: int, words: list[bytes]) -> bool:
         connection = self._connection
         return (
-            self._first_write_place is not None
-            and self._first_write_place < place
+            self._first_write_index is not None
+            and self._first_write_index < index
             and lookup(words).name == "info"
             and b"keyspace" in map(bytes.lower, words)
             and connection.database != NATIVE_DB
@@ -153,35 +154,35 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
             return NULL_ARRAY
         if any(database != connection.database for database, _ in transaction.watches):
             raise CommandError(f"{_DISCARDED}: a watched key is in another database")
-        infos = await transaction.answer_own() if transaction.own_places else None
-        step = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
-        connection.authorize(step.distinct)
+        infos = await transaction.answer_local() if transaction.local_indexes else None
+        block = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
+        connection.authorize(block.distinct)
         if infos:
-            for reply in await connection.pipeline.run(connection.database, [step]):
+            for reply in await connection.pipeline.run(connection.database, [block]):
                 connection.write(await _with_infos(connection, reply, infos))
         else:
-            connection.pipeline.add(step, transaction.byte_count)
+            connection.pipeline.add(block, transaction.byte_count)
         return ANSWERED
     finally:
         transaction.clear()
 
 
 async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:
-    """In the reply of EXEC, replaces the counts at the places of `infos` by those texts with these counts."""
+    """In the reply of EXEC, replaces each count from DBSIZE by its text of INFO, updated with that count."""
     if not reply.startswith(b"*") or reply.startswith(b"*-1"):
         return reply
     pieces, copied, at = [], 0, reply.index(b"\n") + 1
-    for place in range(max(infos) + 1):
+    for index in range(max(infos) + 1):
         start, at = at, await _end_of(connection, reply, at)
-        if place in infos and reply.startswith(b":", start):
-            info = with_key_count(infos[place], connection.database, int(reply[start + 1 : at]))
+        if index in infos and reply.startswith(b":", start):
+            info = with_key_count(infos[index], connection.database, int(reply[start + 1 : at]))
             pieces += [reply[copied:start], encode(info, connection.protocol)]
             copied = at
     return b"".join([*pieces, reply[copied:]])
 
 
 async def _end_of(connection: Connection, encoded: bytes, at: int) -> int:
-    """Where the reply ends that begins at `at`."""
+    """Return the end of the reply that begins at offset `at`."""
     left = 1
     while left:
         end = encoded.index(b"\r\n", at)
@@ -215,7 +216,7 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
             if (database, key) in transaction.watches or not connection.is_open:
                 continue
             transaction.grow(len(key) + ARGUMENT_BYTES)
-            # The keys of the window lie in different shards.
+            # Keys of the native database may be in different shards, so each needs its own revision.
             if revision is None or database == NATIVE_DB:
                 revision = await _revision(connection, [key] if database == NATIVE_DB else keys)
             transaction.watches[database, key] = revision

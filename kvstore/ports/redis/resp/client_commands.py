@@ -1,4 +1,4 @@
-"""The commands with which a client sets up its connection, and asks about it."""
+"""The commands that set up or describe a connection: HELLO, AUTH, SELECT, PING, CLIENT and the like."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def hello(connection: Connection, arguments: Arguments) -> Reply:
         if option == b"auth" and at + 2 < len(arguments):
             login, at = arguments[at + 1 : at + 3], at + 3
         elif option == b"setname" and at + 1 < len(arguments):
-            name, at = _checked(arguments[at + 1], "Client names"), at + 2
+            name, at = _valid_label(arguments[at + 1], "Client names"), at + 2
         else:
             raise CommandError(b"ERR Syntax error in HELLO option '%b'" % quoted(arguments[at]))
     if login is not None:
@@ -128,7 +128,7 @@ async def get_name(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("client|setname")
 async def set_name(connection: Connection, arguments: Arguments) -> Reply:
-    connection.labels["name"] = _checked(arguments[0], "Client names")
+    connection.labels["name"] = _valid_label(arguments[0], "Client names")
     return OK
 
 
@@ -137,11 +137,11 @@ async def set_library(connection: Connection, arguments: Arguments) -> Reply:
     label = arguments[0].lower().decode("latin-1")
     if label not in ("lib-name", "lib-ver"):
         raise CommandError(b"ERR Unrecognized option '%b'" % quoted(arguments[0]))
-    connection.labels[label] = _checked(arguments[1], label)
+    connection.labels[label] = _valid_label(arguments[1], label)
     return OK
 
 
-def _checked(label: bytes, what: str) -> bytes:
+def _valid_label(label: bytes, what: str) -> bytes:
     if len(label) > LABEL_BYTES_MAX:
         raise CommandError(f"ERR {what} cannot have more than {LABEL_BYTES_MAX} bytes")
     if not _LABEL.fullmatch(label):
@@ -151,7 +151,7 @@ def _checked(label: bytes, what: str) -> bytes:
 
 @handles("client|info")
 async def describe(connection: Connection, arguments: Arguments) -> Reply:
-    return Verbatim(_line_of(connection))
+    return Verbatim(_client_info(connection))
 
 
 @handles("client|list")
@@ -181,13 +181,13 @@ async def list_clients(connection: Connection, arguments: Arguments) -> Reply:
     lines = []
     for each in chosen:
         if may_see(caller, each.caller):
-            lines.append(_line_of(each))
+            lines.append(_client_info(each))
         await connection.pause()
     return Verbatim(b"".join(lines))
 
 
-def _line_of(connection: Connection) -> bytes:
-    """Clients expect all of Redis' fields. Those that mean nothing here are 0 or -1."""
+def _client_info(connection: Connection) -> bytes:
+    """Clients expect all of Redis' fields. Those that do not apply here are 0 or -1."""
     now_s, transaction, subscriber = connection.port.now(), connection.transaction, connection.subscriber
     (host, port), labels = connection.peer, {name: text.decode() for name, text in connection.labels.items()}
     flags = "P" * bool(subscriber.count) + "x" * transaction.is_open + "b" * connection.pipeline.is_blocked
