@@ -28,27 +28,27 @@ class _Write(Protocol):
 
 
 class _Passes(Protocol):
-    """What sends the writes on: the host or a `Gatherer`. Each pass takes all that have arrived."""
+    """The host or a `Gatherer`. It works in passes, each of which takes all the work that has arrived."""
 
-    @property
-    def runtime(self) -> Runtime: ...
-
+    runtime: Runtime
+    is_pass_scheduled: bool
     pass_count: int
+    work_count: int
+    """The number of pieces of work that have arrived since the last pass."""
 
 
 T = TypeVar("T")
 W = TypeVar("W", bound=_Write)
 
 
-def when_quiet(
-    runtime: Runtime, count: Callable[[], int], then: Callable[[], None], until: float, seen_count: int = 1
-) -> None:
-    """Call `then` once a turn of the event loop has not raised `count()`, or at `until`. Schedule this
+def when_quiet(passes: _Passes, run_pass: Callable[[], None], until: float, seen_count: int = 1) -> None:
+    """Call `run_pass` once a turn of the event loop has brought no new work, or at `until`. Schedule this
     function with `call_soon` when the first piece of work arrives."""
-    if (new_count := count()) > seen_count and runtime.now() < until:
-        runtime.call_soon(when_quiet, runtime, count, then, until, new_count)
+    if passes.work_count > seen_count and passes.runtime.now() < until:
+        passes.runtime.call_soon(when_quiet, passes, run_pass, until, passes.work_count)
     else:
-        then()
+        passes.is_pass_scheduled = False
+        run_pass()
 
 
 class Gatherer(Generic[T]):
@@ -57,20 +57,22 @@ class Gatherer(Generic[T]):
 
     def __init__(self, runtime: Runtime, send: Callable[[list[T]], object], wait_s: float = 0.0) -> None:
         self.runtime = runtime
-        self.pass_count = 0
+        self.is_pass_scheduled = False
+        self.pass_count = self.work_count = 0
         self._send = send
         self._wait_s = wait_s
         self._items: list[T] = []
 
     def add(self, item: T) -> None:
-        if not self._items:
-            until = self.runtime.now() + self._wait_s
-            self.runtime.call_soon(when_quiet, self.runtime, self._items.__len__, self._run_pass, until)
+        if not self.is_pass_scheduled:
+            self.is_pass_scheduled = True
+            self.runtime.call_soon(when_quiet, self, self._run_pass, self.runtime.now() + self._wait_s)
         self._items.append(item)
+        self.work_count += 1
 
     def _run_pass(self) -> None:
         self.pass_count += 1
-        items, self._items = self._items, []
+        items, self._items, self.work_count = self._items, [], 0
         self._send(items)
 
 

@@ -22,15 +22,13 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 
 ROWS_MAX: Final = 50
-"""A page has at most this many keys, or about as many members. A hash, set or zset of up to 128 members is
-returned whole."""
+"""A page has this many keys, or about as many members. A hash, set or zset of up to 128 comes whole."""
 MATCHED_KEYS_MAX: Final = 1000
 """One page compares at most this many keys with the pattern."""
 STRING_BYTES_MAX: Final = 1 << 20
 PART_BYTES_MAX: Final = 1024
 PARTS_MAX: Final = 41
-"""A member is shown with at most this many parts: the id of a stream entry, and 20 fields with their
-values."""
+"""A member shows at most this many parts: a stream entry's id, and 20 fields with their values."""
 _PREVIEW_BYTES: Final = 200
 _SIZE_COMMANDS: Final = {
     "string": b"strlen",
@@ -65,8 +63,7 @@ class Content(NamedTuple):
 
 
 class Browser:
-    """Reads a database in pages. Pass an empty cursor for the first page. The last page returns the cursor
-    None."""
+    """Reads a database in pages. The cursor is empty for the first page, and None after the last."""
 
     def __init__(self, backend: Backend, redis: Redis) -> None:
         self._backend = backend
@@ -151,8 +148,7 @@ class Browser:
         return rows, b"%d" % (at + count) if at + count < summary.size else None
 
     async def _run(self, context: Context, database: int, commands: Sequence[CommandOrMulti]) -> list[Any]:
-        """Runs the commands and returns their decoded replies. The first error reply is raised as a
-        `KvError`."""
+        """Runs the commands and decodes their replies. An error reply is raised as a `KvError`."""
         replies: list[bytes] = []
         while len(replies) < len(commands):
             answer: Promise[list[bytes]] = Promise()

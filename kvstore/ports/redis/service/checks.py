@@ -59,9 +59,8 @@ class Checks:
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
     def check_command(self, caller: Caller, database: int, command_or_multi: CommandOrMulti) -> None:
-        """Raises `CommandError` if the caller lacks a grant for the command, or for any command of a MULTI.
-        If authentication only observes, nothing is checked here: the connection has logged the missing
-        grants."""
+        """Raises `CommandError` if the caller lacks a grant for the command, or for one in a MULTI. If
+        authentication only observes, the connection has already logged the missing grants."""
         if not _is_restricted(caller):
             return
         if isinstance(command_or_multi, Multi):

@@ -17,7 +17,6 @@ from kvstore.core.wire import peer
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.node.replication.calls import Call, Done, ReadAnswer, Shortcut, UnloggedAnswer
 from kvstore.node.replication.replica import Replica
-from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
@@ -42,8 +41,7 @@ class Routing:
         )
 
     def call_for(self, message: Request | Cancel, key: bytes, deadline: float, done: Done) -> Call:
-        """Builds the router call for a message to the shard of `key`. Its answer holds an encoded `Ran` or
-        `Waiting`."""
+        """Builds a call to the shard of `key`. Its answer holds an encoded `Ran` or `Waiting`."""
         return self._call(self._router.shard_of(key), message, deadline, done, key)
 
     def start(self, call: Call) -> None:
@@ -53,9 +51,9 @@ class Routing:
         else:
             read(self._backend, replica, call)
 
-    def on_forwarded(self, envelope: peer.ForwardRedis, deadline: float, done: Done) -> None:
+    def on_forwarded(self, forward: peer.ForwardRedis, deadline: float, done: Done) -> None:
         try:
-            message = unpack_request(envelope.parcel)
+            message = unpack_request(forward.parcel)
             if isinstance(message, Request):
                 if not math.isfinite(message.began_s + message.held_until_s):
                     raise msgspec.ValidationError("its time is no number")
@@ -63,7 +61,7 @@ class Routing:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             done(None, InvalidArgument(f"{self._backend.view.me} cannot read the commands: {error}"))
             return
-        call = self._call(envelope.shard, message, deadline, done, None)
+        call = self._call(forward.shard, message, deadline, done, None)
         call.is_forwarded = True
         self._router.dispatch(call)
 
@@ -131,11 +129,11 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
         else:
             executor = Executor(backend, replica)
             executor.overrun = partial(_read_overrun, backend, call)
-            then(executor.drive(_run_pipelines(executor, call.payload)), on_ran)
+            then(executor.drive(executor.run_all(call.payload.pipelines)), on_ran)
 
-    def on_ran(ran: Ran | None, error: BaseException | None) -> None:
-        if error is None:
-            call.finish(UnloggedAnswer(replica.shard, pack(ran), replica.known_clock_ms))
+    def on_ran(replies: list[Replies] | None, error: BaseException | None) -> None:
+        if replies is not None:
+            call.finish(UnloggedAnswer(replica.shard, pack(Ran(replies)), replica.known_clock_ms))
         else:
             call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
 
@@ -152,10 +150,3 @@ def _read_overrun(backend: Backend, call: Call, ran_s: float) -> str | None:
     if not (call.is_forwarded or call.payload.ends_early):
         limit_s = max(limit_s, READ_S_MAX)
     return f"ERR the command ran longer than its limit of {limit_s:g} s" if ran_s >= limit_s else None
-
-
-def _run_pipelines(executor: Executor, request: Request) -> Work[Ran]:
-    replies: list[Replies] = []
-    for pipeline in request.pipelines:
-        replies.append((yield from executor.run(pipeline)))
-    return Ran(replies)

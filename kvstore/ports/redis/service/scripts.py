@@ -52,8 +52,7 @@ class Scripts:
         return spawn(self._start_and_ask(shard, request))
 
     def overrun(self, shard: ShardId) -> str | None:
-        """Returns an error text if the shard's script, which is waiting for a Redis command, is out of
-        time."""
+        """Returns an error text if the shard's script, which waits for a Redis command, is out of time."""
         return self._hosted[shard].overrun()
 
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:

@@ -54,8 +54,7 @@ class Redis:
         return self._script_store.run(pipeline, context.deadline, done)
 
     def _permitted(self, context: Context, pipeline: Pipeline) -> Pipeline:
-        """Cuts the pipeline before the first forbidden command. Raises `CommandError` if that is its first
-        one."""
+        """Cuts the pipeline before the first forbidden command. Raises `CommandError` if none is left."""
         for count, command in enumerate(pipeline.commands):
             try:
                 self._checks.check_command(context.caller, pipeline.database, command)

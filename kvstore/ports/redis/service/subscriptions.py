@@ -55,8 +55,7 @@ class Subscriber(Protocol):
     def on_message(self, encoded: bytes) -> None: ...
 
     def on_messages_lost(self) -> None:
-        """Called if messages were compacted before this node read them. The subscriber must then unsubscribe
-        from everything."""
+        """Called if messages were compacted before this node read them. End all your subscriptions."""
 
 
 class Subscriptions:
@@ -65,8 +64,7 @@ class Subscriptions:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, Revisions]]] = {kind: {} for kind in Kind}
-        """The subscribers of each channel or pattern, each with the revisions after which it gets
-        messages."""
+        """The subscribers of each channel or pattern, with the revisions after which they get messages."""
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
         self._held_bytes = 0
         self._tails: list[Tail] = []
@@ -148,8 +146,7 @@ class Subscriptions:
 
     async def catch_up(self, deadline: float) -> None:
         """Waits until this node has delivered the messages for which PUBLISH counted its subscribers, or
-        until `deadline`. Call it before a client unsubscribes, so that a client that was counted gets the
-        message."""
+        until `deadline`. Call it before a client unsubscribes, so that it gets those messages."""
         router, runtime = self._backend.router, self._backend.runtime
         for database, token in list(self._counted.items()):
             key = messages.key_of(database)

@@ -84,8 +84,7 @@ class RedisSweeps:
                 if writes:
                     command = commands.encode(None, [WriteShrink(sweep.term, 0, {}, writes, [])])
                     done = partial(self._on_answer, sweep)
-                    # There is no deadline: a slice that timed out could still be applied after its flush has
-                    # ended.
+                    # Use no deadline: a slice that timed out could be applied after its flush has ended.
                     call = pinned_call(replica.shard, command, math.inf, done, is_direct=True)
                     self._host.propose(replica, call)
                     return
@@ -110,8 +109,7 @@ class RedisSweeps:
 
 class _Sweep:
     """One pass over a database. It remembers its position, because tombstones slow every scan that starts
-    before them. It ends at the last deleted collection, so that the next pass finds those that sort
-    earlier."""
+    before them. It ends at the last deleted collection; the next pass finds any that sort earlier."""
 
     def __init__(self, replica: Replica, term: Term, prefix: bytes) -> None:
         self.replica = replica

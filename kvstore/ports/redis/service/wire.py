@@ -32,8 +32,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Multi(msgspec.Struct, frozen=True, dict=True):
-    """The commands between MULTI and EXEC. The service treats them as one command, whose reply is that of
-    EXEC."""
+    """The commands between MULTI and EXEC. They count as one command, whose reply is that of EXEC."""
 
     commands: list[Command | bytes]
     """A command that the connection has already answered, such as PING, appears here as its encoded reply."""
@@ -65,8 +64,7 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """The number of subscribers on the client's node for each channel, which PUBLISH returns. The default is
-    0."""
+    """Each channel's number of subscribers on the client's node, which PUBLISH returns. The default is 0."""
     may_publish: bool = True
     """Whether the caller's grants let a script publish."""
     routing_key: bytes = b""
@@ -125,13 +123,11 @@ class NotRun(enum.IntEnum):
     """A transaction over several shards has locked one of the pipeline's keys."""
     FLUSHING = 3
     QUOTA = 4
-    """The pipeline adds data under a quota whose usage is still being measured. This needs feature level
-    3."""
+    """The pipeline adds data under a quota whose usage is being measured. This needs feature level 3."""
 
 
 Replies = list[bytes] | NotRun
-"""The encoded replies of a pipeline's first commands, or why none ran. Commands without a reply have not
-run."""
+"""The encoded replies of a pipeline's first commands, or why none ran. The other commands have not run."""
 
 
 class Ran(msgspec.Struct, frozen=True, array_like=True, tag=1):

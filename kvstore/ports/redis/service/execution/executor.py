@@ -33,23 +33,21 @@ FULL_BYTES: Final = 1 << 20
 FULL_S: Final = 0.05
 """No further command starts after `FULL_BYTES` of writes and replies, or after `FULL_S` seconds."""
 FULL_RECORDS: Final = 2000
-"""No further command starts after this many written records, because replicas apply an op without
-yielding."""
+"""No command starts after this many written records, because replicas apply an op without yielding."""
 COMMAND_BYTES_MAX: Final = 14 << 20
-"""The limit on one command's writes and reply together. With `FULL_BYTES` added, it fits into a peer
-frame."""
+"""One command's writes and reply may be this large. With `FULL_BYTES` added, they fit into a peer frame."""
 REPLY_OVERHEAD_BYTES: Final = 8
 WAITED_KEYS_MAX: Final = 10_000
 """A blocking command may wait for this many keys. The leader indexes them without yielding."""
 
 _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {COMMAND_BYTES_MAX} bytes"
 _MOVES: Final = frozenset(b"lmove blmove rpoplpush brpoplpush smove rename renamenx".split())
-"""These commands move data that is already stored, so quotas treat them more leniently than new data."""
+"""These commands move data that is already stored, which quotas treat more leniently than new data."""
 
 T = TypeVar("T")
+_Hook = Callable[[int], Work[None] | None]
 Overrun = Callable[[float], str | None]
-"""Takes the seconds for which a command has run. Returns an error text if the command must stop, else
-None."""
+"""Takes the seconds for which a command has run, and returns an error text if it must stop."""
 
 
 def _only_moves(command: CommandOrMulti) -> bool:
@@ -126,8 +124,7 @@ class Executor:
         except Fatal as error:
             raise snapshot.replica.read_failed(error) from error
         finally:
-            # `overrun` refers to our caller. That cycle would keep the overlay in memory until a garbage
-            # collection.
+            # `overrun` refers to our caller. That cycle would delay the freeing of the overlay.
             self.overrun = _never
 
     def _exceeded_limit(self) -> str | None:
@@ -141,18 +138,20 @@ class Executor:
         return self.overrun(self._now() - self._command_began_s)
 
     def _check_term(self, term: int | None) -> None:
-        """Stops a group commit whose Raft term has ended: one of a later term may be using the shard's Lua
-        process."""
+        """Stops a group commit whose Raft term has ended: a later one may be using the Lua process."""
         replica = self.overlay.snapshot.replica
         if self._scripts is not None and replica.led_term != term:
             raise Unavailable(f"this node no longer leads shard {replica.shard}")
 
-    def run(
-        self, pipeline: Pipeline, after_command: Callable[[int], Work[None] | None] | None = None
-    ) -> Work[Replies]:
-        """Runs as many of the pipeline's commands as there is room for, without letting any block. After
-        each, `after_command` gets the overlay's mark from before it, and may return work to do before the
-        next."""
+    def run_all(self, pipelines: list[Pipeline], after_command: _Hook | None = None) -> Work[list[Replies]]:
+        results: list[Replies] = []
+        for pipeline in pipelines:
+            results.append((yield from self._run(pipeline, after_command)))
+        return results
+
+    def _run(self, pipeline: Pipeline, after_command: _Hook | None) -> Work[Replies]:
+        """Runs as many commands as there is room for, without letting any block. After each, `after_command`
+        gets the overlay's mark from before it, and may return work to do before the next."""
         replies: list[bytes] = []
         self._pipeline_mark = self.overlay.mark()
         try:
@@ -173,8 +172,7 @@ class Executor:
         return replies or NotRun.NO_ROOM
 
     def run_blocking(self, pipeline: Pipeline) -> Work[Replies | Blocked]:
-        """Runs a pipeline that consists of one blocking command. Returns `Blocked` if the command must
-        wait."""
+        """Runs a pipeline of one blocking command. Returns `Blocked` if the command must wait."""
         self._pipeline_mark = self.overlay.mark()
         try:
             reply = yield from self._run_command(self._open(pipeline), pipeline.commands[0])
@@ -252,8 +250,7 @@ class Executor:
         if isinstance(reply, Blocked):
             return reply
         if isinstance(reply, Unfinished):
-            # FLUSHDB has too many keys for one op. This marker makes the leader delete the rest
-            # (`sweeps.py`).
+            # FLUSHDB has too many keys for one op. This marker makes `sweeps.py` delete the rest.
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
@@ -282,14 +279,12 @@ class Executor:
         if verdict is False:
             raise Stopped(NotRun.QUOTA)
         if mark > self._pipeline_mark:
-            # The pipeline's earlier commands may free space once they are applied, so this one is retried
-            # later.
+            # The client's earlier commands may free space once applied, so this one is retried later.
             raise Stopped(NotRun.NO_ROOM)
         return error_reply(f"OOM {error_for(verdict)}")
 
     def end(self) -> None:
-        """Releases the quota that the commands reserved. Call this once their op is applied, or never will
-        be."""
+        """Releases the quota that the commands reserved. Call it once their op is applied or has failed."""
         if self._quotas is not None:
             self._quotas.end_group(self.overlay.snapshot.replica, self)
 
@@ -303,8 +298,7 @@ class Executor:
                     overlay.get(key)
                     yield from database.pace(1)
         for watch in multi.watches:
-            # The lookup makes the op depend on the key. It also deletes an expired key, which counts as a
-            # change.
+            # The lookup makes the op depend on the key. If that has expired, it counts as changed.
             database.written_bytes = 0
             database.find(watch.key)
             key = watch.key if self._database_number == NATIVE_DB else layout.key_of(watch.key)

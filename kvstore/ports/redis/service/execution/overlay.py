@@ -6,7 +6,7 @@ only if they still hold. A *mark* is a position in the list of effects, back to 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvstore.node.replication.replica import Replica
@@ -27,16 +27,14 @@ SCAN_BYTES_MAX: Final = 1 << 20
 ENTRY_BYTES: Final = 20
 """An upper bound on the overhead of one write, guard or message in the log, besides its key and value."""
 CLOCK_DOUBT_MS: Final = 50
-"""A follower's clock lags behind the leader's, so a key that expires within this time is read at the
-leader."""
+"""A follower's clock lags behind the leader's, so the leader reads keys that expire within this time."""
 
 _UNGUARDED: Final = layout.MEMBERS + layout.ORDER
 """A collection's members need no guards, because they change only together with its header, which has one."""
 
 
 class Stopped(BaseException):
-    """The command cannot run now. This is not an `Exception`, so that commands and scripts do not catch
-    it."""
+    """The command cannot run now. This is not an `Exception`, so commands and scripts cannot catch it."""
 
     def __init__(self, reason: NotRun) -> None:
         self.reason = reason
@@ -51,8 +49,7 @@ class Overlay:
         self.snapshot = Snapshot(backend.router, replica)
         self._writes = self.snapshot.writes
         self.guards: dict[bytes, int] = {}
-        """The revision of each key that was read. The op is void if one of them has changed when it is
-        applied."""
+        """The revision of each key that was read. The op is void if one of them has changed."""
         self.byte_count = 0
         """The size of all guards, writes and messages so far, including writes that were later replaced."""
         self._replaced_bytes = 0
@@ -62,16 +59,14 @@ class Overlay:
         none. A published message is the key of its database's message record and True."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """`merge` has already compacted the undo log up to `_merged_to`, and has seen these keys in this
-        command."""
+        """`merge` has compacted the undo log up to `_merged_to`, and seen these keys in this command."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
         """The keys of the native database that were read or written, as an ordered set."""
         self._prepared: set[bytes] | None = None
-        """The keys that transactions had locked for writing when the snapshot was taken. Such a transaction
-        may already be visible in other shards, and the snapshot lacks its writes even after the lock is
-        gone."""
+        """The keys that transactions had locked for writing at the snapshot. Such a transaction may already
+        be visible in other shards, and the snapshot lacks its writes even after the lock is gone."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
@@ -88,8 +83,7 @@ class Overlay:
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
     def read_clocks(self) -> None:
-        """Advances the time that commands see. Call this only between commands, so that each sees a single
-        time."""
+        """Advances the time that commands see. Call this only between commands: each sees one time."""
         runtime, replica = self._backend.runtime, self.snapshot.replica
         heard_ms = self._backend.router.clock_of(replica.shard) or 0
         self.now_ms = max(self.now_ms, heard_ms, replica.stamp_ms(runtime.now()), replica.machine.clock_ms)
@@ -149,8 +143,7 @@ class Overlay:
             self._replaced_bytes += _bytes_of(stored, before)
 
     def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
-        """Checks a key of the native database. Only those can be in another shard, or locked by a
-        transaction."""
+        """Checks a key of the native database. Only those can be in another shard, or be locked."""
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
             raise CommandError(CROSS_SLOT)
         lock = self.snapshot.machine.intents.locks.get(key)
@@ -216,8 +209,12 @@ class Overlay:
         both went into one op, the key would leave no trace in the store, and WATCH would miss the change."""
         return any(
             isinstance(before, tuple) and self._writes[key] is None and self.snapshot.head(key) is None
-            for key, before in dict(reversed(self._effects[mark:])).items()
+            for key, before in self._first_effects(mark)
         )
+
+    def _first_effects(self, mark: int) -> Iterable[tuple[bytes, Record | bool | None]]:
+        """Returns each key's first entry in the undo log since `mark`, which has its record at that mark."""
+        return dict(reversed(self._effects[mark:])).items()
 
     def keys_written(self, mark: int) -> list[bytes]:
         return [key for key, _ in self._effects[mark:]]
@@ -225,7 +222,7 @@ class Overlay:
     def adds_data(self, mark: int) -> bool:
         """Whether the effects since `mark` do more than free space or set deadlines."""
         grown, has_changed = 0, False
-        for key, before in dict(reversed(self._effects[mark:])).items():
+        for key, before in self._first_effects(mark):
             if before is True:
                 return True
             old, new = record_of(self.snapshot.head(key)) if before is False else before, self._writes[key]
@@ -235,17 +232,14 @@ class Overlay:
 
     def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
         """Yields how the effects since `mark` change the quota usage of each key under these prefixes."""
-        for key, before in dict(reversed(self._effects[mark:])).items():
+        for key, before in self._first_effects(mark):
             if before is not True and key.startswith(prefixes):
-                old, new = (
-                    record_of(self.snapshot.head(key)) if before is False else before,
-                    self._writes[key],
-                )
+                old = record_of(self.snapshot.head(key)) if before is False else before
+                new = self._writes[key]
                 yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
 
     def all_writes(self) -> dict[bytes, Record | None]:
-        """Returns the writes for the op. Published messages come last, so subscribers get them after the
-        writes."""
+        """Returns the writes for the op. Messages come last, so subscribers get them after the writes."""
         published = {key: (messages.pack(each), None) for key, each in self._published.items() if each}
         return self._writes | published if published else self._writes
 
@@ -262,8 +256,7 @@ class Overlay:
         ]
 
     def are_guards_current(self) -> bool:
-        """Whether the keys that the commands read are unchanged, and no transaction is about to write
-        them."""
+        """Whether the keys that were read are unchanged, and no transaction is about to write them."""
         machine = self.snapshot.machine
         if machine.intents.is_blocked(self.guards, ()):
             return False

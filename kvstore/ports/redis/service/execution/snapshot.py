@@ -23,8 +23,7 @@ from kvstore.store.redis.ops import Record
 
 
 class Snapshot:
-    """Takes the store's full keys, with the database's prefix. Reads raise `Fatal` if the storage engine
-    fails."""
+    """Takes the store's full keys, with the database's prefix. Reads raise `Fatal` if the disk fails."""
 
     def __init__(self, router: Router, replica: Replica) -> None:
         self._router = router
@@ -34,11 +33,9 @@ class Snapshot:
         self.writes: dict[bytes, Record | None] = {}
         self._replaced: dict[bytes, bytes | int | None] = {}
         """For each key that has changed since `revision`, its *head* (stored value and metadata) at that
-        revision. A large head is not copied: the entry is then the revision under which the history has
-        it."""
+        revision. A large head is not copied: the entry is then its revision in the history."""
         self._differing: SortedSet | None = None
-        """All keys that were ever in `writes` or `_replaced`, sorted. It is built when the first scan needs
-        it."""
+        """All keys that were ever in `writes` or `_replaced`, sorted. The first scan builds it."""
 
     def catch_up(self) -> None:
         """Remembers the old versions of the keys that have changed. Call this after every yield to the event
@@ -77,8 +74,7 @@ class Snapshot:
             self._differing.add(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
-        """Yields the records in a range of keys. The iterator is invalid after a write or a yield to the
-        event loop."""
+        """Yields a range of records. The iterator is invalid after a write or a turn of the event loop."""
         if self._differing is None:
             self._differing = SortedSet([*self.writes, *self._replaced])
         stored = self.machine.engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=reverse)

@@ -34,8 +34,7 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """This many later waiters are asked in advance, to save round trips. It doubles with each round
-        trip."""
+        """This many later waiters are asked in advance, to save round trips. It doubles each time."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
@@ -48,8 +47,7 @@ class Confirmations:
         self._ahead_count = 0
 
     def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
-        """Returns whether the blocked request may be served now. `later` are the next waiters for the same
-        key."""
+        """Returns whether the blocked request may be served now. `later` are the key's next waiters."""
         origin = pending.request.origin
         if self._must_ask(pending) and not wait.is_skipped:
             is_awaited = origin not in self._silent

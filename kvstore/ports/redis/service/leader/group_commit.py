@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from kvstore.node.replication.calls import Stage
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Work
@@ -16,7 +16,7 @@ from kvstore.ports.redis.service.error_replies import error_reply
 from kvstore.ports.redis.service.execution.executor import FULL_S, Executor
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
-from kvstore.ports.redis.service.wire import NotRun, Pipeline, Ran, Replies, Waiting, pack
+from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store.redis.ops import KeptReplies, Write, WriteShrink
 from kvstore.store.results import OK
@@ -24,18 +24,15 @@ from kvstore.types import Term
 
 REQUESTS_MAX: Final = 1000
 ABANDONED_S_MAX: Final = 1.0
-"""A write whose client has disconnected may still run this long, because some clients send and do not
-wait."""
+"""A write whose client has disconnected may run this long, because some clients send and do not wait."""
 _ANSWER_MARGIN_S: Final = 0.1
-"""A command is stopped this long before its deadline, so that the client still learns that nothing was
-written."""
+"""A command is stopped this long before its deadline, so the client can be told that nothing was written."""
 _WAITERS_PER_TURN: Final = 200
 """The leader yields to the event loop after looking at this many blocked commands."""
 
 
 class GroupCommit:
-    """Runs requests and collects their answers. `is_wanted` tells whether an answer can still be
-    delivered."""
+    """Runs requests and collects their answers. `is_wanted` tells whether a client still waits."""
 
     def __init__(
         self,
@@ -56,14 +53,12 @@ class GroupCommit:
         self.requests: list[PendingRequest] = []
         """The requests that are part of this group commit, from the queue or woken from the waiters."""
         self.answers: dict[PendingRequest, bytes | None] = {}
-        """The encoded answer of each finished request. It is None if the shard no longer knows whether it
-        ran."""
+        """The encoded answer of each finished request. None means that the shard forgot whether it ran."""
         self.stored: dict[PendingRequest, bytes] = {}
         """The answers that the shard must keep for resent requests, including those that it already has."""
         self._replayed: set[PendingRequest] = set()
         self.woken_keys: dict[bytes, None] = {}
-        """The keys whose waiters were tried. If this group commit is void, the next one must try them
-        again."""
+        """The keys whose waiters were tried. If this group commit is void, the next tries them again."""
 
     @property
     def _is_full(self) -> bool:
@@ -86,13 +81,10 @@ class GroupCommit:
                     yield from self._run_request(pending)
 
     def op(self, term: Term) -> Write | None:
-        """Returns the op that holds the effects and the answers to store, or None if there is nothing to
-        write."""
+        """Returns the op with the effects and the answers to store, or None if there are none."""
         writes = self._overlay.all_writes()
         replies = [
-            (pending.identity, packed)
-            for pending, packed in self.stored.items()
-            if pending not in self._replayed
+            (each.identity, packed) for each, packed in self.stored.items() if each not in self._replayed
         ]
         if not writes and not replies:
             return None
@@ -168,14 +160,11 @@ class GroupCommit:
                 self._finish(pending, [[error_reply(refusal)]], mark)
             yield from self._after_command(mark) or ()
         else:
-            replies: list[Replies] = []
-            for pipeline in request.pipelines:
-                replies.append((yield from self.executor.run(pipeline, self._after_command)))
+            replies = yield from self.executor.run_all(request.pipelines, self._after_command)
             self._finish(pending, replies, mark)
 
     def _after_command(self, mark: int) -> Work[None] | None:
-        """Serves the blocked commands whose keys were just written. As in Redis, they precede the next
-        command."""
+        """Serves the blocked commands whose keys were just written. As in Redis, they go first."""
         if not self._waiters.count:
             return None
         self._waiters.note_written(self._overlay.keys_written(mark))
@@ -192,8 +181,7 @@ class GroupCommit:
                 return
 
     def _serve_waiters_of(self, key: bytes) -> Work[bool]:
-        """Tries the key's blocked commands in order. Returns False if the group commit filled up before the
-        end."""
+        """Tries the key's blocked commands in order. Returns False if the group commit filled up first."""
         pending, seen = None, 0
         while (record := self._overlay.snapshot.get(key)) and (
             pending := self._waiters.next_after(key, pending)
@@ -203,11 +191,8 @@ class GroupCommit:
             if pending not in self.answers and wait.kind in (None, record[0][0]) and self._is_wanted(pending):
                 if len(self.requests) >= REQUESTS_MAX or self.executor.has_no_bytes_left:
                     return False
-                if (
-                    yield from self._confirmations.confirm(
-                        pending, wait, self._waiters.all_after(key, pending)
-                    )
-                ):
+                later = self._waiters.all_after(key, pending)
+                if (yield from self._confirmations.confirm(pending, wait, later)):
                     yield from self._serve(pending, wait)
             if (seen := seen + 1) % _WAITERS_PER_TURN == 0:
                 yield PAUSE
@@ -216,9 +201,7 @@ class GroupCommit:
     def _serve(self, pending: PendingRequest, wait: Wait) -> Work[None]:
         mark = self._overlay.mark()
         if not self._replay(pending):
-            pipeline: Pipeline = msgspec.structs.replace(
-                pending.request.pipelines[0], commands=[wait.command]
-            )
+            pipeline = replace(pending.request.pipelines[0], commands=[wait.command])
             overrun, self.executor.overrun = self.executor.overrun, partial(self._overrun, None)
             outcome = yield from self.executor.run_blocking(pipeline)
             self.executor.overrun = overrun

@@ -19,19 +19,16 @@ from kvstore.ports.redis.service.wire import Multi, Request
 from kvstore.store.redis.space import prefix_of
 
 _AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
-"""The type of key that each family of blocking commands waits for. A key of another type does not wake
-them."""
+"""Each family of blocking commands waits for one type of key. Keys of other types do not wake it."""
 WAITERS_BYTES_MAX: Final = 128 << 20
 """The blocked commands of one shard may use this much memory."""
 _KEY_BYTES: Final = 1000
 _PLACE_BYTES: Final = 150
-"""Estimates of memory: each awaited key costs `_KEY_BYTES`, and `_PLACE_BYTES` more for each of its
-waiters."""
+"""Each awaited key takes about `_KEY_BYTES` of memory, and `_PLACE_BYTES` more for each waiter."""
 
 
 class PendingRequest:
-    """A request at the leader. Each copy that has arrived has its own router call, and all get the same
-    answer."""
+    """A request at the leader. Each copy that arrived has its own router call, and all get one answer."""
 
     def __init__(self, request: Request, number: int) -> None:
         assert request.identity is not None, "a request that only reads needs no leader"
@@ -48,8 +45,7 @@ class PendingRequest:
         self.timer: Timer | None = None
 
     def has_caller(self, now: float) -> bool:
-        """Fails the calls that are past their deadline, and returns whether any still waits for the
-        answer."""
+        """Fails the calls that are past their deadline, and returns whether any is left."""
         for call in self.calls:
             if call.deadline <= now:
                 call.expire()
@@ -89,8 +85,7 @@ class Wait:
             self.until = request.began_s
         self.reply = blocked.reply
         self.is_committed = False
-        """Whether the group commit in which the command blocked has succeeded, so its keys really were
-        empty."""
+        """Whether the group commit in which the command blocked succeeded, so its keys were empty."""
         self.confirmed_for_commit = -1
         """The number of the last group commit for which the origin confirmed that the client is connected."""
         self.is_skipped = False
@@ -135,8 +130,7 @@ class Waiters:
         self.ready.update((key, None) for key in keys if key in self.by_key)
 
     def all_after(self, key: bytes, pending: PendingRequest) -> Iterator[PendingRequest]:
-        """Yields the waiters after `pending`. No waiter may be added or removed while the iterator is in
-        use."""
+        """Yields the waiters after `pending`. No waiter may be added or removed during the iteration."""
         yield from self.by_key[key].irange_key(pending.order, None, (False, True))
 
     def next_after(self, key: bytes, pending: PendingRequest | None) -> PendingRequest | None:

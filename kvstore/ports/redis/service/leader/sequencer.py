@@ -74,15 +74,13 @@ class Sequencer:
         self._commit: GroupCommit | None = None
         self._is_proposed = False
         self._conflict_count = 0
-        """Counts, modulo 3, the group commits in a row that used keys of the native database and were
-        void."""
+        """Counts, modulo 3, the void group commits in a row that used keys of the native database."""
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
 
     def check_term(self) -> bool:
-        """Returns whether the replica still leads in this term. If not, the requests go back to the
-        router."""
+        """Returns whether the replica still leads in this term. If not, reroutes all requests."""
         replica = self._replica
         is_led = (
             replica.led_term == self._term and self._router.hosts(replica) and replica.machine.seal is None
@@ -103,13 +101,10 @@ class Sequencer:
             call.finish(UnloggedAnswer(call.shard, pack(Ran([])), self._replica.known_clock_ms))
             return
         if pending is None:
-            if (
-                len(self._queue) >= QUEUE_REQUESTS_MAX
-                or self._queue_bytes + message.byte_count > QUEUE_BYTES_MAX
-            ):
-                call.fail(
-                    Overloaded(f"shard {call.shard} has too many Redis commands waiting", retry_after=1)
-                )
+            byte_count = self._queue_bytes + message.byte_count
+            if len(self._queue) >= QUEUE_REQUESTS_MAX or byte_count > QUEUE_BYTES_MAX:
+                detail = f"shard {call.shard} has too many Redis commands waiting"
+                call.fail(Overloaded(detail, retry_after=1))
                 return
             pending = PendingRequest(message, next(self._numbers))
             self._requests[pending.id] = pending
@@ -183,8 +178,7 @@ class Sequencer:
             elif self._replica.machine.applied_term == self._term:
                 await self._run_group_commit()
             else:
-                # Wait until the entries of earlier terms are applied: they may hold copies of the same
-                # requests.
+                # Entries of earlier terms must be applied first: they may hold copies of these requests.
                 await sleep(self._runtime, TICK_S / 10)
             # We were resumed from the code that applies log entries. Yield, so that it can go on.
             await self._backend.turns.next()
@@ -210,8 +204,7 @@ class Sequencer:
             await executor.drive(commit.run(self._queue, self._on_taken))
             is_valid = self.check_term() and await self._commit_or_verify(commit)
         except DiskFull:
-            # The disk has filled up meanwhile. The requests run again, and commands that add data then get
-            # OOM.
+            # The disk has just filled up. The requests run again, and commands that add data get OOM.
             pass
         except KvError as error:
             failure = error
@@ -223,17 +216,15 @@ class Sequencer:
             self._is_proposed = False
         if self.check_term():
             self._commit, self._is_proposed = None, False
-            self._pause_other_writes(
-                not is_valid and failure is None and bool(executor.overlay.ordinary_keys)
-            )
+            had_conflict = not is_valid and failure is None and bool(executor.overlay.ordinary_keys)
+            self._pause_other_writes(had_conflict)
             self._answer_or_requeue(commit, is_valid, failure)
             if failure is not None:
                 await sleep(self._runtime, TICK_S)
 
     def _pause_other_writes(self, had_conflict: bool) -> None:
         """Other ports' writes to a key could make every group commit that reads it void. So after a conflict
-        they are paused for up to two group commits: the first may still conflict with writes already in the
-        log."""
+        they are paused for up to two group commits: the first may still meet writes already in the log."""
         self._conflict_count = (self._conflict_count + 1) % 3 if had_conflict else 0
         if self._conflict_count:
             self._replica.defer_writes()

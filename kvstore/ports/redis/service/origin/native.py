@@ -30,8 +30,7 @@ _CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
 
 
 class _Part(msgspec.Struct):
-    """A command that runs in one shard: a whole command, or the share of one key in a command that was
-    split."""
+    """A command that runs in one shard: a whole one, or one key's share of a command that was split."""
 
     command: CommandOrMulti
     keys: Arguments
@@ -117,8 +116,7 @@ class NativeSender:
         return _Plan([_Part(command, keys)])
 
     def _checked_keys(self, context: Context, command: CommandOrMulti) -> Arguments:
-        """Checks grants and limits, and returns the command's keys. One failed check refuses a whole
-        MULTI."""
+        """Checks grants and limits, and returns the command's keys. One failure refuses a whole MULTI."""
         is_multi = isinstance(command, Multi)
         keys = [watch.key for watch in command.watches] if isinstance(command, Multi) else []
         inner = command.commands if isinstance(command, Multi) else [command]
@@ -156,8 +154,7 @@ class NativeSender:
     # ---- shards ----------------------------------------------------------------------------------
 
     async def _run_parts(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
-        """Runs the parts and stores their replies in them. Shards work in parallel, and each keeps the
-        order."""
+        """Runs the parts and stores their replies. Shards work in parallel, each in the given order."""
         by_shard: dict[ShardId, list[_Part]] = {}
         for part in parts:
             keys = part.keys or [b"-"]
@@ -188,8 +185,7 @@ class NativeSender:
                     part.reply = reply_for(Unavailable("the command did not run before its deadline"))
                 return
             if parts and self._router.shard_map.is_sealed(shard):
-                # The shard has split, and its child refused the keys of the other child. Route the parts
-                # again.
+                # The shard has split, and one child refused the other's keys. Route the parts again.
                 await self._run_parts(context, pipeline, parts)
                 return
 

@@ -69,8 +69,7 @@ class NativeScans:
         return b"".join([b"*%d\r\n" % count, *pieces])
 
     def _open(self, context: Context, pattern: bytes, start: bytes) -> Scan:
-        """Opens a scan of the keys that begin with the pattern's literal prefix, so a grant for that is
-        enough."""
+        """Scans only the keys under the pattern's literal prefix, so a grant for that is enough."""
         literal = _LITERAL_START.match(pattern)
         keys = KeyRange.of(literal[0] if literal else b"", start)
         return self._ranges.scan(context, keys, Freshness(), keys_only=True)
