@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Generator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -38,6 +40,7 @@ PROCESSES = "tests/integration/"
 """These tests run in sequence on one worker: there are too few cores for several clusters at once."""
 LONGEST = (PROCESSES, "tests/sim/runs/test_seeds.py", "tests/sim/")
 """Started first, so that the run does not end with one worker still busy with them."""
+MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -46,11 +49,15 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     is_asked = getattr(option, "numprocesses", 0) is not None  # True also without pytest-xdist
     is_whole = (
         config.args_source is pytest.Config.ArgsSource.TESTPATHS
-        and option.markexpr in config.getini("addopts")
+        and has_default_markers(config)
         and not option.keyword
     )
     if is_whole and not (is_asked or is_worker(config) or option.usepdb or option.capture == "no"):
         option.numprocesses = WORKERS
+
+
+def has_default_markers(config: pytest.Config) -> bool:
+    return config.option.markexpr in config.getini("addopts")
 
 
 def is_worker(config: pytest.Config) -> bool:
@@ -71,15 +78,39 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
     return ByFile(config, log)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector off the test items. It would scan them again and again while they are
+    created, and later stall the running test."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(20_000, 20, 20)
+        gc.enable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file if the default markers deselect all its tests: each worker would pay for it."""
+    if has_default_markers(config) and collection_path.match("test_*.py"):
+        marks = "".join(MARKS_OF_A_FILE.findall(collection_path.read_text(encoding="utf-8")))
+        if set(re.findall(r"mark\.(\w+)", marks)) & set(re.findall(r"\w+", config.option.markexpr)):
+            return True
+    return None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_worker(config):
         items.sort(key=lambda item: _turn(item.nodeid))
 
 
-def pytest_collection_finish() -> None:
-    """Freeze the test items, or every full garbage collection would scan them and stall the running test."""
-    gc.freeze()
-    gc.set_threshold(20_000, 20, 20)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Hypothesis parses all imported source for constants to draw, which takes longer than the properties of
+    the default set. It has no setting for that. The slow properties do get the constants."""
+    providers: Any = sys.modules.get("hypothesis.internal.conjecture.providers")
+    if has_default_markers(session.config) and hasattr(providers, "_local_constants"):
+        providers._get_local_constants = lambda: providers._local_constants
 
 
 def _turn(nodeid: str) -> int:

@@ -26,13 +26,8 @@ WITH_OWN_NODES = [
 ]
 IN_THE_DEFAULT_SUITE = {
     "README.md",
-    "docs/guides/first_steps.md",
-    "docs/guides/limited_apps.md",
-    "docs/reference/cache.md",
     "docs/reference/client.md",
-    "docs/reference/experiments.md",
     "docs/reference/http.md",
-    "docs/reference/kvctl.md",
 }
 WITH_THE_DEMO = [
     pytest.param(page, marks=() if page in IN_THE_DEFAULT_SUITE else pytest.mark.slow)
