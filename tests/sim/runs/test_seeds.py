@@ -35,7 +35,7 @@ CORPUS = {
 RARE = (82, 84, 89, 607, 833)
 """Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
-QUICK_SEEDS = (3, 5)
+QUICK_SEEDS = (3,)
 """The seeds of the default suite. They run again with `-m slow`."""
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50

@@ -100,7 +100,11 @@ def repeated(first, template, times):
         (repeated("{k: x}", "{<<: [@, @]}", 21), "its aliases stand for more than 32 MiB"),
         (repeated("x" * 100_000, "[@, @, @, @, @, @, @, @, @]", 3), "line 4, column 5: its aliases"),
         (repeated("[x]", "[@]", 300), "values are nested more than 210 levels deep"),
-        ("a:\n  " + "[" * 5000, "line 2, column 212: values are nested more than 210 levels deep"),
+        pytest.param(
+            "a:\n  " + "[" * 5000,
+            "line 2, column 212: values are nested more than 210 levels deep",
+            marks=pytest.mark.slow,
+        ),
         ("a: 1\nb: !!set {x}", "line 2, column 4: the tag"),
         ("a: !!int ''", "line 1, column 4: '' is no int"),
         ("a: 0x" + "f" * 5000, "line 1, column 4: "),
