@@ -17,7 +17,6 @@ from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.types import LogIndex, Term
-from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
 
 WORKER = """
@@ -64,7 +63,8 @@ def check_is_whole(machine: Machine, reference: Tablet) -> None:
     assert dict(machine._engine.scan(b"", b"\xff")) == expected
 
 
-@pytest.mark.parametrize("mode", few(["flushing", "filling"], 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["flushing", "filling"])
 def test_pitfall_01_data_and_applied_index_agree_after_every_kill(tmp_path: Path, mode: str) -> None:
     directory = str(tmp_path / "tablet")
     reference = Tablet(make_engines("memory"), str(tmp_path / "reference"))

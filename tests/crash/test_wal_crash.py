@@ -102,7 +102,8 @@ def test_pitfall_14_replicas_come_and_go_through_crashes_without_loss_or_ghosts(
     assert run.wal.oldest_segment > 3
 
 
-@pytest.mark.parametrize("seed", few(range(6), 3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_marks_are_taken_back_whole_or_not_yet_whenever_power_fails(seed: int) -> None:
     """The records of all replicas stay. Only the quarantine marker is removed, atomically and durably."""
     run = _Run(seed)

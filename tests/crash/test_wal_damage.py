@@ -100,6 +100,7 @@ def test_pitfall_12_any_flipped_byte_is_harmless_or_reported_or_in_the_last_batc
     assert log.model.difference(log.recover()) is None
 
 
+@pytest.mark.slow
 @one_in_seven
 def test_truncation_at_any_offset_is_harmless_or_reported(first: int) -> None:
     log = _Log(_three_shards())
@@ -113,7 +114,8 @@ def test_truncation_at_any_offset_is_harmless_or_reported(first: int) -> None:
             _check_not_silent(log, recovered, (path, count), is_last_batch=False)
 
 
-@pytest.mark.parametrize("seed", few(range(8), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_random_rot_in_a_random_log_is_never_silent(seed: int) -> None:
     rng = Random(seed)
     chance, batches, model = Chance(rng), [], Model()

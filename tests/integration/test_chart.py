@@ -190,6 +190,7 @@ def test_what_cannot_work_is_refused(value: str, message: str) -> None:
     assert message in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statuses", "flag"),
     [([200], "--join"), ([503], "--join"), ([None, 200], "--join"), ([], "--config")],

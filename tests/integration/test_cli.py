@@ -15,6 +15,8 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Conflict
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 KVCTL = (sys.executable, "-m", "kvstore.cli")
 READY_S = 30.0
@@ -91,7 +93,6 @@ def test_a_backup_of_a_living_store_is_whole(demo: Demo, tmp_path: Path) -> None
     assert demo("backup", "verify", str(tmp_path / "b")).returncode == 0
 
 
-@pytest.mark.slow
 def test_a_cold_demo_runs_a_command() -> None:
     """`tests.bench.cold_start` measures how long this takes."""
     command = f"{' '.join(KVCTL)} put a 1 && {' '.join(KVCTL)} get a"

@@ -35,6 +35,8 @@ from kvstore.client import (
 from kvstore.client.aio.txn import Transaction
 from tests.support.local_cluster import LocalCluster, served_cluster
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -106,12 +108,10 @@ def node_of(cluster: LocalCluster, watch: Any) -> str:
     return next(name for name, found in cluster.client.items() if found == address)
 
 
-@pytest.mark.slow
 async def test_a_watch_loses_and_repeats_nothing_while_its_nodes_are_killed(cluster: LocalCluster) -> None:
     await _watch_through(cluster, [cluster.kill, cluster.kill])
 
 
-@pytest.mark.slow
 async def test_a_watch_loses_and_repeats_nothing_while_its_nodes_are_frozen(cluster: LocalCluster) -> None:
     await _watch_through(cluster, [cluster.pause, cluster.kill, cluster.pause])
 
@@ -217,7 +217,6 @@ with Client(*sys.argv[1].split(","), timeout=10.0) as kv:
 """
 
 
-@pytest.mark.slow
 def test_a_holder_that_is_frozen_longer_than_its_ttl_learns_that_it_lost_the_lock(
     cluster: LocalCluster,
 ) -> None:
@@ -248,7 +247,6 @@ def test_a_holder_that_is_frozen_longer_than_its_ttl_learns_that_it_lost_the_loc
         process.wait()
 
 
-@pytest.mark.slow
 async def test_locks_pass_from_hand_to_hand_while_a_node_is_killed(cluster: LocalCluster) -> None:
     fences: list[int] = []
     inside = 0
@@ -294,7 +292,6 @@ async def _lead(kv: AsyncClient) -> int:
         return leadership.fence
 
 
-@pytest.mark.slow
 async def test_a_lease_keeps_its_keys_alive_and_takes_them_along(cluster: LocalCluster) -> None:
     async with client(cluster) as kv:
         async with await kv.grant(8.0) as lease:
@@ -339,7 +336,6 @@ async def test_a_counter_in_transactions_of_sixteen_tasks_is_exact(cluster: Loca
         assert item.value == b"80"
 
 
-@pytest.mark.slow
 def test_money_moves_over_shards_and_none_is_made_while_a_node_is_killed(cluster: LocalCluster) -> None:
     accounts = [f"account/{number}" for number in range(6)]
     with blocking(cluster, 30.0) as kv:
@@ -401,7 +397,6 @@ async def test_compares_see_what_is_there(cluster: LocalCluster) -> None:
             assert done.results[0].value == b"m"
 
 
-@pytest.mark.slow
 async def test_without_a_quorum_claims_are_lost_in_time(cluster: LocalCluster) -> None:
     async with client(cluster, 3.0) as kv:
         begun = time.monotonic()
@@ -453,7 +448,6 @@ def test_kvctl_locks_watches_and_elects(cluster: LocalCluster, tmp_path: Path) -
     assert kvctl("lease", "revoke", lease).returncode == 3
 
 
-@pytest.mark.slow
 def test_a_watch_that_comes_back_after_its_history_is_gone_receives_all_current_keys(tmp_path: Path) -> None:
     history = {"history": {"revisions": 50, "minutes": 0}}
     with served_cluster(tmp_path, shards=1, settings=history) as small, blocking(small) as kv:

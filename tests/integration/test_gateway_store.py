@@ -20,6 +20,8 @@ from tests.support.gateway_process import gateway, service
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.processes import until
 
+pytestmark = pytest.mark.slow
+
 USERS = "/api/v1/users/7"
 
 
@@ -92,7 +94,6 @@ def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
             assert not any(secret in output for secret in secrets)
 
 
-@pytest.mark.slow
 def test_a_reset_gives_a_token_of_a_tier_its_quota_again(tmp_path: Path) -> None:
     (tmp_path / "limits.yaml").write_text(
         "plans: {by: key, rate: 100/second, rates: {'tier:free': 1/day}}\n"
@@ -113,7 +114,6 @@ def test_a_reset_gives_a_token_of_a_tier_its_quota_again(tmp_path: Path) -> None
             assert [post(running, secret) for _ in range(2)] == [200, 429]
 
 
-@pytest.mark.slow
 def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
     with (
         served_cluster(tmp_path / "cluster") as cluster,
@@ -160,7 +160,6 @@ def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
         until(lambda: post(running, unseen) == 200)
 
 
-@pytest.mark.slow
 def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_back(tmp_path: Path) -> None:
     limits = tmp_path / "limits.yaml"
     limits.write_text("strict: {by: ip, endpoints: [GET /open], rate: 2, period: hour, on_outage: closed}")
@@ -182,7 +181,6 @@ def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_ba
             until(lambda: running.readiness()["warnings"] == [])
 
 
-@pytest.mark.slow
 def test_a_demo_has_a_gateway_before_a_service(tmp_path: Path) -> None:
     script = """
     curl -s -H "Authorization: Bearer $GATEWAY_TOKEN" -d hi "$GATEWAY_URL/api/v1/x"

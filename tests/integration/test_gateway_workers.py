@@ -40,6 +40,7 @@ def metric(running, name):
     return value
 
 
+@pytest.mark.slow
 def test_workers_share_the_port_the_metrics_and_the_log_and_stop_together(tmp_path):
     with two_workers(tmp_path) as running:
         workers = workers_of(running)

@@ -22,6 +22,8 @@ from kvstore.apps import AsyncLimiter
 from kvstore.client import AsyncClient
 from tests.support.local_cluster import LocalCluster, served_cluster
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 LIMIT = 20
 

@@ -46,6 +46,7 @@ def limited(cluster: LocalCluster, soft: int, hard: int) -> LocalCluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "shards", "clients"),
     [(256, 16, 120), pytest.param(1024, 64, 500, marks=pytest.mark.slow)],

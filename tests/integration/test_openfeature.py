@@ -16,6 +16,8 @@ from openfeature.flag_evaluation import Reason
 from kvstore.client import Client
 from tests.support.local_cluster import served_cluster
 
+pytestmark = pytest.mark.slow
+
 BUTTON = {
     "variants": {"old": {"weight": 1, "value": 1}, "new": {"weight": 1, "value": 2}},
     "target": {"country": {"in": ["de", "at"]}},

@@ -270,6 +270,7 @@ PIECES = (
 )
 
 
+@pytest.mark.slow
 async def test_damaged_requests_are_read_alike(seen: Seen) -> None:
     """Valid requests, with pieces inserted, removed and duplicated at random positions."""
     rng = Random(18)

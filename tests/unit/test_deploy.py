@@ -36,6 +36,7 @@ def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:
         assert used - {"instance", "job"} <= {label for names in of for label in names}, rule["alert"]
 
 
+@pytest.mark.slow
 @needs_promtool
 @pytest.mark.parametrize(
     "command",
@@ -51,6 +52,7 @@ def test_promtool_finds_no_fault(command: tuple[str, ...]) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_alerts_fire_alike_with_the_target_labels_of_kubernetes(tmp_path: Path) -> None:
     document = yaml.safe_load((DEPLOY / "alerts_test.yaml").read_text())

@@ -84,6 +84,7 @@ def test_every_page_that_the_code_names_exists() -> None:
     assert {path for path in named if not (ROOT / path).exists()} == set()
 
 
+@pytest.mark.slow
 def test_every_pitfall_that_is_cited_can_be_looked_up() -> None:
     page = (ROOT / "docs" / "pitfalls.md").read_text(encoding="utf-8")
     rows = {int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)}

@@ -36,6 +36,7 @@ def imported() -> set[str]:
     return {plain(known[module][0]) for module in modules - set(sys.stdlib_module_names) - {"kvstore"}}
 
 
+@pytest.mark.slow
 def test_every_dependency_is_used_and_every_import_is_a_dependency() -> None:
     extras = {plain(each) for extra in PROJECT["optional-dependencies"].values() for each in extra}
     assert {plain(each) for each in PROJECT["dependencies"]} == imported() - extras

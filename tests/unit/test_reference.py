@@ -16,6 +16,7 @@ def test_a_page_says_what_the_code_says(name: str) -> None:
     assert written.splitlines() == WRITERS[name]().splitlines(), f"out of date: run `{markdown.COMMAND}`"
 
 
+@pytest.mark.slow
 def test_every_metric_that_the_code_declares_is_on_the_page() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("kvstore/**/*.py"))
     declared = set(re.findall(r'(?:counter|gauge|histogram|[Mm]etric)\(\s*"(kv\w+)"', code))

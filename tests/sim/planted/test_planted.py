@@ -87,6 +87,7 @@ def bug_that_patches(owner: type, method: str, replacement: object, sign: str = 
     return Mutation("broken", 0, "", plant, aim, "tests/sim/planted/test_planted.py::transfer", sign)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "method"),
     [(Machine, "apply_slice"), (Wal, "append"), (Transactions, "_resend"), (Host, "no_such_method")],
@@ -114,6 +115,7 @@ def test_an_assert_of_the_node_is_no_verdict() -> None:
     assert result.text.startswith("AssertionError")
 
 
+@pytest.mark.slow
 def test_an_assertion_of_the_staged_test_is_a_verdict_if_it_is_the_expected_one() -> None:
     bug = bug_that_patches(Bank, "balances", lambda bank: [])
     assert isinstance(try_staged(bug), Verdict)

@@ -63,6 +63,7 @@ def test_a_script_of_an_earlier_term_runs_again_and_sees_what_came_between() -> 
     assert script.replies(counting) == [b":2\r\n"]
 
 
+@pytest.mark.slow
 def test_a_script_that_only_reads_gets_no_old_value_from_a_deposed_leader() -> None:
     script = RedisScript()
     get = eval_of("return redis.call('GET', 'a')")
@@ -107,6 +108,7 @@ def test_a_script_that_loops_writes_nothing_and_delays_its_shard_by_its_limit() 
     assert b"longer than redis.script_ms_max" in script.replies(looping)[0]
 
 
+@pytest.mark.slow
 def test_scripts_serve_every_node_and_database_until_they_are_flushed() -> None:
     script = RedisScript()
     script.split(4)

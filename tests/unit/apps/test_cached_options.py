@@ -110,6 +110,7 @@ def test_a_result_of_a_class_that_has_changed_is_loaded_again(kv):
     assert pages.get("user[[],{}]") is None
 
 
+@pytest.mark.slow
 def test_get_many_returns_what_is_there_until_a_clear(cache, kv):
     values = {f"k{number}": b"%d" % number for number in range(20)} | {"empty": b""}
     other = SharedCache(kv, "pages2", replicated=True)
@@ -159,6 +160,7 @@ def test_a_ttl_may_be_a_timedelta_and_must_be_named(cache):
         cache.cached(60)
 
 
+@pytest.mark.slow
 async def test_a_clear_does_not_undo_a_change_of_the_settings(cluster, kv):
     change_before_put(cluster, "/v1/caches/pages", {"capacity": "2MiB"})
     SharedCache(kv, "pages").clear()
@@ -169,6 +171,7 @@ async def test_a_clear_does_not_undo_a_change_of_the_settings(cluster, kv):
     assert cluster.ask("GET", "/v1/caches")["caches"]["pages"]["capacity"] == "3MiB"
 
 
+@pytest.mark.slow
 def test_a_clear_empties_a_cache_whose_change_the_node_has_not_seen(cluster, kv, monkeypatch):
     pages = SharedCache(kv, "pages")
     with monkeypatch.context() as patched:
@@ -180,6 +183,7 @@ def test_a_clear_empties_a_cache_whose_change_the_node_has_not_seen(cluster, kv,
     assert (pages.get("a"), cluster.ask("GET", "/v1/caches/pages")["capacity"]) == (None, "2MiB")
 
 
+@pytest.mark.slow
 def test_forget_finds_a_result_however_the_call_was_written(cache):
     results = iter(range(100))
 

@@ -230,6 +230,7 @@ async def test_coroutine_functions_are_cached_too():
     assert calls == [2, 3]
 
 
+@pytest.mark.slow
 def test_values_may_come_back_when_they_are_finalized():
     cache = Cache(2)
 

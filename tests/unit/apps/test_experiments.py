@@ -140,6 +140,7 @@ def test_experiments_whose_event_loop_has_ended_do_not_freeze(cluster):
         asyncio.run(experiments.ready())
 
 
+@pytest.mark.slow
 async def test_a_missing_grant_is_named_until_it_is_given(cluster, kv, caplog):
     write(kv, "button", ALL_NEW)
     cluster.before = lambda seen: problem(403, "denied", detail="no grant for _experiments/")

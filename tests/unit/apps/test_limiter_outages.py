@@ -102,6 +102,7 @@ def test_without_policies_the_choice_holds_until_the_cluster_answers(cluster, pr
         until(lambda: check(user="ann").policy == "api")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_still_boots_is_an_outage_for_a_limiter_with_a_fallback(cluster, process, tmp_path):
     cluster.put_policy("api", {"by": "user", "rate": "2/hour"})
     save_policies(process, tmp_path / "policies")

@@ -134,6 +134,7 @@ def limiter_of(cluster, request):
         yield make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("limit", ["0/day", "2/day"])
 def test_a_rate_or_a_cost_of_zero_does_what_it_does_in_memory(limiter_of, strategy, limit):

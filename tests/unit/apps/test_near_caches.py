@@ -107,6 +107,7 @@ def test_what_was_read_comes_from_memory_until_it_changes(make, cluster, other):
     near.until(lambda: near.get("cfg/a") is None)
 
 
+@pytest.mark.slow
 def test_own_writes_are_seen_at_once(make, cluster):
     near = make()
     near.begin()
@@ -118,6 +119,7 @@ def test_own_writes_are_seen_at_once(make, cluster):
     assert not near.delete("cfg/a")
 
 
+@pytest.mark.slow
 def test_memory_is_bounded(make, other):
     near = make(capacity=10)
     near.begin()
@@ -126,6 +128,7 @@ def test_memory_is_bounded(make, other):
     assert len(near.near._copies.values) == 10
 
 
+@pytest.mark.slow
 def test_a_watch_that_was_cut_goes_on_without_a_loss(make, cluster, other):
     near = make()
     near.begin()
@@ -136,6 +139,7 @@ def test_a_watch_that_was_cut_goes_on_without_a_loss(make, cluster, other):
         near.until(lambda number=number: near.get("cfg/a") == str(number).encode())
 
 
+@pytest.mark.slow
 def test_nothing_is_shown_when_the_watch_has_been_silent_for_long(make, cluster, other, clock):
     other.put("cfg/a", "1")
     near = make()
@@ -148,6 +152,7 @@ def test_nothing_is_shown_when_the_watch_has_been_silent_for_long(make, cluster,
     assert near.get("cfg/a") == b"2"
 
 
+@pytest.mark.slow
 def test_what_was_kept_before_a_long_silence_does_not_come_back_after_it(make, other, clock):
     other.put("cfg/a", "1")
     near = make()
@@ -159,6 +164,7 @@ def test_what_was_kept_before_a_long_silence_does_not_come_back_after_it(make, o
     assert len(near.near._copies.values) == 0
 
 
+@pytest.mark.slow
 def test_in_an_outage_it_shows_what_it_has(make, cluster, other, clock):
     other.put("cfg/a", "1")
     near, strict = make(outage="10m"), make()
@@ -180,6 +186,7 @@ def test_in_an_outage_it_shows_what_it_has(make, cluster, other, clock):
         near.get("cfg/a")
 
 
+@pytest.mark.slow
 def test_after_an_answer_an_outage_brings_nothing_older_back(make, cluster, other, clock):
     other.put("cfg/a", "1")
     near = make(outage="10m")
@@ -195,6 +202,7 @@ def test_after_an_answer_an_outage_brings_nothing_older_back(make, cluster, othe
         near.get("cfg/a")
 
 
+@pytest.mark.slow
 def test_what_is_absent_is_loaded_once_and_written_to_the_store(make, other):
     near, calls = make(), []
     near.begin()
@@ -227,6 +235,7 @@ async def test_each_client_has_its_class(cluster, other):
             AsyncNearCache(other, prefix="")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes_client", [True, False])
 def test_its_thread_ends_with_it_or_with_the_client(cluster, closes_client):
     with Client(*cluster.endpoints) as kv:
@@ -261,6 +270,7 @@ def test_a_forked_child_follows_by_itself(cluster, other):
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
+@pytest.mark.slow
 def test_the_first_key_that_is_read_is_kept_for_an_outage(make, other, cluster):
     other.put("cfg/a", "1")
     near = make(outage="10m")
@@ -287,6 +297,7 @@ def test_a_second_event_loop_gets_nothing_that_no_watch_keeps_current(cluster):
         asyncio.run(near.get("cfg/a"))
 
 
+@pytest.mark.slow
 def test_get_many_returns_the_keys_that_exist_and_clear_drops_only_the_copies(make, cluster, other):
     other.put("cfg/a", "1")
     other.put("cfg/empty", "")

@@ -97,6 +97,7 @@ class TestInMemory:
     def _pages(self, cluster):
         cluster.ask("PUT", "/v1/caches/pages", {"capacity": "64KiB", "ttl": "10m"})
 
+    @pytest.mark.slow
     def test_entries_are_in_the_nodes(self, cluster, kv):
         pages = SharedCache(kv, "pages")
         pages.put("/home", "html")
@@ -109,6 +110,7 @@ class TestInMemory:
         with pytest.raises(NotFound, match="there is no cache 'others'"):
             SharedCache(kv, "others").get("k")
 
+    @pytest.mark.slow
     def test_many_at_a_time_share_requests(self, cluster):
         async def all_at_once():
             async with AsyncClient(*cluster.endpoints) as kv:
@@ -122,6 +124,7 @@ class TestInMemory:
         assert len(cluster.requests("POST", "/v1/requests")) <= 4
         assert len(cluster.requests("POST", "/v1/caches/pages")) <= 8
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("is_lost", [False, True])
     def test_a_put_goes_on_when_the_leader_changes(self, cluster, kv, is_lost):
         """The put is stored unless a copy of it arrived before; then the possibly stale entry is removed."""
@@ -143,6 +146,7 @@ class TestInMemory:
         pages.put("k", "3")
         assert pages.get("k") == expected
 
+    @pytest.mark.slow
     def test_get_or_load_loads_what_is_missing_and_keeps_it_for_all(self, kv):
         pages, calls = SharedCache(kv, "pages"), []
 
@@ -162,6 +166,7 @@ class TestInMemory:
         assert pages.get("/b") == b"newer"
         assert pages.get_or_load("/large", lambda _: "x" * 100_000) == b"x" * 100_000
 
+    @pytest.mark.slow
     def test_decorated_functions(self, kv):
         pages, calls = SharedCache(kv, "pages"), []
 
@@ -180,6 +185,7 @@ class TestInMemory:
         with pytest.raises(TypeError, match="load_user must be what JSON knows"):
             load_user(object())
 
+    @pytest.mark.slow
     async def test_decorated_coroutines(self, cluster):
         async with AsyncClient(*cluster.endpoints) as kv:
             pages, calls = AsyncSharedCache(kv, "pages"), []
@@ -193,6 +199,7 @@ class TestInMemory:
             assert (calls, await pages.forget(double, 4)) == ([4], True)
 
 
+@pytest.mark.slow
 def test_what_it_refuses(kv):
     with pytest.raises(InvalidArgument, match="a name must have 1 to 64 letters"):
         SharedCache(kv, "a/b", replicated=True)
@@ -222,6 +229,7 @@ class Shop:
         return price_at(self.tenant, article)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -239,6 +247,7 @@ def test_functions_of_one_name_keep_their_own_results_in_all_programs(cluster, m
     assert len(cluster.requests("PUT")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make", [lambda n: UUID(int=n), Decimal, lambda n: date(2030, 1, n), timedelta, lambda n: Path(f"/{n}")]
 )
@@ -251,6 +260,7 @@ def test_a_captured_id_date_or_amount_distinguishes_closures_in_all_programs(clu
     assert len(cluster.requests("PUT")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [lambda tenant: Shop(tenant).price, lambda tenant: closure([tenant])])
 def test_functions_that_differ_only_in_objects_need_names(kv, make, caplog):
     shop, north, south = SharedCache(kv, "shop", replicated=True), make("north"), make("south")
@@ -302,6 +312,7 @@ def test_a_load_does_not_undo_a_delete_of_its_own_process(kv):
     assert pages.get("k") is None
 
 
+@pytest.mark.slow
 async def test_a_load_does_not_undo_a_forget_on_asyncio(cluster):
     async with AsyncClient(*cluster.endpoints) as kv:
         pages, prices = AsyncSharedCache(kv, "pages", replicated=True), ["old", "new"]
@@ -348,6 +359,7 @@ async def test_what_would_never_be_awaited_is_refused(cluster, kv):
         kv.transact(load)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows_epochs", [False, True])
 def test_concurrent_puts_are_kept_if_a_split_has_parted_their_batch(knows_epochs):
     """A batch names one leader's epoch, which does not suit both halves of a shard."""

@@ -71,6 +71,7 @@ def share_clock(cluster, limiter):
     return advance
 
 
+@pytest.mark.slow
 def test_a_verdict_says_what_an_answer_needs(cluster, shared):
     cluster.put_policy("api-minute", {"by": "user", "rate": "3/minute", "endpoints": ["POST /api/*"]})
     verdict = shared(user="ann", endpoint="POST /api/x", cost=2)
@@ -94,6 +95,7 @@ def test_what_no_policy_counts_is_not_asked_for(cluster, shared):
     assert not cluster.limit_requests
 
 
+@pytest.mark.slow
 def test_a_changed_policy_holds_without_a_restart(cluster, shared):
     cluster.put_policy("all", {"by": "all", "rate": "1/minute"})
     assert [shared().allowed for _ in range(2)] == [True, False]
@@ -109,6 +111,7 @@ def test_a_key_leaves_the_process_as_a_hash(cluster, shared):
     assert not any(b"secret" in seen.body for seen in cluster.limit_requests)
 
 
+@pytest.mark.slow
 def test_a_lost_answer_charges_nothing_twice(cluster, shared):
     cluster.put_policy("all", {"by": "all", "rate": "5/minute"})
     lost = []
@@ -124,6 +127,7 @@ def test_a_lost_answer_charges_nothing_twice(cluster, shared):
     assert cluster.ask("POST", "/v1/limits/peek", {})["limits"][0]["remaining"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [
@@ -229,6 +233,7 @@ async def test_a_wrong_check_is_no_fault_of_the_others(cluster):
 # Allowances that are fetched in advance.
 
 
+@pytest.mark.slow
 async def test_frequent_requests_are_paid_for_in_advance(cluster):
     cluster.put_policy("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
@@ -313,6 +318,7 @@ def outage(monkeypatch, cluster):
     return toggle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("on_outage", "expected"),
     [("open", [True] * 8), ("closed", [False] * 8), ("local", [True] * 5 + [False] * 3)],
@@ -330,6 +336,7 @@ def test_in_an_outage_a_policy_does_what_it_says(cluster, shared, outage, on_out
     assert asked < 60, "an outage is not asked all the time"
 
 
+@pytest.mark.slow
 def test_what_passed_in_an_outage_counts_for_a_period_after_it(cluster, shared, outage):
     cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     shared(user="ann")
@@ -343,6 +350,7 @@ def test_what_passed_in_an_outage_counts_for_a_period_after_it(cluster, shared, 
     assert charged(cluster) == before, "the cluster was charged for what this process refused"
 
 
+@pytest.mark.slow
 def test_in_an_outage_a_refused_request_is_charged_to_no_other_policy(cluster, shared, outage):
     cluster.put_policy("posts", {"by": "user", "rate": "2/hour", "endpoints": ["POST /*"]})
     cluster.put_policy("daily", {"by": "user", "rate": "5/day"})
@@ -362,6 +370,7 @@ def test_a_second_event_loop_is_no_outage(cluster):
         asyncio.run(limiter.check())
 
 
+@pytest.mark.slow
 def test_when_the_policies_can_be_followed_no_more_the_cluster_evaluates(cluster, shared):
     shared()
     cluster.before = deny_all_but_limits

@@ -50,6 +50,7 @@ def put_experiment(kv, variant):
     kv.fetch("PUT", "/v1/experiments/e", {"variants": {variant: 1}})
 
 
+@pytest.mark.slow
 def test_each_worker_writes_under_a_session_of_its_own(cluster, worker):
     def master():
         kv = Client(*cluster.endpoints)
@@ -60,6 +61,7 @@ def test_each_worker_writes_under_a_session_of_its_own(cluster, worker):
     assert len(set(sessions(cluster))) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_loop", [False, True])
 def test_so_does_each_worker_with_an_async_client(cluster, worker, keeps_loop):
     def master():
@@ -72,6 +74,7 @@ def test_so_does_each_worker_with_an_async_client(cluster, worker, keeps_loop):
     assert len(set(sessions(cluster))) == 3
 
 
+@pytest.mark.slow
 def test_a_worker_that_closes_what_it_inherited_leaves_the_master_alone(cluster, worker):
     def master():
         kv = Client(*cluster.endpoints)
@@ -103,6 +106,7 @@ def test_a_worker_keeps_the_files_that_have_taken_the_numbers_of_sockets(cluster
     assert set(in_child(master)) == {True}
 
 
+@pytest.mark.slow
 def test_a_worker_neither_holds_nor_gives_back_what_its_master_has(cluster, worker):
     def work(kv, held, lease):
         believes = held.is_held or not held.lost.is_set() or lease.remaining > 0
@@ -121,6 +125,7 @@ def test_a_worker_neither_holds_nor_gives_back_what_its_master_has(cluster, work
     assert len(cluster.requests("DELETE", "/v1/")) == 1, "only the master's release of its lock"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["process", "shared", "near"])
 def test_a_worker_does_not_wait_for_a_load_of_its_master(cluster, worker, kind):
     def master():
@@ -137,12 +142,14 @@ def test_a_worker_does_not_wait_for_a_load_of_its_master(cluster, worker, kind):
     assert in_child(master) == b"own"
 
 
+@pytest.mark.slow
 def test_a_worker_keeps_the_entries_of_a_cache(worker):
     cache = Cache(9)
     cache.put("warm", 1)
     assert in_child(lambda: worker(lambda: (cache.put("own", 2), cache.get("warm"))[1])) == 1
 
 
+@pytest.mark.slow
 def test_a_worker_does_not_wait_for_the_lock_of_a_cache(worker):
     def master():
         begun = threading.Event()
@@ -155,6 +162,7 @@ def test_a_worker_does_not_wait_for_the_lock_of_a_cache(worker):
     assert in_child(master) == (1, 1, 1)
 
 
+@pytest.mark.slow
 def test_a_worker_does_not_wait_for_the_lock_of_a_limiter(worker, monkeypatch):
     monkeypatch.setattr("kvstore.apps.limiter.HELD_S_MAX", 0.01, raising=False)
     limiter = Limiter("1/minute")
@@ -162,6 +170,7 @@ def test_a_worker_does_not_wait_for_the_lock_of_a_limiter(worker, monkeypatch):
     assert in_child(lambda: worker(lambda: [limiter.allow("ann"), limiter.allow("ann")])) == [True, False]
 
 
+@pytest.mark.slow
 def test_workers_share_a_limit(cluster, worker):
     cluster.put_policy("all", {"by": "all", "rate": "3/minute"})
 
@@ -173,6 +182,7 @@ def test_workers_share_a_limit(cluster, worker):
     assert in_child(master) == [True, True, False, False]
 
 
+@pytest.mark.slow
 def test_a_worker_learns_of_a_policy_that_is_newer_than_its_masters_copy(cluster, worker):
     def add_policy(kv):
         kv.fetch("PUT", "/v1/limits/policies/all", {"by": "all", "rate": 1, "period": "minute"})
@@ -193,6 +203,7 @@ def test_a_worker_learns_of_a_policy_that_is_newer_than_its_masters_copy(cluster
     assert b"bob" in bodies
 
 
+@pytest.mark.slow
 def test_a_worker_answers_from_no_copy_of_its_master(cluster, worker):
     def work(kv, flags, near):
         put_experiment(kv, "new")
@@ -266,6 +277,7 @@ with Client(*sys.argv[1:]) as kv:
 """
 
 
+@pytest.mark.slow
 def test_the_client_needs_nothing_that_windows_lacks(cluster):
     done = subprocess.run([sys.executable, "-c", WINDOWS, *cluster.endpoints], capture_output=True, text=True)
     assert done.stdout == "[1, 2, 3]\n", done.stderr

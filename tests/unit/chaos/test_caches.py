@@ -79,6 +79,7 @@ def general(number: int, operation: Operation) -> Operation:
     return replace(operation, kind=kind, argument=argument)
 
 
+@pytest.mark.slow
 def test_it_agrees_with_the_general_checker() -> None:
     verdicts = []
     for seed in range(3000):

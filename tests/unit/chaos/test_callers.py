@@ -72,6 +72,7 @@ async def test_a_write_that_was_lost_once_stays_unknown_though_later_attempts_ar
     assert operation.outcome == "unknown"
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_down_is_left_for_another() -> None:
     async with scripted(in_turn(WRITTEN)) as server:
         nodes = {"down": "127.0.0.1:1", "up": server.address}

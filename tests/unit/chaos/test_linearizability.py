@@ -8,7 +8,6 @@ import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
-from tests.support.shares import few
 from tests.unit.chaos.brute_force import is_linearizable, random_history
 from tests.unit.chaos.busy_store import busy_history
 
@@ -225,13 +224,15 @@ def test_checker_agrees_with_brute_force_on_ten_thousand_small_histories() -> No
     assert 2_000 < good < 9_000, "both verdicts must occur often"
 
 
+@pytest.mark.slow
 def test_thousands_of_unknown_outcomes_on_one_key_are_decided() -> None:
     history = busy_history(operations=6_000, keys=1, clients=20, unknown=0.35, seed=7)
     assert sum(operation.outcome == "unknown" for operation in history) > 1_900
     assert check(history).valid is True
 
 
-@pytest.mark.parametrize("seed", few(range(5), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
 def test_one_falsified_answer_among_thousands_is_found(seed: int) -> None:
     history = busy_history(operations=3_000, keys=5, clients=20, unknown=0.02, seed=seed)
     assert check(history).valid is True

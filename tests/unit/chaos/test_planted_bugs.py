@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.shares import few
+
 ROOT = Path(__file__).resolve().parents[3]
 MUTANTS = ROOT / "chaos" / "mutants"
 NAMES = (
@@ -18,7 +20,7 @@ NAMES = (
 )
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", few(NAMES, 2))
 def test_a_bug_finds_what_it_replaces(name: str) -> None:
     plant = f"import sitecustomize; sitecustomize.MUTANTS[{name!r}]()"
     subprocess.run([sys.executable, "-c", plant], check=True, env={"PYTHONPATH": f"{MUTANTS}:{ROOT}"})

@@ -88,6 +88,7 @@ def reads(parse):
     return is_accepted
 
 
+@pytest.mark.slow
 def test_gateway_yaml():
     widening = ["jwt.audience", "jwt.issuer", "address_limit", "without_policies", "store_tls.ca"]
     widening += [f"routes.0.{name}" for name in ("auth", "scopes", "host", "cors", "body_bytes_max")]
@@ -104,6 +105,7 @@ def test_a_variable_may_fill_in_what_the_file_leaves_empty():
         gateway_file.parse(text, "f", variables | {"KVGATEWAY_JWT_AUDIENCE": ""})
 
 
+@pytest.mark.slow
 def test_cluster_yaml():
     harmless = (*cluster_file.MAY_BE_EMPTY, *SECTIONS, "tls")
     assert_only_the_harmless_pass(Config, CLUSTER, reads(parse_config), harmless, ["tls.peer.ca"])

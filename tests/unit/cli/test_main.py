@@ -15,6 +15,7 @@ from kvstore.cli.main import _COMMANDS, cli
 from kvstore.errors import BY_CODE
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run, cluster_of
 
 ROOT = Path(__file__).parents[3]
@@ -215,13 +216,16 @@ def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
 
 @pytest.mark.parametrize(
     ("command", "code", "message"),
-    [
-        ("get a > /dev/full", 1, "kvctl: stdout: No space left on device\n"),
-        ("get a >&-", 1, "kvctl: stdout: Bad file descriptor\n"),
-        ("put a - <&-", 2, "stdin: Bad file descriptor\n"),
-        ("get none 2> /dev/full", 3, ""),
-        ("get none 2>&-", 3, ""),
-    ],
+    few_rows(
+        [
+            ("get a > /dev/full", 1, "kvctl: stdout: No space left on device\n"),
+            ("get a >&-", 1, "kvctl: stdout: Bad file descriptor\n"),
+            ("put a - <&-", 2, "stdin: Bad file descriptor\n"),
+            ("get none 2> /dev/full", 3, ""),
+            ("get none 2>&-", 3, ""),
+        ],
+        5,
+    ),
 )
 def test_streams_that_fail_are_named_in_one_line(
     cluster: LiveCluster, command: str, code: int, message: str

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.cli import output
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few
 from tests.unit.cli.conftest import Run
 
 
@@ -72,14 +73,14 @@ def nasty(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("nasty")
 @pytest.mark.parametrize(
     "words",
-    [
+    few([
         *((*words, *form) for words in (("get", "k"), ("txn", "--then", "get k"), ("elect", "boss"))
           for form in ((), ("-o", "table"), ("-o", "json"))),
         ("put", "k", "v", "--prev"),
         ("explain", NASTY),
         ("get", NASTY),
         ("put", "k", f"@{NASTY}"),
-    ],
+    ], 5),
     ids=ascii,
 )  # fmt: skip
 def test_users_text_does_not_control_a_terminal(run: Run, words: tuple[str, ...]) -> None:
@@ -102,6 +103,7 @@ def test_text_keeps_its_lines_and_a_cell_has_one() -> None:
     assert output.cell({"a\n": ["b\n"]}) == r"a\n=b\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["get large", "export", "ls -o jsonl", "backup create -"])
 def test_output_that_does_not_fit_is_a_failure_also_without_buffers(
     run: Run, cluster: LiveCluster, tmp_path: Path, command: str

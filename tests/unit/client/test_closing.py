@@ -56,6 +56,7 @@ def test_a_pause_between_attempts_ends(kv, cluster):
     assert errors_at_close(kv, [lambda: kv.get("k")], cluster.requests) == [Unavailable]
 
 
+@pytest.mark.slow
 def test_writes_that_were_sent_have_an_unknown_outcome_also_in_a_batch_or_a_shared_request(kv, cluster):
     def batch():
         with kv.batch() as made:

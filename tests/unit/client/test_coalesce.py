@@ -136,6 +136,7 @@ async def test_calls_do_not_wait_for_a_slow_answer(
     assert waits == [True]
 
 
+@pytest.mark.slow
 @BOTH
 def test_request_that_is_refused_as_a_whole_is_taken_apart(kind: str, cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
@@ -171,6 +172,7 @@ def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster
     assert cluster.requests("POST", "/v1/batch") == [] or len(cluster.requests("POST", "/v1/batch")) == 1
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "bad", [("incr", ("one", 2**70), {}), ("put", ("one", "v"), {"lease": "\ud800"})], ids=["number", "text"]
@@ -228,6 +230,7 @@ def alone_and_together(kind: str, cluster: LiveCluster, *call: Any, **options: A
     return alone, shared
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("is_released", [False, True], ids=["", "node of the first release"])
 def test_a_read_says_the_same_alone_and_with_others(

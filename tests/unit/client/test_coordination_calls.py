@@ -318,6 +318,7 @@ def test_a_lock_is_renewed_while_its_block_runs(kv: Client, cluster: LiveCluster
     assert cluster.requests("PUT", "/v1/locks/")
 
 
+@pytest.mark.slow
 def test_a_lock_whose_renewals_fail_is_lost_before_others_get_it(kv: Client, cluster: LiveCluster) -> None:
     with pytest.raises(LockLost), kv.lock("jobs", ttl=1) as held:
         cut_off(cluster)
@@ -480,6 +481,7 @@ def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: Liv
         assert cluster.requests("DELETE", "/v1/locks/jobs/"), "it was left to expire"
 
 
+@pytest.mark.slow
 async def test_a_lost_lock_does_not_hide_the_blocks_own_error(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         with pytest.raises(ZeroDivisionError):

@@ -130,6 +130,7 @@ def test_a_child_goes_on_with_a_watch_by_a_stream_of_its_own(kv: Client, cluster
     assert len(cluster.requests("GET", "/v1/watch")) == 2
 
 
+@pytest.mark.slow
 def test_a_child_works_whatever_the_threads_of_its_parent_were_doing(
     kv: Client, cluster: LiveCluster
 ) -> None:

@@ -86,6 +86,7 @@ def test_a_lock_stays_held_although_its_objects_are_dropped(kv):
     assert kv.fetch("PUT", f"/v1/locks/jobs/{token}/keepalive")
 
 
+@pytest.mark.slow
 def test_a_loss_is_logged_once_and_raised_by_release(kv, one_task, caplog):
     lock = kv.lock("jobs", ttl=1)
     held = lock.acquire()

@@ -54,6 +54,7 @@ def test_a_job_ends_once(kv):
     assert not job.lost.is_set()
 
 
+@pytest.mark.slow
 def test_a_long_job_keeps_its_item_and_learns_of_its_loss(kv, cluster):
     queue = kv.queue("q", ttl=1)
     queue.put("1")
@@ -65,6 +66,7 @@ def test_a_long_job_keeps_its_item_and_learns_of_its_loss(kv, cluster):
         pass
 
 
+@pytest.mark.slow
 def test_a_loop_outlasts_an_outage_insists_on_an_end_of_each_job_and_ends_at_close(kv, cluster):
     queue = kv.queue("q", retry_after=0)
     queue.put("1")

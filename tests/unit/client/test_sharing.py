@@ -194,6 +194,7 @@ def test_one_call_that_is_refused_takes_no_other_with_it(kind: str, cluster: Liv
     assert [type(each) for each in done] == [PutResult] * len(others)
 
 
+@pytest.mark.slow
 @BOTH
 def test_each_call_keeps_its_own_deadline(kind: str, cluster: LiveCluster) -> None:
     slow, other, *_ = keys_of(cluster)

@@ -57,6 +57,7 @@ def test_an_asyncio_client_reads_and_writes(run: object, cluster: LiveCluster, m
     assert run(work()) == VALUE  # type: ignore[operator]
 
 
+@pytest.mark.slow
 def test_threads_share_a_client(cluster: LiveCluster, made: Certificates) -> None:
     with Client(*cluster.endpoints, tls=made.ca) as client:
         threads = [
@@ -159,6 +160,7 @@ def test_a_command_of_watch_does_not_take_the_changed_key_for_a_file(
     assert run_kvctl("put", "a", "b", "--endpoints", cluster.endpoints[0]).exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_a_write_that_no_node_read_for_its_certificate_has_not_happened(
     kind: type, made: Certificates, tmp_path: Path

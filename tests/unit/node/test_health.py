@@ -122,6 +122,7 @@ class TestLeaders:
         next(iter(script.process(N1).replicas())).core.leader = "n2/1"
         assert set(failed(script)) == {"leaders_known"}
 
+    @pytest.mark.slow
     def test_a_shard_without_a_majority_takes_no_node_out(self, script: Script) -> None:
         """All nodes with a replica of that shard are in the same state, and still serve other shards."""
         host = script.process(N1).node.host
@@ -134,6 +135,7 @@ class TestLeaders:
         assert failed(script) == {}
         assert warned(script)["leaders_known"] == f"no leader known for shards [{lost}]"
 
+    @pytest.mark.slow
     def test_after_a_start_it_waits_for_all_of_them(self, script: Script) -> None:
         """A rolling restart relies on this."""
         node = script.process(N1).node

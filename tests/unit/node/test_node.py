@@ -15,6 +15,7 @@ from kvstore.store.engine.memory import MemoryEngine, MemoryEngines
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import META_SHARD, NodeId, ReplicaId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from tests.support.shares import few
 
 
 @pytest.fixture
@@ -188,7 +189,7 @@ class TestFirstBoot:
         script.start()
         assert not script.damaged()
 
-    @pytest.mark.parametrize("step", range(0, 24, 2))
+    @pytest.mark.parametrize("step", few(range(0, 24, 2), 4))
     def test_a_power_cut_anywhere_in_it_costs_only_time(self, step: int) -> None:
         script = Script()
         script.crash_at_step(N2, step)
@@ -315,6 +316,7 @@ def test_every_replica_counts_a_change_of_leader_once(script: Script) -> None:
     assert [host.leader_changes - count for host, count in zip(hosts, before, strict=True)] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_whole_log_holds_nothing_back_from_the_others(script: Script) -> None:
     written = script.fill(N1, 3)
     script.kill(N3)

@@ -89,6 +89,7 @@ def test_an_endpoint_that_is_no_path_stays_as_it_is():
     assert canonical("send mail 100%") == "send mail 100%"
 
 
+@pytest.mark.slow
 @for_all(strategies.lists(strategies.sampled_from(["/", "%", "2", "5", "F", "f", "3", "?", "\n", "0A", "é"])))
 def test_the_canonical_form_does_not_change_again(pieces):
     once = canonical("GET /" + "".join(pieces))
@@ -146,6 +147,7 @@ def test_earlier_patterns_that_begin_differently_are_not_tried(monkeypatch):
     assert tried == ["POST /a/*"]
 
 
+@pytest.mark.slow
 def test_a_pattern_covers_what_its_regular_expression_matches() -> None:
     rng, covered = Random(1), 0
     for _ in range(300):

@@ -53,6 +53,7 @@ def test_another_nodes_certificate_stops_the_start(config: Config, made: Certifi
         load(config, N1, lambda: 0.0)
 
 
+@pytest.mark.slow
 def test_changed_files_are_read_again_in_time_and_the_end_is_announced(
     config: Config, made: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -69,6 +70,7 @@ def test_changed_files_are_read_again_in_time_and_the_end_is_announced(
     assert found.warning() == ""
 
 
+@pytest.mark.slow
 def test_an_operator_has_the_files_read_at_once(config: Config, made: Certificates) -> None:
     made.node("n1", days=20)
     found, runtime = load(config, N1, time.time), FakeRuntime()

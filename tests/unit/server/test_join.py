@@ -73,6 +73,7 @@ def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Pro
             time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_what_the_cluster_refuses_is_reported_and_ends_the_command(cluster: Process) -> None:
     place, data = f"127.0.0.1:{cluster.client}", str(cluster.directory / "other")
     with pytest.raises(Fatal, match=f"^{place}: the cluster has a node n1, with another data directory"):
@@ -80,6 +81,7 @@ def test_what_the_cluster_refuses_is_reported_and_ends_the_command(cluster: Proc
     assert join.configuration(join.Contact(place), N2, data, {}, {}).node(N2), "the directory is still of use"
 
 
+@pytest.mark.slow
 def test_a_node_without_certificates_does_not_enter_where_nodes_speak_only_tls(tmp_path: Path) -> None:
     Certificates(tmp_path / "certs").node("n1")
     node = Process(tmp_path, "tls: {peer: {certificate: certs/n1.crt, key: certs/n1.key, ca: certs/ca.crt}}")

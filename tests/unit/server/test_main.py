@@ -108,6 +108,7 @@ def test_it_says_its_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert __version__ in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_it_refuses_to_run_without_assertions(config: Path) -> None:
     arguments = [sys.executable, "-O", "-m", "kvstore.node", "--config", str(config), "--node", "n1"]
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
@@ -134,6 +135,7 @@ command.main(["--config", sys.argv[1], "--node", "n1"])
 """
 
 
+@pytest.mark.slow
 def test_a_disk_that_was_full_behind_the_log_costs_one_line(config: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FULL_FOR_A_WHILE, str(config)], capture_output=True, text=True, check=False

@@ -20,6 +20,7 @@ from tests.support.processes import until
 from tests.unit.server.node_process import WAIT_S, Process
 
 
+@pytest.mark.slow
 def test_it_serves_stops_cleanly_and_finds_its_data_again(tmp_path: Path) -> None:
     node = Process(tmp_path)
     for life in range(2):
@@ -57,6 +58,7 @@ def test_a_trace_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
     assert "No such file or directory" in line
 
 
+@pytest.mark.slow
 def test_an_address_in_use_is_named_and_the_exit_code_is_1(tmp_path: Path) -> None:
     node = Process(tmp_path)
     with socket.socket() as taken:
@@ -93,6 +95,7 @@ def test_limits_of_the_http_server_come_from_the_configuration() -> None:
     assert limits.body_bytes_max == config.limits.batch_bytes_max
 
 
+@pytest.mark.slow
 def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
     node = Process(tmp_path)
     with node.running() as process:
@@ -103,6 +106,7 @@ def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
         assert node.ask("GET", "/readyz")[0] == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["kvstore.node", "kvstore.gateway"])
 def test_sighup_does_not_end_a_start(tmp_path: Path, program: str) -> None:
     """The configuration file is a pipe, so that the signal arrives while the node reads it."""

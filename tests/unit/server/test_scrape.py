@@ -170,6 +170,7 @@ def test_the_process_itself_is_measured(script: Script) -> None:
     assert found["process_max_fds", ""] >= found["process_open_fds", ""] > 0
 
 
+@pytest.mark.slow
 def test_a_replica_with_another_state_is_counted(script: Script) -> None:
     script.world.after_event = lambda: None
     script.run(3.0)

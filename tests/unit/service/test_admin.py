@@ -145,6 +145,7 @@ class TestCluster:
         row = wait(script, view_of(script).cluster())
         assert (row.health, row.meta_leader) == ("degraded", None)  # type: ignore[attr-defined]
 
+    @pytest.mark.slow
     def test_a_damaged_replica_degrades_it_and_is_named_in_its_shard(self, script: Script) -> None:
         name, shard = _a_follower(script)
         script.process(name).node.host.halt(script.replica(name, shard), "bad block")
@@ -181,6 +182,7 @@ class TestShards:
             assert {replica.match for replica in row.replicas} == {leader.core.last_index}
         assert rows[META_SHARD].start == ""
 
+    @pytest.mark.slow
     def test_the_newest_leader_is_believed(self, script: Script) -> None:
         """A deposed leader that is cut off still claims to lead."""
         name, shard = _a_follower(script)

@@ -45,6 +45,7 @@ def test_no_moment_of_a_split_looks_like_a_failure(script: Script) -> None:
     assert (seen(script, N2, "/v1/cluster")["resizing"], seen(script, N2, "/v1/info")["shards"]) == (False, 2)
 
 
+@pytest.mark.slow
 def test_children_that_cannot_elect_are_reported_and_still_get_a_route(script: Script) -> None:
     script.sift(lambda source, target, message: not isinstance(message, VoteRequest))
     script.set_cluster(shards=2)

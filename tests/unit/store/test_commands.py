@@ -11,6 +11,7 @@ from kvstore.store.commands import RequestIdentity
 from tests.support.tablets import Tablet
 
 
+@pytest.mark.slow
 def test_a_payload_is_one_array_of_clock_and_commands() -> None:
     for count in (0, 1, 14, 15, 16, 300, 70_000):
         packed = [commands.encode(None, [commands.put(b"k", b"v")])] * count

@@ -56,6 +56,7 @@ def test_every_query_is_registered_and_has_its_methods() -> None:
             assert shape.is_met is not WaitingQuery.is_met
 
 
+@pytest.mark.slow
 def test_importing_the_package_fills_the_tables() -> None:
     script = "from kvstore.store import ops, queries; print(len(ops.OPS), len(queries.QUERIES))"
     counts = subprocess.check_output([sys.executable, "-c", script], text=True).split()

@@ -13,6 +13,7 @@ from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import ReplicaId
+from tests.support.shares import few
 from tests.support.tablets import MakeTablet, Tablet
 
 LIMITS = StoreLimits(
@@ -169,6 +170,7 @@ def assert_alike(tablets: list[Tablet]) -> None:
         assert other.pairs() == first.pairs()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
     make_tablet: MakeTablet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -209,7 +211,7 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
         assert given[0] == given[1] == given[2], f"answers to entry {index}"
 
 
-@pytest.mark.parametrize("work", [1, 25])
+@pytest.mark.parametrize("work", few([1, 25], 1))
 def test_slices_change_nothing_and_readers_between_them_see_whole_entries(
     make_tablet: MakeTablet, work: int
 ) -> None:

@@ -204,6 +204,7 @@ class TestCheckpoint:
         assert copy.machine.durable_applied == 2
         copy.machine.close()
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("kind", ["memory", "rocks"])
     def test_pitfall_16_a_snapshot_names_the_configuration_of_its_own_index(
         self, make_tablet: MakeTablet, kind: str, tmp_path: Path

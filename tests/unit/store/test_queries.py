@@ -188,6 +188,7 @@ op = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(batches=st.lists(st.lists(op, min_size=1, max_size=6), min_size=1, max_size=25), data=st.data())
 def test_scans_agree_with_a_model_of_every_revision(

@@ -325,6 +325,7 @@ step = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(steps=st.lists(step, max_size=40))
 def test_no_op_of_a_request_happens_twice_while_since_is_honest(

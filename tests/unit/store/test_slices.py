@@ -83,6 +83,7 @@ def apply_in_slices(machine, entries, work, between=lambda: None):
             between()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENTRIES)
 def test_an_entry_holds_few_of_its_values_at_a_time_and_writes_the_same(make_tablet, monkeypatch, name):
     monkeypatch.setattr(write_batch, "FETCHED_BYTES_MAX", VALUE_BYTES)
@@ -112,6 +113,7 @@ def test_an_entry_with_small_values_pauses_after_a_few_keys(tablet, name):
     assert len(pauses) >= (1 if name == "batch of puts" else len(KEYS) // 40)
 
 
+@pytest.mark.slow
 def test_a_copy_made_between_any_two_slices_applies_the_entry_like_the_original(make_tablet, tmp_path):
     tablet = filled(make_tablet())
     entries, copies = [tablet.entry(ENTRIES["transaction"][0])], []

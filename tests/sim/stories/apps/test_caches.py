@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
+import pytest
+
 from chaos.checkers.caches import check_hits
 from tests.sim.clients.cache_clients import CACHE, CacheAttempt, CacheClient, is_too_old
 from tests.sim.clients.caller import Ask
@@ -49,6 +51,7 @@ def busy_cache(seed: int) -> Sequence[CacheClient]:
     return clients
 
 
+@pytest.mark.slow
 def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
     for seed in (1, 2):
         clients = busy_cache(seed)
@@ -70,6 +73,7 @@ def test_a_node_that_leads_again_shows_no_entry_of_its_earlier_term() -> None:
     assert script.ask(N1, "GET", target).body != b"old", "an old entry is shown"
 
 
+@pytest.mark.slow
 def test_a_put_that_a_node_sent_to_two_leaders_is_not_to_be_sent_anew() -> None:
     """Seed 150: the client had sent one copy, so it took `session-unknown` to mean "not applied"."""
     script, target = Script(), "/v1/caches/pages/k"

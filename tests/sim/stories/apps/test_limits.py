@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from unittest.mock import patch
 
+import pytest
+
 from chaos.checkers.limits import ADMITTED_SHARE
 from kvstore.core.wire import peer
 from kvstore.extensions.limits.run import Run
@@ -17,6 +19,7 @@ JSON = {"Content-Type": "application/json"}
 POLICY = {"by": "all", "rate": RATE, "period": f"{PERIOD_S}s", "algorithm": "token-bucket"}
 
 
+@pytest.mark.slow
 def test_three_times_the_demand_gets_nearly_the_whole_limit_while_leaders_die() -> None:
     script = Script()
     script.start()
@@ -47,10 +50,12 @@ def test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refuse
     assert spent_by_a_late_copy() == 0, "the late copy is charged"
 
 
+@pytest.mark.slow
 def test_a_request_that_is_evaluated_in_parts_is_charged_once_although_its_leader_dies() -> None:
     assert left_after_parts() == {100 - 40}, "a part is charged twice, or not at all"
 
 
+@pytest.mark.slow
 def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -> None:
     charge_in = Run._charge_in
     with patch.object(
@@ -63,6 +68,7 @@ def test_the_parts_of_a_request_are_taken_for_each_other_without_their_index() -
         assert left_after_parts() != {100 - 40}
 
 
+@pytest.mark.slow
 def test_a_shadow_policy_whose_shard_is_down_fails_no_check_and_a_retry_counts_once() -> None:
     script = Script(shards=2)
     script.start()

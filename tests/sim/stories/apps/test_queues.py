@@ -54,6 +54,7 @@ def drained(script, at=N1):
     return [job["value"] for job in iter(lambda: take(script, at=at), None)]
 
 
+@pytest.mark.slow
 def test_an_item_comes_back_after_its_ttl_and_its_old_token_is_refused() -> None:
     script = started()
     put(script, "a")
@@ -97,6 +98,7 @@ def test_a_put_wakes_one_waiting_take_at_each_node() -> None:
     assert [script.process(at).node.router.wait_count for at in (N1, N2, N3)] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 50_000])
 def test_a_retried_put_take_and_ack_take_effect_once_also_under_another_leader(size) -> None:
     script = started()
@@ -201,6 +203,7 @@ def test_a_restore_refuses_keys_below_the_prefix_that_the_level_would_misread(le
     assert (response.status, b"queues" in response.body) == (status, True)
 
 
+@pytest.mark.slow
 def test_the_checker_accepts_a_crowd_that_loses_its_leader() -> None:
     script = started()
     clients = [QueueClient(script.cluster, number, Random(number), ["mail"]) for number in range(6)]

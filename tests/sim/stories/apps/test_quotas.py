@@ -78,6 +78,7 @@ def test_every_write_over_http_is_refused_by_name_and_a_delete_makes_room() -> N
     script.check()
 
 
+@pytest.mark.slow
 def test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota() -> None:
     script = RedisScript(shards=2)
     _set(script, prefix="app/", max_keys=2)
@@ -105,6 +106,7 @@ def test_a_redis_database_is_held_exactly_and_can_be_emptied() -> None:
     assert _used(script) == (2 * (len(prefix_of(0)) + 10), 2)
 
 
+@pytest.mark.slow
 def test_moves_work_in_a_full_redis_database_but_cannot_grow_it_without_bound() -> None:
     script = RedisScript()
     script.replies(script.begin(N2, "RPUSH jobs" + " j" * 20, "SADD set a b"))
@@ -146,6 +148,7 @@ def test_a_full_queue_refuses_items_until_one_is_acknowledged() -> None:
     assert _ask(script, "POST", "/v1/queues/jobs/items", 1)[0] == 201
 
 
+@pytest.mark.slow
 def test_a_quota_holds_after_a_restart_of_all_nodes_and_a_split() -> None:
     script = RedisScript()
     _set(script, prefix="app/", max_keys=8)
@@ -203,6 +206,7 @@ def _flood(script: Script, rng: Random, count: int) -> None:
     script.run_until(lambda: all(each.is_done for each in pending), 10.0, "the flood is answered")
 
 
+@pytest.mark.slow
 def test_the_slack_holds_when_all_leaders_admit_at_once() -> None:
     script, limit = RedisScript(shards=4), 4000
     for shard, name in enumerate((N1, N2, N3, N1)):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -48,6 +50,7 @@ def test_permits_go_to_the_waiters_in_order_whichever_holder_leaves() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_the_permit_of_a_dead_holder_comes_back_also_after_a_split() -> None:
     script = started()
     callers = [ask_for(script, N2, ttl_s) for ttl_s in (8, 600, 600, 600)]

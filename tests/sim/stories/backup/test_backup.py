@@ -19,7 +19,6 @@ from tests.sim.clients.access_clients import bearer
 from tests.sim.stages.bank import JSON, OPENING, Bank, put
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.secured import ANN, secured
-from tests.support.shares import few
 
 _decode = msgspec.msgpack.Decoder().decode
 ACCEPT = {"Accept": "application/msgpack"}
@@ -51,7 +50,8 @@ def transfer_on_and_on(bank: Bank, seconds: float) -> None:
         bank.script.world.after(0.004 * step, bank.transfer, at, *pairs[step % len(pairs)])
 
 
-@pytest.mark.parametrize("seed", few(range(8), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int) -> None:
     bank = Bank(seed)
     transfer_on_and_on(bank, 1.0)
@@ -83,6 +83,7 @@ def test_a_transfer_between_the_pauses_of_two_shards_is_backed_up_whole_or_not_a
     bank.settle()
 
 
+@pytest.mark.slow
 def test_its_pin_keeps_a_slow_backup_readable_under_the_next_leader() -> None:
     short = History(revisions=5, minutes=0.01)
     script = Script(shards=1, edit=lambda config: msgspec.structs.replace(config, history=short))
@@ -99,6 +100,7 @@ def test_its_pin_keeps_a_slow_backup_readable_under_the_next_leader() -> None:
     assert [item[:2] for item in _decode(page.body)["items"]] == [[b"key", b"then"]]
 
 
+@pytest.mark.slow
 def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
     bank = Bank()
 
@@ -117,6 +119,7 @@ def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
     bank.settle()
 
 
+@pytest.mark.slow
 def test_a_partial_backup_passes_a_stuck_transaction_and_waits_for_a_half_done_one() -> None:
     bank = Bank()
     script, is_half_done = bank.script, True
@@ -149,6 +152,7 @@ def test_a_partial_backup_passes_a_stuck_transaction_and_waits_for_a_half_done_o
     bank.settle()
 
 
+@pytest.mark.slow
 def test_a_transaction_waits_for_the_end_of_a_pause_outside_the_log() -> None:
     bank = Bank()
     script, node = bank.script, bank.script.process(N1).node
@@ -211,6 +215,7 @@ def test_a_restored_lease_is_still_its_owners() -> None:
     assert [each.status for each in revoked] == [200, 403, 200]
 
 
+@pytest.mark.slow
 def test_a_store_that_is_being_restored_serves_no_requests_across_restarts() -> None:
     script = Script(seed=3, shards=4)
     script.start()
@@ -284,11 +289,13 @@ def strangers_get(seed: int) -> set[int]:
     return {each.status for each in asked}
 
 
-@pytest.mark.parametrize("seed", few(range(6), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_no_node_serves_restored_data_without_authentication(seed: int) -> None:
     assert strangers_get(seed) == {401, 503}
 
 
+@pytest.mark.slow
 def test_a_store_that_opens_before_all_nodes_know_the_users_is_found_out() -> None:
     with patch.object(access, "IN_FORCE_S", 0.0):
         assert any(200 in strangers_get(seed) for seed in range(6))

@@ -201,6 +201,7 @@ def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> No
     assert len(receipts) == len(set(receipts)), "a change is repeated"
 
 
+@pytest.mark.slow
 def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> None:
     bank = Bank()
     script, (position, copy) = bank.script, full_backup(bank.script)
@@ -250,6 +251,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
     assert found == [(2, []), (2, [3]), (1, [2])], "a cut is torn"
 
 
+@pytest.mark.slow
 def test_the_stream_carries_all_that_a_backup_has() -> None:
     script = started(nodes=4, shards=2)
     grant(script, "old")
@@ -278,6 +280,7 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert 46_000 < copy.rows[b"longer"][4] - clock_ms < 50_000, "an idle shard's clock stands still"
 
 
+@pytest.mark.slow
 def test_the_stream_carries_the_keys_of_both_ports() -> None:
     script = RedisScript(shards=2)
     follower = followed(script)
@@ -326,6 +329,7 @@ def test_a_standby_refuses_to_be_followed_and_can_retire_a_follower() -> None:
     assert standby.ask(N1, "DELETE", "/v1/followers/follower").status == 200
 
 
+@pytest.mark.slow
 def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> None:
     script = started(shards=1)
     follower = followed(script)
@@ -357,6 +361,7 @@ def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> Non
     assert_like_a_backup(follower)
 
 
+@pytest.mark.slow
 def test_leases_are_listed_again_when_their_changes_are_forgotten() -> None:
     script = started(shards=1)
     grant(script, "revoked")
@@ -371,6 +376,7 @@ def test_leases_are_listed_again_when_their_changes_are_forgotten() -> None:
         assert len(assert_like_a_backup(follower.restart()).leases) == 5
 
 
+@pytest.mark.slow
 def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
     script = with_short_history(shards=1)
     follower = followed(script, reads=False)
@@ -391,6 +397,7 @@ def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
         follower.restart().caught_up()
 
 
+@pytest.mark.slow
 def test_a_full_disk_and_a_retirement_release_the_pins() -> None:
     script = with_short_history(shards=1)
 
@@ -432,6 +439,7 @@ def test_a_follower_gets_through_a_reclaim_but_not_through_a_restore() -> None:
         follower.caught_up()
 
 
+@pytest.mark.slow
 def test_a_follower_that_has_writes_which_a_recovery_lost_is_told() -> None:
     script = started(shards=1)
     script.lead(N2)
@@ -448,6 +456,7 @@ def test_a_follower_that_has_writes_which_a_recovery_lost_is_told() -> None:
         follower.caught_up()
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_writes_nothing_for_a_follower_and_all_nodes_see_it_die() -> None:
     script = started(shards=1)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
 from kvstore.base.config.settings import PlacementSettings
@@ -72,6 +73,7 @@ def test_only_a_wanted_key_wakes_a_node_without_a_replica() -> None:
     assert follower.keys == [b"wanted/a", b"wanted/a"]
 
 
+@pytest.mark.slow
 def test_a_follower_that_joins_a_skipping_poll_gets_its_keys_at_once() -> None:
     script, away, first = followed()
     script.fill(script.leader(), 5)
@@ -82,6 +84,7 @@ def test_a_follower_that_joins_a_skipping_poll_gets_its_keys_at_once() -> None:
     assert (first.keys, second.keys) == ([], [b"exact"] * 3)
 
 
+@pytest.mark.slow
 def test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader() -> None:
     script, _, follower = followed(
         lambda config: replace(config, history=replace(config.history, revisions=40))
@@ -96,6 +99,7 @@ def test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader
     assert follower.keys == [b"wanted/a"]
 
 
+@pytest.mark.slow
 def test_heartbeats_are_rarer_between_nodes_that_share_no_shard() -> None:
     script = Script(nodes=6)
     script.start()

@@ -99,6 +99,7 @@ def test_rows_that_were_staged_but_not_committed_never_show() -> None:
     assert not list(standby.replica(N1).machine.engine.scan(b"g", b"h"))
 
 
+@pytest.mark.slow
 def test_an_interrupted_promotion_completes_a_cut_that_only_some_shards_have() -> None:
     standby = copied(nodes=3)
     home = standby.cluster.shard_map.shard_of(HOME_KEY)
@@ -374,6 +375,7 @@ def queue_rows(name: bytes, clock_ms: int) -> list[list]:
     return [[key, value, None, None, None] for key, value in rows.items()]
 
 
+@pytest.mark.slow
 def test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the_clocks() -> None:
     standby, shard_of = Standby(nodes=1, shards=1), ShardMap(2).shard_of
     clocks = (SOURCE_CLOCK_MS, 90 * SOURCE_CLOCK_MS)

@@ -3,6 +3,8 @@ these show."""
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from tests.sim.stages.script import Script
@@ -59,6 +61,7 @@ def test_events_and_the_answers_to_progress_requests_come_at_once_on_every_node(
     cluster.check()
 
 
+@pytest.mark.slow
 def test_watches_and_leases_go_on_across_a_split() -> None:
     cluster = Cluster()
     streams = [cluster.watch(name, key=b"a", range_end=b"c") for name in cluster.names]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
+
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store.etcd import pages
@@ -52,6 +54,7 @@ def test_a_serializable_range_finds_a_revision_that_its_node_has_not_yet_heard_o
     assert result_of(script, read).kvs[0].mod_revision == revision
 
 
+@pytest.mark.slow
 def test_long_ranges_that_wait_in_line_outlast_their_leader() -> None:
     script = Script()
     script.start()

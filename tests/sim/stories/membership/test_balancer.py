@@ -51,6 +51,7 @@ def leaders(script: Script) -> Counter[NodeId | None]:
     return Counter(script.leader(shard) for shard in SHARDS)
 
 
+@pytest.mark.slow
 def test_a_new_node_gets_its_share_and_a_drained_one_loses_all() -> None:
     script = begin()
     written = script.fill(N1, 30)
@@ -64,6 +65,7 @@ def test_a_new_node_gets_its_share_and_a_drained_one_loses_all() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_a_node_that_stays_away_is_replaced_and_gets_its_share_when_it_returns() -> None:
     script = begin(N4)
     script.run_until(lambda: replicas(script)[N4] == 3, 60.0, "n4 has its share")
@@ -89,6 +91,7 @@ def test_a_replica_that_no_node_can_take_stays_and_is_reported() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_node_that_only_the_leader_does_not_reach_keeps_what_it_has() -> None:
     script = begin(N4)
     script.run_until(lambda: replicas(script)[N4] == 3, 60.0, "n4 has its share")
@@ -101,6 +104,7 @@ def test_a_node_that_only_the_leader_does_not_reach_keeps_what_it_has() -> None:
     script.run_until(lambda: replicas(script) == {N1: 5, N2: 5, N3: 5}, 60.0, "now nobody does")
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_is_rebuilt_if_no_operator_repairs_it() -> None:
     script = begin()
     written = script.fill(N1, 30)
@@ -129,6 +133,7 @@ def sleep_beside_a_node_that_is_off() -> Counter[NodeId]:
     return replicas(script)
 
 
+@pytest.mark.slow
 def test_a_sleep_of_the_whole_cluster_is_no_silence() -> None:
     assert sleep_beside_a_node_that_is_off()[N4] == 3
 
@@ -139,6 +144,7 @@ def test_a_sleep_taken_for_silence_is_caught_without_its_guard(monkeypatch: pyte
     assert sleep_beside_a_node_that_is_off()[N4] < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("supported", [0, SUPPORTED])
 def test_no_placement_is_written_before_the_feature_level_allows_it(supported: int) -> None:
     script = Script(nodes=4, shards=4, edit=quick)
@@ -162,6 +168,7 @@ def test_leaders_are_spread_again_after_a_restart() -> None:
     assert leaders(script) == settled
 
 
+@pytest.mark.slow
 def test_a_transfer_by_hand_stays_although_the_balancer_looked_in_the_middle_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -177,6 +184,7 @@ def test_a_transfer_by_hand_stays_although_the_balancer_looked_in_the_middle_of_
     assert {script.leader(shard) for shard in range(4)} == {N1}
 
 
+@pytest.mark.slow
 def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() -> None:
     """Regression: the balancer gave the meta shard away, and the next balancer undid the transfers."""
     script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
@@ -192,6 +200,7 @@ def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() ->
     script.run_until(lambda: leaders(script)[N2] == 1, 60.0, "leaders are spread after the rest")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
     """Regression: the leader was moved a second after the start, so requests to it took a detour."""
@@ -202,6 +211,7 @@ def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
     assert script.leader() == name
 
 
+@pytest.mark.slow
 def test_the_next_leader_of_the_meta_shard_continues_balancing() -> None:
     script = begin(N4, N5)
     for _ in range(6):

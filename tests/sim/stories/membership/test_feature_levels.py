@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.features import SUPPORTED
 from tests.sim.runs.rolling_upgrade import ReleaseWatch
@@ -32,6 +34,7 @@ def test_upgraded_nodes_write_nothing_new_while_one_node_is_old() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_the_old_release_does_not_start_once_the_level_is_raised() -> None:
     script = founded_at_level_0()
     upgrade(script, N1, N2, N3)

@@ -58,6 +58,7 @@ def test_nodes_that_join_one_after_the_other_know_each_other(script: Script) -> 
     assert script.process(N5).transport.is_connected(N4)
 
 
+@pytest.mark.slow
 def test_a_joined_node_starts_again_without_asking_anybody(script: Script) -> None:
     assert script.join(N4) == 201
     script.run(2.0)

@@ -86,6 +86,7 @@ def test_a_node_that_was_removed_as_dead_learns_it_when_it_comes_back(script: Sc
     assert [(name, type(error)) for name, error in script.exits] == [(N4, Removed)]
 
 
+@pytest.mark.slow
 def test_a_node_that_holds_replicas_is_drained_and_not_removed_before_they_are_gone() -> None:
     script = with_n4()
     status, body = ask(script, "DELETE", "/v1/nodes/n3")
@@ -97,6 +98,7 @@ def test_a_node_that_holds_replicas_is_drained_and_not_removed_before_they_are_g
     assert state_of(script, N3) == "draining", "its silence is no reason"
 
 
+@pytest.mark.slow
 def test_a_node_is_removed_when_its_replicas_have_gone_elsewhere(script: Script) -> None:
     written = script.fill(N1, 20)
     assert ask(script, "DELETE", "/v1/nodes/n3")[0] == 202
@@ -109,6 +111,7 @@ def test_a_node_is_removed_when_its_replicas_have_gone_elsewhere(script: Script)
     script.check()
 
 
+@pytest.mark.slow
 def test_what_was_asked_of_a_node_can_be_taken_back_until_it_is_removed(script: Script) -> None:
     assert ask(script, "DELETE", "/v1/nodes/n3")[0] == 202
     assert ask(script, "POST", "/v1/nodes/n3/drain?undo=1") == (200, {"moves": 0})
@@ -116,6 +119,7 @@ def test_what_was_asked_of_a_node_can_be_taken_back_until_it_is_removed(script: 
     assert state_of(script, N3) == "member"
 
 
+@pytest.mark.slow
 def test_a_node_that_slept_while_the_cluster_moved_away_finds_it_again(script: Script) -> None:
     """All nodes that n4 knows as replicas of the meta shard are removed while n4 is down."""
     written = script.fill(N1, 3)

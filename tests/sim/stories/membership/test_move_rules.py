@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.core.raft.messages import Heartbeat
 from kvstore.core.wire import peer
 from kvstore.node.moves import steps
@@ -47,6 +49,7 @@ def test_a_learner_is_a_member() -> None:
     assert story.hosted(story.target) == learner
 
 
+@pytest.mark.slow
 def test_a_learner_without_the_log_gets_no_vote() -> None:
     """The target node is connected, but never receives `CreateReplica`."""
     story = MoveStory()
@@ -59,6 +62,7 @@ def test_a_learner_without_the_log_gets_no_vote() -> None:
     assert story.target not in map(node_of, story.configuration().voters)
 
 
+@pytest.mark.slow
 def test_an_order_to_destroy_is_for_one_incarnation() -> None:
     """A node loses its replica, gets a new one, and then receives the old `DestroyReplica` again."""
     story = MoveStory()
@@ -72,6 +76,7 @@ def test_an_order_to_destroy_is_for_one_incarnation() -> None:
     story.check_complete()
 
 
+@pytest.mark.slow
 def test_no_incarnation_comes_twice() -> None:
     """A move is started, cancelled, and started again."""
     story = MoveStory()

@@ -16,7 +16,6 @@ from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD, cut_logs
-from tests.support.shares import few
 
 
 @pytest.fixture
@@ -27,6 +26,7 @@ def story() -> MoveStory:
 # ---- without faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
 @pytest.mark.parametrize("does_lead", [False, True], ids=["a follower", "the leader"])
 def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
@@ -48,6 +48,7 @@ def test_an_only_replica_moves() -> None:
     assert story.hosts() == [story.target]
 
 
+@pytest.mark.slow
 def test_a_move_is_one_request(story: MoveStory) -> None:
     body = msgspec.json.encode({"from": story.victim, "to": story.target})
     nodes = [story.target if node == story.victim else node for node in by_leader(story)]
@@ -75,6 +76,7 @@ def moves(story: MoveStory) -> list[dict[str, Any]]:
     return list(row["moves"])
 
 
+@pytest.mark.slow
 def test_the_meta_shard_moves_likewise(story: MoveStory) -> None:
     held = story.hosts(META_SHARD)
     (target,) = set(story.cluster.processes) - set(held)
@@ -87,6 +89,7 @@ def test_the_meta_shard_moves_likewise(story: MoveStory) -> None:
     story.check_complete()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "target", "refusal"),
     [
@@ -150,8 +153,9 @@ FATES = (
 )
 
 
-@pytest.mark.parametrize("is_cut", few([True, False], 1), ids=["by snapshot", "by log"])
-@pytest.mark.parametrize("fate", few(FATES, 1), ids=" ".join)
+@pytest.mark.slow
+@pytest.mark.parametrize("is_cut", [True, False], ids=["by snapshot", "by log"])
+@pytest.mark.parametrize("fate", FATES, ids=" ".join)
 @pytest.mark.parametrize("step", STEPS)
 def test_a_move_survives_a_crash_when(step: str, fate: tuple[str, str], is_cut: bool) -> None:
     victim, does_return = fate[0], fate[1] == "comes back"
@@ -203,6 +207,7 @@ def test_pitfall_28_a_map_that_is_older_than_the_move_destroys_no_replica(story:
     story.check_complete()
 
 
+@pytest.mark.slow
 def test_a_node_that_slept_through_the_move_learns_of_it_when_it_wakes() -> None:
     story = MoveStory()
     story.stop(story.victim)
@@ -220,6 +225,7 @@ def test_a_node_that_slept_through_the_move_learns_of_it_when_it_wakes() -> None
     assert story.hosted(story.victim) is None, "neither the log nor the founding plan brings it back"
 
 
+@pytest.mark.slow
 def test_a_node_that_left_may_come_back_as_a_later_incarnation() -> None:
     story = MoveStory()
     before = story.hosted(story.victim)
@@ -231,6 +237,7 @@ def test_a_node_that_left_may_come_back_as_a_later_incarnation() -> None:
     assert after == f"{story.victim}/3", "2 was the other node's"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["PUT", "GET"])
 def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(method: str) -> None:
     """The removed replica keeps following its last leader until its election timeout."""
@@ -251,6 +258,7 @@ def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(metho
     assert story.hosted(story.victim) is not None
 
 
+@pytest.mark.slow
 def test_no_replica_is_destroyed_without_a_leader() -> None:
     """With all links cut, every replica asks about its membership, and no node may answer."""
     story = MoveStory()
@@ -263,6 +271,7 @@ def test_no_replica_is_destroyed_without_a_leader() -> None:
     story.check_complete()
 
 
+@pytest.mark.slow
 def test_reverting_the_desired_placement_destroys_the_new_replica() -> None:
     story = MoveStory()
     story.set_placement(story.goal)

@@ -120,6 +120,7 @@ def test_pitfall_20_an_emptied_node_is_caught_without_its_guard(monkeypatch: pyt
         emptied_node_meets_one_that_lags()
 
 
+@pytest.mark.slow
 def test_pitfall_20_a_node_that_lost_its_log_does_not_vote_as_if_it_were_new() -> None:
     node_that_lost_its_log_meets_one_that_lags()
 
@@ -204,6 +205,7 @@ def test_emptied_founders_begin_no_second_history_beside_a_later_member() -> Non
     all_founders_are_emptied_while_the_cluster_lives_on_another_node()
 
 
+@pytest.mark.slow
 def test_emptied_founders_that_do_not_listen_first_are_caught() -> None:
     with pytest.raises(AssertionError, match="a second history has begun"):
         all_founders_are_emptied_while_the_cluster_lives_on_another_node(listens=False)
@@ -264,6 +266,7 @@ def test_a_node_that_forgets_how_often_it_has_moved_is_lost_without_its_guard(
         node_comes_back_elsewhere_right_after_the_founding(moves=2)
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_nodes_have_all_moved_at_once_finds_itself_by_its_files() -> None:
     script = Script()
     script.start()

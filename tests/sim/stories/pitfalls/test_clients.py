@@ -99,6 +99,7 @@ def unidentified_writes_are_passed_on() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_pitfall_23_a_write_tried_again_with_its_identity_counts_once() -> None:
     answers_are_lost_and_clients_try_again()
 
@@ -122,6 +123,7 @@ def test_pitfall_23_a_write_whose_entry_is_replaced_is_not_acknowledged() -> Non
     script.check()
 
 
+@pytest.mark.slow
 def test_pitfall_23_no_node_does_a_write_without_identity_twice() -> None:
     unidentified_writes_are_passed_on()
 
@@ -218,6 +220,7 @@ class TestPitfall38:
             schedule()
 
 
+@pytest.mark.slow
 def test_a_write_that_a_node_sent_twice_and_whose_record_is_gone_is_not_to_be_sent_anew() -> None:
     """A client that sent one copy takes `session-unknown` for "not applied", and would count twice."""
     script = Script(edit=lambda config: msgspec.structs.replace(config, sessions=Sessions(window=4)))

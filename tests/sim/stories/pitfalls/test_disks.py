@@ -383,6 +383,7 @@ def hung_disk_never_comes_back() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_pitfall_22_a_leader_whose_disk_hangs_makes_way() -> None:
     another_node_takes_over_from_a_hung_disk()
 
@@ -418,6 +419,7 @@ def test_pitfall_22_writes_behind_a_hung_one_are_caught_without_the_guard(
         writes_wait_behind_another_shards_write()
 
 
+@pytest.mark.slow
 def test_pitfall_22_a_node_whose_disk_never_answers_exits() -> None:
     hung_disk_never_comes_back()
 

@@ -256,10 +256,12 @@ def _never_look_for_a_quorum(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(leader, "_check_quorum", lambda _core: True)
 
 
+@pytest.mark.slow
 def test_pitfall_21_a_node_that_cannot_see_the_leader_causes_no_election() -> None:
     one_node_sees_the_other_follower_but_not_the_leader()
 
 
+@pytest.mark.slow
 def test_pitfall_21_a_deaf_node_causes_no_election_when_it_returns() -> None:
     one_node_is_deaf_and_comes_back()
 

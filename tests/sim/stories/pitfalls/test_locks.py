@@ -240,6 +240,7 @@ SCHEDULES: dict[str, tuple[Callable[[], None], tuple[Remove, ...]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_pitfall_44_no_departed_client_holds_a_lock(name: str) -> None:
     SCHEDULES[name][0]()

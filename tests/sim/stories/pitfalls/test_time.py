@@ -226,6 +226,7 @@ def _go_by_the_highest_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.node.replication.replica.FOLLOWED_PACE", 1000)
 
 
+@pytest.mark.slow
 def test_pitfall_04_a_leader_that_slept_brings_no_clock_of_its_own() -> None:
     a_leader_that_slept_knows_a_later_clock()
 
@@ -260,6 +261,7 @@ def a_quick_crystal_was_cut_off() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_pitfall_04_a_fast_clock_expires_nothing_early() -> None:
     a_quick_crystal_was_cut_off()
 

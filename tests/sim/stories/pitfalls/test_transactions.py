@@ -24,6 +24,7 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from tests.sim.stages.bank import OPENING, Bank, get, incr, put
 from tests.sim.stages.script import N1, N2, N3, Pending, unremembered
+from tests.support.shares import few
 
 Remove = Callable[[pytest.MonkeyPatch], None]
 NODES = (N1, N2, N3)
@@ -103,14 +104,17 @@ def coordinator_is_cut_off_until_its_commit_is_forgotten(**headers: str) -> int:
     return answer.status
 
 
+@pytest.mark.slow
 def test_pitfall_32_a_commit_that_the_shards_have_forgotten_is_not_carried_out_again() -> None:
     assert coordinator_is_cut_off_until_its_commit_is_forgotten() == 504
 
 
+@pytest.mark.slow
 def test_pitfall_32_a_forgotten_commit_is_found_by_the_session_of_its_request() -> None:
     assert coordinator_is_cut_off_until_its_commit_is_forgotten(**_identity(1)) == 200
 
 
+@pytest.mark.slow
 def test_pitfall_32_a_forgotten_commit_is_not_repeated_when_shards_are_asked_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -132,6 +136,7 @@ def test_pitfall_32_a_forgotten_commit_is_not_repeated_when_shards_are_asked_in_
     assert answer.status == 504
 
 
+@pytest.mark.slow
 def test_prepares_that_were_lost_until_it_was_too_late_are_tried_again_if_a_shard_says_no() -> None:
     bank = Bank()
     script = bank.script
@@ -148,6 +153,7 @@ def test_prepares_that_were_lost_until_it_was_too_late_are_tried_again_if_a_shar
     assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
 
 
+@pytest.mark.slow
 def test_pitfall_32_a_coordinator_that_gets_no_vote_does_not_report_a_failure() -> None:
     bank = Bank()
     script = bank.script
@@ -162,6 +168,7 @@ def test_pitfall_32_a_coordinator_that_gets_no_vote_does_not_report_a_failure() 
     bank.settle()
 
 
+@pytest.mark.slow
 def test_pitfall_32_a_coordinator_does_not_commit_without_a_vote() -> None:
     """The coordinator leads the first shard, and hears nothing from the second until its deadline."""
     bank = Bank()
@@ -266,6 +273,7 @@ def _prepare_at_any_time(patch: pytest.MonkeyPatch) -> None:
     [copies_of_the_prepares_arrive_minutes_later, forced_no_is_forgotten_before_the_prepare_arrives],
 )
 class TestPitfall33:
+    @pytest.mark.slow
     def test_pitfall_33_late_prepare_is_refused(self, schedule: Callable[[], None]) -> None:
         schedule()
 
@@ -498,7 +506,7 @@ def _kill_whatever_is_met(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(recovery, "FORCE_S", 0.0)
 
 
-@pytest.mark.parametrize("delay_s", [0.08, 0.8])
+@pytest.mark.parametrize("delay_s", few([0.08, 0.8], 1))
 def test_pitfall_45_readers_do_not_abort_a_transaction_that_takes_its_time(delay_s: float) -> None:
     readers_poll_while_a_prepare_takes_long(delay_s)
 
@@ -510,6 +518,7 @@ def test_pitfall_45_impatience_is_caught_without_its_guard(monkeypatch: pytest.M
         readers_poll_while_a_prepare_takes_long(0.08)
 
 
+@pytest.mark.slow
 def test_reads_of_other_keys_and_of_the_past_never_wait() -> None:
     bank = Bank()
     script = bank.script

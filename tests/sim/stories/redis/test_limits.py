@@ -47,6 +47,7 @@ def slices(script):
         yield times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 @pytest.mark.parametrize(
     ("step", "limit", "limit_s"),
@@ -62,6 +63,7 @@ def test_a_write_is_stopped_inside_a_command_and_undone(script, slices, name, st
     assert script.replies(script.begin(N3, "GET a", [b"EVAL", b"return 1", b"0"])) == [NIL, b":1\r\n"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_half_closed", "limit_s"), [(False, READ_S_MAX), (True, 5)])
 def test_a_read_is_stopped_at_its_limit(script, slices, is_half_closed, limit_s) -> None:
     read = script.begin(N2, "SUNION s")
@@ -89,6 +91,7 @@ def test_a_client_that_leaves_takes_no_other_read_and_no_short_write_with_it(scr
     assert (script.replies(other, 1.0), script.say(N1, "GET a")) == ([NIL], bulk("1"))
 
 
+@pytest.mark.slow
 def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
     def alive_count() -> int:
         return sum(isinstance(each, Overlay | Pipeline) for each in gc.get_objects())
@@ -107,6 +110,7 @@ def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
         gc.enable()
 
 
+@pytest.mark.slow
 def test_only_the_last_value_of_a_record_is_held_and_counted(script) -> None:
     script.say(N1, f"SETRANGE a {MIB} x")
     tracemalloc.start()
@@ -141,6 +145,7 @@ def test_a_key_that_is_overdue_at_watch_is_no_change(script) -> None:
             assert script.say(N2, multi("INCR n", w=revision), database) == b"*1\r\n:1\r\n"
 
 
+@pytest.mark.slow
 def test_exec_sees_an_ordinary_key_that_came_and_went_in_one_pipeline(script) -> None:
     revision = script.watch(N2, database=16)
     assert script.replies(script.begin(N3, "SET w 1", "DEL w", database=16)) == [OK, b":1\r\n"]

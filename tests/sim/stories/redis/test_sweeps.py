@@ -11,6 +11,7 @@ from kvstore.ports.redis.service.sweeps import RedisSweeps
 from kvstore.store.redis.space import prefix_of
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript, bulk
 from tests.sim.stages.script import N1, N2, N3
+from tests.support.shares import few
 
 MEMBERS = [b"%d" % n for n in range(300)]
 
@@ -24,7 +25,7 @@ def script():
     script.check()
 
 
-@pytest.mark.parametrize("drop", ["DEL s", "SET s string", "PEXPIRE s 100"])
+@pytest.mark.parametrize("drop", few(["DEL s", "SET s string", "PEXPIRE s 100"], 1))
 def test_a_dropped_collection_goes_in_slices_and_its_neighbours_stay(script, drop) -> None:
     script.replies(script.begin(N2, "SADD before a", [b"SADD", b"s", *MEMBERS], "SADD after a"))
     applied = script.machine().applied
@@ -37,6 +38,7 @@ def test_a_dropped_collection_goes_in_slices_and_its_neighbours_stay(script, dro
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["kill", "split"])
 def test_the_next_leader_sweeps_without_a_command(script, change) -> None:
     with patch.object(RedisSweeps, "sweep"):
@@ -55,6 +57,7 @@ def fill(script: RedisScript) -> None:
     script.say(N2, "SET kept 1", database=1)
 
 
+@pytest.mark.slow
 def test_commands_wait_for_a_flush_however_long_it_takes_and_never_see_a_part_of_it(script) -> None:
     fill(script)
     with patch.object(RedisSweeps, "sweep"):
@@ -78,6 +81,7 @@ def test_a_flush_is_completed_by_the_next_leader(script) -> None:
     assert script.replies(script.begin(N3, "DBSIZE", "GET k7")) == [b":0\r\n", NIL]
 
 
+@pytest.mark.slow
 def test_a_stream_of_newer_collections_does_not_keep_an_older_one_from_being_swept(script) -> None:
     script.say(N1, "SADD old a")
     old = next(script.machine().engine.scan(b"h" + prefix_of(0) + b"m", b"h" + prefix_of(0) + b"n"))[0]

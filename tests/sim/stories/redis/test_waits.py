@@ -34,6 +34,7 @@ def lose_replies_for(script, name):
     )
 
 
+@pytest.mark.slow
 def test_waiters_are_served_in_order_before_the_next_command_and_cost_no_entry(script) -> None:
     before = script.machine().applied
     waiters = [script.block(name, "BLPOP other q 0") for name in (N2, N1, N3, N2)]
@@ -44,6 +45,7 @@ def test_waiters_are_served_in_order_before_the_next_command_and_cost_no_entry(s
     assert [each.replies for each in waiters] == [[popped("q", element)] for element in "abc"] + [[]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 @pytest.mark.parametrize("timeout_s", [0.01, 7.0])
 def test_a_wait_ends_at_its_timeout(script, name, timeout_s) -> None:
@@ -53,6 +55,7 @@ def test_a_wait_ends_at_its_timeout(script, name, timeout_s) -> None:
     assert script.machine().applied == before
 
 
+@pytest.mark.slow
 def test_a_wait_outlasts_sessions_and_holds_up_no_other_write() -> None:
     script = RedisScript(sessions={"lifetime_s": 8, "window": 2})
     waiter = script.block(N2, "BRPOP q 0")
@@ -69,6 +72,7 @@ def test_a_served_waiter_wakes_the_next_and_a_key_of_another_kind_wakes_none(scr
     assert (script.replies(mover), script.replies(last)) == ([bulk("task")], [popped("done", "task")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 @pytest.mark.parametrize("wants_reply", [False, True])
 @pytest.mark.parametrize("after_s", [0.0, 0.0005, 0.003, 0.1])
@@ -89,6 +93,7 @@ def test_the_waiter_of_a_dead_node_takes_no_element(script) -> None:
     assert script.replies(alive) == [popped("q", "task")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen_s", [0.1, 1.0, 6.5, 9.0])
 @pytest.mark.parametrize("wants_reply", [False, True])
 def test_a_client_that_leaves_a_frozen_node_takes_no_element(script, frozen_s, wants_reply) -> None:
@@ -139,6 +144,7 @@ def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
     assert script.replies(script.begin(N3, "LPUSH q task", "LLEN q")) == [b":1\r\n"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader_dies", [False, True])
 def test_a_pop_whose_answer_is_lost_keeps_its_element(script, leader_dies) -> None:
     waiter = script.block(N2, "BRPOP q 0")
@@ -155,6 +161,7 @@ def test_a_pop_whose_answer_is_lost_keeps_its_element(script, leader_dies) -> No
     assert script.say(N3, "LLEN q") == b":1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["kill", "transfer", "part", "split"])
 def test_waiters_move_to_the_next_leader_in_their_order_with_the_time_that_is_left(script, change) -> None:
     began = script.world.now
@@ -171,6 +178,7 @@ def test_waiters_move_to_the_next_leader_in_their_order_with_the_time_that_is_le
     assert 27 < script.world.now - began < 33
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [peer.ForwardRedis, peer.ForwardReply])
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
 def test_a_wait_outlasts_a_lost_message(script, kind, after_s) -> None:
@@ -204,6 +212,7 @@ def test_xread_from_the_end_misses_nothing_that_is_added_while_its_node_seeks_th
     assert (b"new" in reply, b"old" in reply) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 def test_waits_outlast_the_loss_of_the_majority_unless_they_are_ended(script, name) -> None:
     others = [each for each in (N1, N2, N3) if each != name]
@@ -223,6 +232,7 @@ def test_waits_outlast_the_loss_of_the_majority_unless_they_are_ended(script, na
     assert (timed.replies, closed.replies, script.say(N3, "LLEN q")) == ([NO_ARRAY], [], b":1\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_waited", [False, True])
 @pytest.mark.parametrize("away_s", [20.0, 70.0])
 def test_a_pop_before_an_outage_is_asked_for_only_while_the_shard_remembers_it(has_waited, away_s) -> None:
@@ -244,6 +254,7 @@ def test_a_pop_before_an_outage_is_asked_for_only_while_the_shard_remembers_it(h
     assert script.say(N1, "LLEN q") == b":1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 def test_a_restore_is_named_to_other_commands_and_a_wait_outlasts_it(script, name) -> None:
     def commit(op) -> None:
@@ -267,6 +278,7 @@ def test_the_number_of_waiters_is_bounded() -> None:
     assert b"waiting_reads_max" in script.say(N3, "BRPOP q 0")
 
 
+@pytest.mark.slow
 def test_more_waiters_than_fit_into_a_group_are_all_served_in_order(script) -> None:
     waiters = [script.begin(N1, "BLPOP q 0") for _ in range(1100)]
     script.run(0.5)

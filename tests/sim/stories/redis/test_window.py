@@ -48,6 +48,7 @@ def test_steps_that_meet_a_split_go_to_the_children_and_a_multi_over_both_does_n
     assert script.say(N2, f"MGET {' '.join(KEYS)}", NATIVE_DB) == b"*12\r\n" + bulk("ab") * 12
 
 
+@pytest.mark.slow
 def test_steady_writes_over_http_do_not_starve_a_command_on_their_key(script) -> None:
     writes, sent = [], None
     for turn in itertools.count():
@@ -69,6 +70,7 @@ def test_a_key_is_absent_from_its_deadline_on(script) -> None:
     assert (script.say(N3, "GET k", NATIVE_DB), script.get(N2, "k").status) == (NIL, 404)
 
 
+@pytest.mark.slow
 def test_a_delete_that_is_done_in_part_says_so(script) -> None:
     script.split(2)
     for key in KEYS:

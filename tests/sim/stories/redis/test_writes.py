@@ -143,6 +143,7 @@ def test_a_group_is_void_and_runs_again_if_a_key_that_it_read_expires_first(scri
     assert script.say(N3, "TTL n") == b":-1\r\n"
 
 
+@pytest.mark.slow
 def test_a_batch_behind_the_seal_runs_once_at_the_child(script) -> None:
     script.say(N2, "INCR n")
     split_stages.copy_ahead(script)
@@ -158,6 +159,7 @@ def test_a_batch_behind_the_seal_runs_once_at_the_child(script) -> None:
     assert script.say(N3, "GET n") == bulk("4")
 
 
+@pytest.mark.slow
 def test_an_answer_that_is_lost_before_a_split_comes_from_the_child(script) -> None:
     split_stages.copy_ahead(script)
     lost = script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.ForwardReply))
@@ -221,6 +223,7 @@ def test_replies_and_writes_beyond_their_limits_are_refused() -> None:
     assert (b"reply_bytes_max" in replies[2], b"write_bytes_max" in replies[3]) == (True, True)
 
 
+@pytest.mark.slow
 def test_large_steps_are_spread_over_batches_and_groups(script) -> None:
     value = b"v" * 300_000
     writes = script.begin(N2, *([b"APPEND", b"k%d" % n, value] for n in range(8)))
@@ -253,6 +256,7 @@ def test_a_malformed_parcel_is_refused(script) -> None:
     assert [reply.error for reply in held if reply.id == 1] == ["invalid-argument"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "between", "is_changed"),
     [
@@ -276,6 +280,7 @@ def test_exec_fails_if_a_watched_key_has_changed(script, before, between, is_cha
     assert script.say(N2, multi("INCR n", w=revision)) == (NO_ARRAY if is_changed else b"*1\r\n:1\r\n")
 
 
+@pytest.mark.slow
 def test_of_two_execs_in_one_group_only_the_first_succeeds(script) -> None:
     revision = script.watch(N2)
     sent = [script.begin(N2, multi("INCR w", w=revision)) for _ in range(2)]
@@ -301,6 +306,7 @@ def test_exec_fails_if_a_watched_key_is_overdue_or_its_history_is_gone() -> None
     assert script.say(N2, multi("INCR n", absent=revision)) == NO_ARRAY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 def test_a_read_that_meets_an_overdue_key_has_it_deleted_first(script, name: NodeId) -> None:
     script.say(N1, "SET a 1 PX 1000")
@@ -312,6 +318,7 @@ def test_a_read_that_meets_an_overdue_key_has_it_deleted_first(script, name: Nod
         assert (script.say(name, "GET a"), script.kinds()) == (NIL, b"")
 
 
+@pytest.mark.slow
 def test_a_long_read_sees_one_revision(script) -> None:
     fields = [b"f%d" % n for n in range(3000)]
     script.say(N1, [b"HSET", b"h", *(word for field in fields for word in (field, b"old"))])

@@ -133,6 +133,7 @@ def test_nothing_is_applied_while_the_engine_would_block_the_loop() -> None:
     assert put.status == 201
 
 
+@pytest.mark.slow
 def test_a_nearly_full_survivor_is_recovered_unless_the_copy_does_not_fit() -> None:
     script = _started()
     written = script.fill(N1, 5, value=VALUE)
@@ -151,6 +152,7 @@ def test_a_nearly_full_survivor_is_recovered_unless_the_copy_does_not_fit() -> N
     assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
 
 
+@pytest.mark.slow
 def test_a_node_is_removed_although_all_disks_are_nearly_full() -> None:
     script = _started(nodes=4)
     script.kill(N3)
@@ -160,6 +162,7 @@ def test_a_node_is_removed_although_all_disks_are_nearly_full() -> None:
     assert script.ask(N1, "DELETE", "/v1/nodes/n3?dead=1").status == 202
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_write_straight_after_a_reclaim_is_accepted(nodes: int) -> None:
     script = _started(nodes)

@@ -37,6 +37,7 @@ def lose_the_only_full_copy(story: Story, *, is_last_gone: bool) -> tuple[NodeId
     return last, first, second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_last_gone", [False, True])
 def test_pitfall_29_a_damaged_replica_never_helps_to_elect(story: Story, is_last_gone: bool) -> None:
     last, first, second = lose_the_only_full_copy(story, is_last_gone=is_last_gone)
@@ -111,6 +112,7 @@ def test_a_damaged_replica_acknowledges_nothing_and_supports_no_leader(story: St
     assert story.leader() is None, "check-quorum counts no damaged replica"
 
 
+@pytest.mark.slow
 def test_an_incomplete_replica_serves_no_reads_from_its_own_state(story: Story) -> None:
     """An empty learner hears its leader, but must not conclude that it is fresh enough for stale reads."""
     story.lose_replica()

@@ -16,11 +16,11 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.rebuild_story import N1, N2, N3, NEW, OLD, SHARD, WAL, Story, cut_logs
 from tests.sim.world.cluster import DATA
-from tests.support.shares import few
 
 # ---- without faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
 def test_a_quarantined_replica_is_rebuilt_by_one_request(story: Story, is_cut: bool) -> None:
     story.lose_replica()
@@ -42,6 +42,7 @@ def test_a_quarantined_replica_is_rebuilt_by_one_request(story: Story, is_cut: b
     assert story.reply(N1, "GET", "/v1/kv/key-20?consistency=stale").body == b"needle-20"
 
 
+@pytest.mark.slow
 def test_clients_notice_nothing_of_a_rebuild(story: Story) -> None:
     history = History()
     keys = [f"k{number}" for number in range(6)] + ["count-a"]
@@ -76,8 +77,9 @@ STEPS: dict[str, Callable[[Story], bool]] = {
 }
 
 
-@pytest.mark.parametrize("is_cut", few([True, False], 1), ids=["by snapshot", "by log"])
-@pytest.mark.parametrize("victim", few(["leader", "target", "all"], 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("is_cut", [True, False], ids=["by snapshot", "by log"])
+@pytest.mark.parametrize("victim", ["leader", "target", "all"])
 @pytest.mark.parametrize("step", STEPS)
 def test_a_rebuild_survives_a_crash_when(step: str, victim: str, is_cut: bool) -> None:
     story = Story(seed=sum(map(ord, step + victim)))
@@ -106,6 +108,7 @@ def test_a_rebuild_survives_a_crash_when(step: str, victim: str, is_cut: bool) -
         assert story.reply(N1, "GET", f"/v1/kv/key-{number}").body == f"needle-{number}".encode()
 
 
+@pytest.mark.slow
 def test_losing_the_new_replica_too_brings_a_third(story: Story) -> None:
     story.lose_replica()
     assert story.rebuild().status == 202
@@ -127,6 +130,7 @@ def test_losing_the_new_replica_too_brings_a_third(story: Story) -> None:
     assert len(set(story.cluster.state_hashes()[SHARD].values())) == 1
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_whole_log_gets_every_replica_again() -> None:
     story = Story(shards=2)
     story.lead_elsewhere(N1)
@@ -176,6 +180,7 @@ def test_a_halted_replica_is_rebuilt_and_its_mark_outlives_the_process(story: St
     story.check_complete()
 
 
+@pytest.mark.slow
 def test_a_replica_that_recovers_by_a_restart_stays_and_its_learner_goes(story: Story) -> None:
     story.lead_elsewhere(N1)
     host = story.process(N1).node.host
@@ -198,6 +203,7 @@ def test_a_replica_that_recovers_by_a_restart_stays_and_its_learner_goes(story: 
 # ---- refusals
 
 
+@pytest.mark.slow
 def test_a_healthy_replica_is_not_rebuilt(story: Story) -> None:
     answer = story.rebuild()
     assert answer.status == 400
@@ -206,6 +212,7 @@ def test_a_healthy_replica_is_not_rebuilt(story: Story) -> None:
     assert story.configuration().learners == ()
 
 
+@pytest.mark.slow
 def test_only_a_desired_node_of_the_shard_is_rebuilt() -> None:
     story = Story(nodes=4)
     hosts = {node for node in story.cluster.config.node_ids() if story.hosted(node) is not None}
@@ -216,6 +223,7 @@ def test_only_a_desired_node_of_the_shard_is_rebuilt() -> None:
     assert story.rebuild(NodeId("n9"), via=min(hosts)).status == 400
 
 
+@pytest.mark.slow
 def test_without_a_majority_of_other_voters_nothing_is_begun(story: Story) -> None:
     story.lose_replica()
     story.stop(N3)
@@ -239,6 +247,7 @@ def test_a_node_that_is_down_cannot_be_copied_to(story: Story) -> None:
     assert "does not answer" in msgspec.json.decode(answer.body)["detail"]
 
 
+@pytest.mark.slow
 def test_asking_twice_is_asking_once(story: Story) -> None:
     story.lose_replica()
     answers = [
@@ -252,6 +261,7 @@ def test_asking_twice_is_asking_once(story: Story) -> None:
 # ---- cleanup
 
 
+@pytest.mark.slow
 def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Story) -> None:
     """A damaged replica keeps its entries; once destroyed they must not hold the log for ever."""
     story.lose_replica()
@@ -279,6 +289,7 @@ def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Stor
     assert len(set(story.cluster.state_hashes()[SHARD].values())) == 1
 
 
+@pytest.mark.slow
 def test_a_late_message_for_another_incarnation_destroys_nothing(story: Story) -> None:
     story.lose_replica()
     quarantine = story.process(N1).node.quarantine

@@ -22,7 +22,6 @@ from tests.sim.stages.recovering import (
     reset_invariants,
 )
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.support.shares import few
 
 N4, N5 = NodeId("n4"), NodeId("n5")
 
@@ -41,7 +40,8 @@ def check_sum(bank: Bank, torn: list[Any]) -> None:
     assert sum(bank.balances()) - 3 * OPENING == missing
 
 
-@pytest.mark.parametrize("seed", few(range(8), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
     bank = Bank(seed)
     script = bank.script
@@ -59,7 +59,8 @@ def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
     assert done(script, "plan", dead=DEAD) == {"shards": [], "unsettled": [], "torn": []}
 
 
-@pytest.mark.parametrize("seed", few(range(8), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_the_sum_is_wrong_by_what_is_named_as_torn_and_nothing_else(seed: int) -> None:
     bank = Bank(seed)
     script = bank.script
@@ -94,6 +95,7 @@ def test_a_transaction_of_which_only_one_part_is_left_is_named() -> None:
     bank.settle()
 
 
+@pytest.mark.slow
 def test_no_request_is_served_before_transactions_are_settled() -> None:
     bank = Bank()
     script = bank.script
@@ -151,6 +153,7 @@ def test_a_lost_node_that_comes_back_is_refused_and_remembers_it() -> None:
     assert script.value(N1, "k3") == "v3"
 
 
+@pytest.mark.slow
 def test_nodes_that_are_added_get_their_replicas() -> None:
     def moving(config: Any) -> Any:
         placement = msgspec.structs.replace(config.placement, moves_max=8)
@@ -219,6 +222,7 @@ def test_shards_that_have_kept_their_majority_go_on_meanwhile(seed: int) -> None
     script.check()
 
 
+@pytest.mark.slow
 def test_older_copies_are_put_aside_and_made_anew() -> None:
     script = Script(seed=14, nodes=5, replication=5)
     script.start()
@@ -245,7 +249,8 @@ def test_older_copies_are_put_aside_and_made_anew() -> None:
     script.check()
 
 
-@pytest.mark.parametrize("step", few(range(0, 150, 7), 4))
+@pytest.mark.slow
+@pytest.mark.parametrize("step", range(0, 150, 7))
 def test_a_crash_at_any_step_leaves_a_recovery_that_goes_on(step: int) -> None:
     bank = Bank(step)
     script = bank.script
@@ -265,6 +270,7 @@ def test_a_crash_at_any_step_leaves_a_recovery_that_goes_on(step: int) -> None:
     bank.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dead", "is_notified"),
     [
@@ -286,6 +292,7 @@ def test_what_can_not_be_is_refused(dead: list[str], is_notified: str) -> None:
         assert is_notified in response.body.decode()
 
 
+@pytest.mark.slow
 def test_a_majority_of_quarantined_replicas_is_recovered_with_no_node_dead() -> None:
     script = Script()
     script.cluster.maintenance = MaintenanceSettings(flush_after_s=0.5)
@@ -319,6 +326,7 @@ def test_a_node_that_answers_is_not_dead() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_a_shard_without_a_copy_is_a_refusal_that_is_not_retried() -> None:
     script = Script(nodes=5, shards=8)
     script.start()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 
+import pytest
+
 from kvstore.store.engine.memory import load
 from kvstore.store.format import keys
 from kvstore.types import META_SHARD, NodeId, ShardId
@@ -51,6 +53,7 @@ def test_a_node_that_only_dials_the_endpoint_is_asked_and_becomes_a_member_again
     script.run_until(lambda: N4 in script.process(N3).node.cluster_map.running(), 10.0, "n4 is a member")
 
 
+@pytest.mark.slow
 def test_a_node_that_only_another_survivor_knows_is_named() -> None:
     script, _ = _moved_without_n3((N3, N4), (N2, N5))
     script.kill(N5)
@@ -62,6 +65,7 @@ def test_a_node_that_only_another_survivor_knows_is_named() -> None:
     assert script.process(N3).node.cluster_map.has_removed(N5)
 
 
+@pytest.mark.slow
 def test_a_majority_that_nobody_knew_of_is_put_aside() -> None:
     script, written = _moved_without_n3((N3, N4), (N2, N5))
     _recover_without(script, N4, N5)
@@ -108,6 +112,7 @@ def _removed_without_knowing() -> tuple[Script, dict[str, str]]:
     return script, written
 
 
+@pytest.mark.slow
 def test_a_removal_that_the_recovery_has_missed_stops_no_node() -> None:
     script, written = _removed_without_knowing()
     _recover_without(script, N4)
@@ -124,6 +129,7 @@ def test_a_removal_that_the_recovery_has_missed_stops_no_node() -> None:
     assert [name for name, _ in script.exits] == [N1]
 
 
+@pytest.mark.slow
 def test_a_node_that_was_declared_dead_stays_out_even_after_a_recovery_of_its_own() -> None:
     script, written = _removed_without_knowing()
     recover(script, N4, [N1, N2])

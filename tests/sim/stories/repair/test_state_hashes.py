@@ -41,6 +41,7 @@ def test_replicas_that_agree_are_compared_and_nothing_is_reported() -> None:
     assert findings(script) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [N1, N3])
 def test_the_replica_that_differs_is_named_by_all_nodes(
     node: NodeId, caplog: pytest.LogCaptureFixture
@@ -58,6 +59,7 @@ def test_the_replica_that_differs_is_named_by_all_nodes(
     assert len(caplog.records) == logged, "it is logged once"
 
 
+@pytest.mark.slow
 def test_two_replicas_alone_do_not_blame_each_other() -> None:
     script = started()
     script.kill(N1, N2, N3)
@@ -68,6 +70,7 @@ def test_two_replicas_alone_do_not_blame_each_other() -> None:
     assert all("all its nodes must run" in findings(script)[node] for node in (N1, N3))
 
 
+@pytest.mark.slow
 def test_a_replica_that_agreed_before_it_went_down_does_not_vouch_for_later_entries() -> None:
     script = started()
     script.kill(N2)
@@ -76,6 +79,7 @@ def test_a_replica_that_agreed_before_it_went_down_does_not_vouch_for_later_entr
     assert all("all its nodes must run" in findings(script)[node] for node in (N1, N3))
 
 
+@pytest.mark.slow
 def test_a_difference_is_found_while_replicas_are_never_at_the_same_index() -> None:
     script = started()
     diverge(script, N3)

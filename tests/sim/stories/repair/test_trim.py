@@ -1,5 +1,7 @@
 """When a node releases memory after a burst of writes, and when it does not."""
 
+import pytest
+
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -21,6 +23,7 @@ def log_bytes(script, name):
     return script.replica(name).core.log.bytes_held
 
 
+@pytest.mark.slow
 def test_after_a_burst_every_node_trims_once_and_a_power_cut_loses_nothing():
     script, released = started(), []
     for name in (N1, N2, N3):
@@ -36,6 +39,7 @@ def test_after_a_burst_every_node_trims_once_and_a_power_cut_loses_nothing():
     script.check()
 
 
+@pytest.mark.slow
 def test_the_log_stays_until_a_peer_that_was_away_has_it():
     script = started()
     script.kill(N3)
@@ -55,6 +59,7 @@ def test_few_writes_are_no_burst():
     assert log_bytes(script, N1) > 3000
 
 
+@pytest.mark.slow
 def test_nothing_is_trimmed_while_the_writes_go_on():
     script = started()
     for _ in range(16):
@@ -63,6 +68,7 @@ def test_nothing_is_trimmed_while_the_writes_go_on():
     assert log_bytes(script, N1) > 320_000
 
 
+@pytest.mark.slow
 def test_under_a_light_load_the_log_keeps_only_recent_entries_unless_a_peer_is_away():
     script = Script()
     script.cluster.trim = TrimSettings(interval_s=1.0, age_s=3.0)

@@ -11,6 +11,7 @@ from kvstore.base.http.messages import Response
 from kvstore.core.wire import peer
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.shares import few
 
 SHARDS = 4
 LEADERS = {0: N1, 1: N1, 2: N2, 3: N3}
@@ -89,6 +90,6 @@ def _without(shard: ShardId) -> Callable[[NodeId, NodeId, peer.PeerMessage], pee
     return sift
 
 
-@pytest.mark.parametrize("kind", ["shard", "node"])
+@pytest.mark.parametrize("kind", few(["shard", "node"], 1))
 def test_calls_to_others_keep_their_times(kind: str) -> None:
     outage(kind)

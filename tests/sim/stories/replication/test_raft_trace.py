@@ -179,6 +179,7 @@ def test_a_trace_replays_to_one_history() -> None:
     assert len([term for shard, term in replay.leaders if shard == SHARD]) >= 4
 
 
+@pytest.mark.slow
 def test_tracing_changes_nothing_that_happens() -> None:
     plain, traced = run(None), run(io.BytesIO())
     assert plain.digest == traced.digest

@@ -9,6 +9,7 @@ from kvstore.core.raft.messages import AppendReply, AppendRequest, Heartbeat, Vo
 from kvstore.core.wire import peer
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.shares import few
 
 N4, N5 = NodeId("n4"), NodeId("n5")
 
@@ -64,6 +65,7 @@ def test_a_follower_gets_no_read_index_before_its_leaders_first_commit() -> None
     assert_no_stale_read(script, N3)
 
 
+@pytest.mark.slow
 def test_two_of_five_that_are_cut_off_together_confirm_no_read() -> None:
     script = led_by_n1(nodes=5, replication=5)
     for name in (N1, N2):
@@ -109,7 +111,7 @@ def test_a_wave_that_is_stuck_in_one_shard_holds_up_no_other() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("idle_s", [0.0, 3.0])
+@pytest.mark.parametrize("idle_s", few([0.0, 3.0], 1))
 def test_writes_go_on_soon_after_the_first_leaders_process_has_died(seed: int, idle_s: float) -> None:
     script = Script(seed=seed)
     script.start()

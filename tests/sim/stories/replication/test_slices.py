@@ -70,6 +70,7 @@ def test_no_read_sees_half_of_an_entry() -> None:
         assert script.value(N2, KEYS[-1]) == "new"
 
 
+@pytest.mark.slow
 def test_a_read_waits_for_a_transaction_until_its_last_slice() -> None:
     """The read arrives while the account is locked, and the slices of the decision outlast some ticks."""
     bank = Bank()
@@ -82,6 +83,7 @@ def test_a_read_waits_for_a_transaction_until_its_last_slice() -> None:
     assert read.response.body == b"%d" % (OPENING - 1), "a read passed the transaction"
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_flushed_and_loses_power_in_an_entry_applies_it_again() -> None:
     script = filled()
     with slow(N2):
@@ -131,6 +133,7 @@ def test_a_pass_applies_for_a_bounded_time_and_every_shard_gets_its_turn(monkeyp
     assert Counter(shard for _, shard in applied[:12]) == dict.fromkeys(range(4), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("via", [N1, N2])
 def test_an_entry_has_few_commands_that_copy_stored_values(via) -> None:
     script = filled()
@@ -156,6 +159,7 @@ def test_an_entry_has_few_commands_that_copy_stored_values(via) -> None:
         assert most_in_an_entry(op) == COPYING_COMMANDS_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_replica", [True, False])
 def test_watches_read_a_revision_with_large_replaced_values_in_parts(monkeypatch, has_replica) -> None:
     """The revision has 60 KB and a page 20 KB. etcd's clients still get it in one message."""

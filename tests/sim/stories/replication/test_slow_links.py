@@ -24,6 +24,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.08, 0.2])
 def test_every_node_serves_over_slow_links(delay_s: float) -> None:
     script = Script(shards=4)

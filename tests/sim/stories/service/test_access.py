@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from kvstore.rules.access import tokens
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -27,6 +29,7 @@ def test_a_new_token_is_good_at_once_and_a_removed_grant_ends_within_a_second_on
     assert statuses(script, ANN) == [404, 404, 404]
 
 
+@pytest.mark.slow
 def test_a_node_that_starts_cut_off_still_knows_users_and_grants() -> None:
     script = secured()
     script.run(2.0)
@@ -52,6 +55,7 @@ def test_a_node_with_an_old_copy_refuses_no_new_token() -> None:
     assert status == 200
 
 
+@pytest.mark.slow
 def test_a_node_that_was_away_hears_of_what_changed() -> None:
     script = secured()
     script.kill(N3)
@@ -61,6 +65,7 @@ def test_a_node_that_was_away_hears_of_what_changed() -> None:
     assert statuses(script, ANN) == [403, 403, 403]
 
 
+@pytest.mark.slow
 def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
     script = secured()
     replaced, token = (tokens.make(tokens.JOIN, b"\x01", letter * 20) for letter in (b"a", b"b"))
@@ -84,6 +89,7 @@ def test_a_join_token_lets_one_node_join_and_ends_with_its_start() -> None:
     assert statuses(script, token) == [401] * 3
 
 
+@pytest.mark.slow
 def test_a_new_cluster_without_users_asks_for_no_token_and_reports_its_checks_once_ready() -> None:
     script = Script()
     script.restart(N1, N2, N3)

@@ -63,6 +63,7 @@ def elsewhere(script: Script) -> NodeId:
     return next(node for node in (N1, N2, N3) if node != script.leader())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"revision": len(KEYS)}], ids=["present", "past"])
 def test_gets_that_no_frame_holds_are_answered_at_every_node(more: dict[str, int]) -> None:
     script = filled()
@@ -71,6 +72,7 @@ def test_gets_that_no_frame_holds_are_answered_at_every_node(more: dict[str, int
         assert [each.get("value") for each in found] == [key + VALUE for key in KEYS * 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"revision": len(KEYS)}], ids=["present", "past"])
 def test_gets_past_the_limit_are_refused_by_its_name_and_writes_still_happen(more: dict[str, int]) -> None:
     script = filled(answer_bytes_max=1 << 20)
@@ -90,6 +92,7 @@ def test_large_answers_wait_while_the_node_holds_too_many_and_small_ones_do_not(
     assert {each["status"] for each in results(script, N1, gets(KEYS))} == {200, 429}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/v1/batch", "/v1/caches/c", "/v1/txn"])
 def test_a_node_that_holds_too_many_answers_takes_no_large_first_part_either(
     path: str, monkeypatch: pytest.MonkeyPatch
@@ -113,6 +116,7 @@ def test_a_node_that_holds_too_many_answers_takes_no_large_first_part_either(
     assert budget.held_bytes == held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, SESSION], ids=["plain", "identified"])
 def test_previous_values_that_no_frame_holds_come_whole_by_way_of_another_node(
     headers: dict[str, str],
@@ -129,6 +133,7 @@ def test_previous_values_that_no_frame_holds_come_whole_by_way_of_another_node(
         assert script.value(N1, "n") == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("op", [{"op": "delete"}, {"op": "put", "value": "small"}], ids=["delete", "put"])
 def test_a_batch_that_replaces_many_large_values_is_applied_in_parts_and_once(op: dict[str, str]) -> None:
     script = filled()
@@ -144,6 +149,7 @@ def test_a_batch_that_replaces_many_large_values_is_applied_in_parts_and_once(op
     assert machine.revision == revision + 40
 
 
+@pytest.mark.slow
 def test_a_transaction_with_too_many_previous_values_is_refused_at_every_node() -> None:
     script = filled()
     body = msgspec.json.encode({"then": [{"op": "delete", "key": key, "prev": True} for key in KEYS]})
@@ -158,6 +164,7 @@ def cached(script: Script) -> Script:
     return script
 
 
+@pytest.mark.slow
 def test_cache_entries_that_no_frame_holds_are_answered_at_every_node() -> None:
     script = cached(filled())
     for node in (N1, N2, N3):
@@ -165,17 +172,20 @@ def test_cache_entries_that_no_frame_holds_are_answered_at_every_node() -> None:
         assert [each.get("value") for each in found] == [*(key + VALUE for key in KEYS), None]
 
 
+@pytest.mark.slow
 def test_a_cache_get_that_had_no_room_never_sees_a_later_put_of_its_batch() -> None:
     script = cached(filled())
     ops = [*gets(KEYS), {"op": "put", "key": KEYS[-1], "value": "later"}]
     assert [each["status"] for each in results(script, N1, ops, "/v1/caches/c")] == [*[200] * 19, 413, 200]
 
 
+@pytest.mark.slow
 def test_cache_gets_past_the_limit_are_refused() -> None:
     found = results(cached(filled(answer_bytes_max=1 << 20)), N1, gets(["k1"] * 500), "/v1/caches/c")
     assert Counter(each["status"] for each in found) == {200: 15, 413: 485}
 
 
+@pytest.mark.slow
 def test_a_streamed_scan_counts_among_the_answers_and_a_large_one_waits_for_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -201,6 +211,7 @@ def test_a_streamed_scan_counts_among_the_answers_and_a_large_one_waits_for_room
     assert budget.held_bytes == budget.limits.answers_bytes_max
 
 
+@pytest.mark.slow
 def test_large_replies_to_another_node_are_not_piled_up_and_encoded_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

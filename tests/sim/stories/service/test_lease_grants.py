@@ -129,6 +129,7 @@ def test_a_lease_with_a_key_outside_the_grants_is_not_renewed_or_revoked() -> No
         assert (users.do(users.renew("ann")), users.do(users.revoke("ann"))) == (None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", PORTS)
 def test_a_removed_grant_ends_the_renewals_also_after_a_split(port) -> None:
     users = with_anns_lease(port)
@@ -167,6 +168,7 @@ def test_batches_and_transactions_attach_no_key_that_the_owner_may_not_write() -
     assert users.script.ask(N1, "GET", "/v1/kv/bob/other").status == 404
 
 
+@pytest.mark.slow
 def test_a_lease_that_is_granted_anew_after_the_check_is_not_touched() -> None:
     authorize_all = LeaseGrants.authorize_all
     for port in PORTS:
@@ -189,6 +191,7 @@ def test_a_lease_that_is_granted_anew_after_the_check_is_not_touched() -> None:
             assert users.do(users.keys("bob")) == [b"bob/plan"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", PORTS)
 def test_a_lease_without_an_owner_goes_to_a_user_who_may_write_its_keys(port) -> None:
     users = port()
@@ -201,6 +204,7 @@ def test_a_lease_without_an_owner_goes_to_a_user_who_may_write_its_keys(port) ->
     assert isinstance(users.do(users.renew("amy")), Denied)
 
 
+@pytest.mark.slow
 def test_many_leases_are_checked_in_several_queries(monkeypatch) -> None:
     monkeypatch.setattr(queries, "SEEKS_MAX", 3)
     users = Http()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from tests.sim.stages.bank import JSON, Bank, put
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -43,6 +45,7 @@ def test_a_touched_key_ends_with_its_lease() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_later_increments_do_not_extend_the_time_of_a_counter() -> None:
     script = started()
     for _ in range(4):
@@ -59,6 +62,7 @@ def held_put(bank: Bank, **options: str) -> Pending:
     return pending
 
 
+@pytest.mark.slow
 def test_a_touch_waits_for_the_transaction_that_holds_its_key() -> None:
     bank = Bank()
     transaction = held_put(bank)
@@ -68,6 +72,7 @@ def test_a_touch_waits_for_the_transaction_that_holds_its_key() -> None:
     assert (transaction.status, found.body, "KV-TTL" in found.headers) == (200, b"new", True)
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_transaction_end_with_a_lease_that_is_revoked_before_the_decision() -> None:
     bank = Bank()
     post(bank.script, "/v1/leases", id="mine", ttl=60)

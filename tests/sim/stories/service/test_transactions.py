@@ -10,7 +10,6 @@ from kvstore.core.wire import peer
 from kvstore.types import NodeId
 from tests.sim.stages.bank import OPENING, Bank, get, incr, put
 from tests.sim.stages.script import N1, N2, N3, Pending
-from tests.support.shares import few, few_rows
 
 IDENTITY = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
 
@@ -59,12 +58,13 @@ def _transfer_with_a_death(
     return bank, answer, assassin.has_struck
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "accounts"),
-    few_rows([(N3, (0, 1)), (N1, (0, 1)), (N2, (0, 1))], 3),
+    [(N3, (0, 1)), (N1, (0, 1)), (N2, (0, 1))],
     ids=["leads-none", "leads-the-first", "leads-the-second"],
 )
-@pytest.mark.parametrize("identity", few([IDENTITY, {}], 1), ids=["again", "once"])
+@pytest.mark.parametrize("identity", [IDENTITY, {}], ids=["again", "once"])
 def test_transfer_whose_coordinator_dies_happens_whole_or_not_at_all(
     victim: NodeId, accounts: tuple[int, int], identity: dict[str, str]
 ) -> None:
@@ -106,6 +106,7 @@ def test_all_nodes_die_after_the_votes() -> None:
     assert bank.balances() in ([OPENING, OPENING, OPENING], [OPENING - 1, OPENING + 1, OPENING])
 
 
+@pytest.mark.slow
 def test_slow_participant_keeps_the_others_waiting_and_then_all_agree() -> None:
     """One shard has no quorum, so no node can learn its vote."""
     bank = Bank()
@@ -121,6 +122,7 @@ def test_slow_participant_keeps_the_others_waiting_and_then_all_agree() -> None:
     assert sum(bank.balances()) == 3 * OPENING
 
 
+@pytest.mark.slow
 def test_cut_off_coordinator_comes_back_to_a_decision() -> None:
     """The coordinator is cut off after the prepares. The other nodes have decided when it returns."""
     bank = Bank()
@@ -137,6 +139,7 @@ def test_cut_off_coordinator_comes_back_to_a_decision() -> None:
     assert answer.status != 200 or moved == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3])
 def test_transfers_of_many_collide_and_none_is_torn(seed: int) -> None:
     bank = Bank(seed)

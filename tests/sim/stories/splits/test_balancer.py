@@ -76,6 +76,7 @@ def move(script: Script, shard: int, source: NodeId, target: NodeId) -> None:
 # ---- splits --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_sealed_shard_stays_until_a_voter_that_was_down_has_its_children() -> None:
     script = begin()
     written = script.fill(N1, 10)
@@ -91,6 +92,7 @@ def test_a_sealed_shard_stays_until_a_voter_that_was_down_has_its_children() -> 
     script.check()
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_not_removed_while_a_child_has_a_voter_there() -> None:
     script = begin(moves_max=0)
     assert script.join(N4) == 201
@@ -123,6 +125,7 @@ def test_a_backup_holds_up_a_split_and_a_lower_number_cancels_it() -> None:
     assert not script.replica(N1).is_ready_to_seal
 
 
+@pytest.mark.slow
 def test_transactions_are_paused_for_a_seal_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TxnResolver, "start", lambda self: None)
     script = begin(shards=2)

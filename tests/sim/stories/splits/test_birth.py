@@ -193,6 +193,7 @@ def test_a_damaged_block_that_the_copy_meets_halts_the_parent() -> None:
 # ---- the seal and the election
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_split_holds_up_the_callers_of_every_node_for_less_than_250_ms(seed: int) -> None:
     script, _ = started(seed=seed)
@@ -358,6 +359,7 @@ def test_a_notice_of_more_seals_than_can_exist_is_ignored() -> None:
 # ---- voters that are late
 
 
+@pytest.mark.slow
 def test_a_voter_that_gets_the_seal_with_a_snapshot_has_children() -> None:
     script, written = started()
     copy_ahead(script)
@@ -411,6 +413,7 @@ def test_a_node_that_was_away_for_several_splits_destroys_what_is_retired(has_se
     check_end(script, written, 8)
 
 
+@pytest.mark.slow
 def test_a_node_that_has_lost_its_log_does_not_keep_a_retired_founder_in_quarantine() -> None:
     script, written = started()
     script.split(2)
@@ -441,6 +444,7 @@ def test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_th
     check_end(script, written)
 
 
+@pytest.mark.slow
 def test_a_child_that_was_moved_away_is_not_born_again() -> None:
     script, _ = started(nodes=4)
     source = max({*voters(script)} - {N1, script.leader()})
@@ -472,6 +476,7 @@ def erase_children_from_log(script: Script, name: NodeId) -> None:
                 files.flip(path, batch.payload_at - 1)
 
 
+@pytest.mark.slow
 def test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again() -> None:
     script, _ = started()
     copy_ahead(script)
@@ -498,6 +503,7 @@ def test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again() -> No
     assert [script.damaged()[N3][child] for child in CHILDREN] == ["the log may have lost this replica"] * 2
 
 
+@pytest.mark.slow
 def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_birth() -> None:
     script, written = started()
     script.process(N3).node.wal.lose_track()
@@ -525,6 +531,7 @@ def test_a_refused_seal_in_a_log_that_lost_track_does_not_prevent_the_birth() ->
 # ---- where a child starts
 
 
+@pytest.mark.slow
 def test_a_new_replica_of_a_child_gets_the_parents_keys() -> None:
     script, written = started(nodes=4)
     script.split(2)

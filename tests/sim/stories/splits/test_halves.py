@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
+import pytest
 
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.txn import resolver
@@ -83,6 +84,7 @@ def test_writes_behind_the_seal_are_applied_once_and_by_a_child() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_a_transaction_that_is_prepared_when_the_seal_comes_commits_in_the_right_child() -> None:
     script = started(shards=2)
     keys = [script.cluster.key_in(3), script.cluster.key_in(1)]

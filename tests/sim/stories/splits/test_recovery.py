@@ -124,6 +124,7 @@ def test_children_are_recovered_while_their_parent_is_not_yet_retired() -> None:
     _check_grown(script, written)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", [1, 2])
 def test_a_child_without_a_copy_goes_on_from_its_half_of_the_parent(moved: int) -> None:
     """The other child has newer writes than the parent, and keeps them."""

@@ -93,6 +93,7 @@ def _until_split(script: Script, every_s: float, send: Callable[[NodeId, int], P
     return sent
 
 
+@pytest.mark.slow
 def test_puts_that_meet_the_seal_find_their_lease_in_either_child() -> None:
     script = _with_a_lease("60s")
     puts = _until_split(script, 0.002, lambda at, number: script.send(at, "PUT", f"/v1/kv/k{number}?lease=w"))
@@ -102,6 +103,7 @@ def test_puts_that_meet_the_seal_find_their_lease_in_either_child() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_an_expired_lease_is_done_only_when_both_children_have_deleted_its_keys() -> None:
     """The high child has more keys than one op deletes."""
     script = _with_a_lease("5s")

@@ -68,6 +68,7 @@ def test_a_watch_resumes_at_a_node_that_has_not_heard_of_the_seal():
     script.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [2, pytest.param(8, marks=pytest.mark.slow)])
 def test_open_watches_a_cursor_and_the_policies_last_through_splits_on_every_node(shards):
     """One of the four nodes has no replica at first."""

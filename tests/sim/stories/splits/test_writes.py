@@ -63,6 +63,7 @@ def test_a_batch_whose_answer_is_lost_is_replayed_by_the_children() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_writes_whose_answer_is_lost_stay_in_doubt_while_the_children_have_no_leader() -> None:
     script = started()
     script.set_cluster(shards=2)
@@ -89,6 +90,7 @@ def test_writes_whose_answer_is_lost_stay_in_doubt_while_the_children_have_no_le
     assert script.values(N1, ["k7", "pk7", "n", "late"]) == {"k7": "8", "pk7": "v", "n": "1", "late": None}
 
 
+@pytest.mark.slow
 def test_a_leader_that_cannot_apply_the_seal_shows_no_cache_entry_that_a_child_has_replaced() -> None:
     script, entry = started(), "/v1/caches/pages/home"
     assert script.ask(N1, "PUT", "/v1/caches/pages", b'{"capacity":"64KiB"}').status == 200
@@ -112,6 +114,7 @@ def test_a_leader_that_cannot_apply_the_seal_shows_no_cache_entry_that_a_child_h
         )
 
 
+@pytest.mark.slow
 def test_waiting_reads_and_lock_waiters_keep_their_place_through_two_splits() -> None:
     script = started()
     assert script.join(NodeId("n4")) < 300
@@ -137,6 +140,7 @@ def test_waiting_reads_and_lock_waiters_keep_their_place_through_two_splits() ->
     script.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
 def test_the_parent_answers_no_read_once_it_is_sealed(consistency: str) -> None:
     script = started()
@@ -153,6 +157,7 @@ def test_the_parent_answers_no_read_once_it_is_sealed(consistency: str) -> None:
         assert (answers[0].shard, answers[0].value.value) == (script.cluster.shard_of("k"), b"new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_retired", [False, True])
 def test_a_node_that_has_not_heard_of_the_seal_learns_it_from_a_refusal(is_retired: bool) -> None:
     script, outsider = started(), NodeId("n4")

@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 
 from kvstore.base.config import Config, ConfigError, parse_config
 from kvstore.base.config.settings import Tls
+from tests.support.shares import few_rows
 from tests.unit.base.config.sample import TEXT
 
 
@@ -122,15 +123,21 @@ def test_tls_names_files_for_each_port() -> None:
 
 @pytest.mark.parametrize(
     ("written", "message"),
-    [
-        ("{ca: ca.pem}", "tls: no such setting 'ca': known are client, peer, allow_plain"),
-        ("{client: {key: k}}", "tls.client: expected 'certificate', which is missing"),
-        ("{peer: {certificate: c, key: k}}", "tls.peer: expected 'ca', which is missing"),
-        ("{peer: {cert: c}}", "tls.peer: no such setting 'cert': known are certificate, key, ca"),
-        ("{client: {certificate: [], key: k}}", "tls.client.certificate: expected a string, found a list"),
-        ("{client: ca.pem}", "tls.client: expected a mapping, found 'ca.pem'"),
-        ("[]", "tls: expected a mapping, found a list"),
-    ],
+    few_rows(
+        [
+            ("{ca: ca.pem}", "tls: no such setting 'ca': known are client, peer, allow_plain"),
+            ("{client: {key: k}}", "tls.client: expected 'certificate', which is missing"),
+            ("{peer: {certificate: c, key: k}}", "tls.peer: expected 'ca', which is missing"),
+            ("{peer: {cert: c}}", "tls.peer: no such setting 'cert': known are certificate, key, ca"),
+            (
+                "{client: {certificate: [], key: k}}",
+                "tls.client.certificate: expected a string, found a list",
+            ),
+            ("{client: ca.pem}", "tls.client: expected a mapping, found 'ca.pem'"),
+            ("[]", "tls: expected a mapping, found a list"),
+        ],
+        4,
+    ),
 )
 def test_mistakes_in_tls_are_reported_with_their_place(written: str, message: str) -> None:
     assert problem_of(f"{TEXT}tls: {written}").startswith(f"cluster.yaml: {message}")
@@ -255,6 +262,7 @@ VALUES = st.one_of(
 PLACES = ("cluster", "shards", "nodes", "limits", "timeouts", "tls", "x")
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     st.sampled_from(PLACES),
@@ -280,6 +288,7 @@ def test_any_value_anywhere_is_either_fine_or_a_config_error(
     assert message.startswith("cluster.yaml: ")
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet="abc: \n-[]{}&*!?|>'\"#%@`,0.\t", max_size=40))
 def test_any_text_is_either_fine_or_a_config_error(text: str) -> None:
@@ -287,5 +296,6 @@ def test_any_text_is_either_fine_or_a_config_error(text: str) -> None:
         parse_config(text)
 
 
+@pytest.mark.slow
 def test_deep_nesting_is_an_error_like_any_other() -> None:
     assert "expected YAML" in problem_of("[" * 1_000)

@@ -82,6 +82,7 @@ def test_an_alias_is_read_by_the_place_where_it_is_used():
     }
 
 
+@pytest.mark.slow
 def test_many_documents_may_share_a_long_list():
     text = f"users: &u {list(range(10_000))}\n" + "".join(f"e{number}: *u\n" for number in range(100))
     assert len(read_yaml(text, "f")["e99"]) == 10_000

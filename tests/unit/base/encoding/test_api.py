@@ -26,12 +26,14 @@ def header(name: str, value: str) -> CIMultiDict[str]:
 # --- percent-encoding ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60))
 def test_percent_encoding_is_undone_exactly(raw: bytes) -> None:
     assert api.percent_decoded(quote_from_bytes(raw, safe=""), "it") == raw
     assert api.percent_decoded("".join(f"%{byte:02x}" for byte in raw), "it") == raw
 
 
+@pytest.mark.slow
 @given(RAW_TEXT | ANY_TEXT.filter(str.isascii))
 @example("%")
 @example("a%4")
@@ -60,6 +62,7 @@ def test_target_is_split_into_path_and_query(target: str, path: str, query: str)
     assert api.split_target(target) == (path, query)
 
 
+@pytest.mark.slow
 @given(RAW_TEXT)
 def test_splitting_a_target_raises_nothing_but_invalid_argument(target: str) -> None:
     try:
@@ -112,6 +115,7 @@ def test_integer_is_plain_decimal(text: str) -> None:
         api.integer(text, "it", -(2**63), 2**63 - 1)
 
 
+@pytest.mark.slow
 @given(st.integers(-(2**63), 2**63 - 1))
 def test_every_integer_of_64_bits_is_read(number: int) -> None:
     assert api.integer(str(number), "it", api.INT64_MIN, api.INT64_MAX) == number
@@ -120,6 +124,7 @@ def test_every_integer_of_64_bits_is_read(number: int) -> None:
 # --- headers -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["KV-Timeout", "KV-Epoch", "Content-Type", "KV-Request-Id", "Accept"]), RAW_TEXT)
 def test_headers_raise_nothing_but_errors_of_ours(name: str, value: str) -> None:
     headers = header(name, value)
@@ -134,6 +139,7 @@ def test_headers_raise_nothing_but_errors_of_ours(name: str, value: str) -> None
             read()
 
 
+@pytest.mark.slow
 @given(RAW_TEXT)
 @example('"1", W/"2"')
 def test_conditions_raise_nothing_but_invalid_argument(value: str) -> None:
@@ -142,6 +148,7 @@ def test_conditions_raise_nothing_but_invalid_argument(value: str) -> None:
             read(value)
 
 
+@pytest.mark.slow
 @given(
     st.fixed_dictionaries(
         {},
@@ -223,12 +230,14 @@ def test_what_is_sealed_can_be_unsealed(content: list[Any]) -> None:
         api.unseal("pos", sealed)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60) | st.text("ABCDEFGHabcdefgh0123-_", max_size=60))
 def test_unsealing_raises_nothing_but_invalid_argument(text: str) -> None:
     with pytest.raises(InvalidArgument):
         api.unseal("cursor", text)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_changed_seal_is_noticed(data: st.DataObject) -> None:
     sealed = api.seal("cursor", [b"some key", None, [1, 2, 3]])
@@ -271,6 +280,7 @@ def test_allow_is_a_header_of_its_own() -> None:
     assert b"Allow: GET, PUT\r\n" in api.problem(MethodNotAllowed("x", allow="GET, PUT"))[1]
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=8), PLAIN | RAW_TEXT | st.floats(), max_size=4), RAW_TEXT)
 def test_fields_of_an_error_never_break_its_document(fields: dict[str, Any], detail: str) -> None:
     error = InvalidArgument(detail)

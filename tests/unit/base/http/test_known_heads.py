@@ -34,6 +34,7 @@ def outcome(parse, piece: bytes, target_bytes_max: int = 8192):
     )
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([b"GET", b"PUT", b"POST", b"DELETE", b"HEAD", b"get", b"CONNECT"]),
     st.text("/a%?&=:@+,.~-_ #\t\r\n\x7fé", max_size=8),

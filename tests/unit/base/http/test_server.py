@@ -119,6 +119,7 @@ async def test_answers_that_nobody_reads_are_bounded_together() -> None:
             plain.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "half", [b"GET / HTTP/1.1\r\nHost:", b"PUT / HTTP/1.1\r\n" + HOST + b"Content-Length: 50\r\n\r\nx", b""]
 )
@@ -208,6 +209,7 @@ async def test_flood_of_pipelined_requests_is_read_no_faster_than_it_is_answered
 # --- stopping ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_stop_finishes_what_is_in_flight_and_closes_the_idle() -> None:
     waiting: list[Request] = []
 

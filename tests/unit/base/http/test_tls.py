@@ -49,6 +49,7 @@ async def connect(port: int, context: ssl.SSLContext) -> tuple[asyncio.StreamRea
     return await asyncio.open_connection("127.0.0.1", port, ssl=context)
 
 
+@pytest.mark.slow
 @both_loops
 def test_requests_and_answers_of_any_size_go_through(run: Run, port: TlsPort, made: Certificates) -> None:
     run(send_all_sizes(port, made))
@@ -187,6 +188,7 @@ async def close_a_half(port: TlsPort, made: Certificates, version: ssl.TLSVersio
         writer.close()
 
 
+@pytest.mark.slow
 async def test_at_the_cap_a_newcomer_reads_why_it_is_turned_away(port: TlsPort, made: Certificates) -> None:
     busy: list[Request] = []
     async with serving(busy.append, tls=port, connections_max=1) as running:

@@ -114,6 +114,7 @@ def test_a_torn_open_file_goes_on_from_its_last_whole_cut(script, followed):
     assert Catalog(followed.parent, no_progress).problems == []
 
 
+@pytest.mark.slow
 def test_any_subset_of_the_files_restores_only_true_states(followed, tmp_path):
     files, rng, counts = contents(followed.parent), random.Random(1), set()
     for number in range(20):
@@ -319,6 +320,7 @@ def test_a_time_that_cannot_be_restored_is_refused(followed, time, code, words):
     assert (refused.exit_code, words in refused.stderr) == (code, True), refused.stderr
 
 
+@pytest.mark.slow
 def test_a_moment_is_restored_into_an_empty_cluster_and_named(run, cluster, followed):
     for _ in range(2):
         done = run("backup", "restore", str(followed.parent), "--at", "2023-11-14T23:13:28.5+01:00")

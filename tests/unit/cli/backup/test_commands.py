@@ -17,6 +17,7 @@ from click.testing import Result
 from kvstore.cli.backup import copying
 from kvstore.cli.backup import files as backup_files
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
+from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run
 
 
@@ -225,6 +226,7 @@ def test_a_restore_keeps_its_rate(
     assert sum(slept) == pytest.approx(5.0, rel=0.01)
 
 
+@pytest.mark.slow
 def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
     cluster.before = lambda seen: problem(504, "outcome-unknown") if "/v1/backup" in seen.target else None
     failed = run("backup", "create", str(tmp_path / "b"), "--timeout", "2s")
@@ -233,6 +235,7 @@ def test_an_overloaded_store_is_named_with_what_to_do(run: Run, cluster: LiveClu
     assert "the same command again to resume" in failed.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [("del", "k07"), ("put", "k07", "other"), ("put", "new", "v")])
 def test_a_second_restore_into_a_changed_store_fails(
     run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path, change: tuple[str, ...]
@@ -309,14 +312,17 @@ def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
 
 @pytest.mark.parametrize(
     ("pattern", "odd"),
-    [
-        (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
-        (rb'"sim"', b'"\xff"'),
-        (rb'"created": "[^"]*"', b'"created": "monday"'),
-        (rb"\+00:00", b""),
-        (rb'"shard-0"', b'"../shard-0"'),
-        (rb'(?s)"shards": \[.*\]', b'"shards": []'),
-    ],
+    few_rows(
+        [
+            (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
+            (rb'"sim"', b'"\xff"'),
+            (rb'"created": "[^"]*"', b'"created": "monday"'),
+            (rb"\+00:00", b""),
+            (rb'"shard-0"', b'"../shard-0"'),
+            (rb'(?s)"shards": \[.*\]', b'"shards": []'),
+        ],
+        3,
+    ),
     ids=["deep", "no text", "no time", "no zone", "outside", "no shards"],
 )
 def test_an_odd_manifest_is_named(run: Run, tmp_path: Path, pattern: bytes, odd: bytes) -> None:

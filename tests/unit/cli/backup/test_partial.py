@@ -12,6 +12,7 @@ from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 
 
+@pytest.mark.slow
 @cluster_of(3, replication=1)
 @pytest.mark.parametrize("has_meta", [True, False])
 def test_it_holds_the_serving_shards_and_names_the_others(

@@ -70,6 +70,7 @@ def is_intact(content: bytes) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_every_cut_and_every_changed_byte_is_noticed(stream: bytes) -> None:
     assert is_intact(stream)
     assert not is_intact(stream + stream)
@@ -90,6 +91,7 @@ def test_other_input_is_named(run: Run, content: bytes, text: str) -> None:
     assert (found.exit_code, text in found.stderr) == (7, True)
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_a_failure(filled: LiveCluster) -> None:
     command = [
         sys.executable,

@@ -47,6 +47,7 @@ def test_reading_writes_the_keys_first(run: Run, cluster: LiveCluster) -> None:
     assert sorted(cluster.keys) == [(KEY_FORMAT % number).encode() for number in range(20)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["put", "mixed"])
 def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: LiveCluster, operation: str) -> None:
     for name in ("bench/results", "bench/0000001", "benchmark"):
@@ -56,6 +57,7 @@ def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: LiveClu
     assert sorted(cluster.keys) == [b"bench/0000001", b"bench/results", b"benchmark"]
 
 
+@pytest.mark.slow
 def test_keys_that_cannot_be_removed_are_named(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(403, "denied") if seen.method == "DELETE" else None
     done = run("bench", "put", "-c", "4", "-n", "60", "--keys", "101", "-o", "json")

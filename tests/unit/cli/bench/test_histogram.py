@@ -1,5 +1,6 @@
 """The latency histogram against the plain list of its values."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def filled(values: list[int]) -> Histogram:
     return histogram
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(VALUES, st.floats(0.1, 100))
 def test_a_percentile_is_the_exact_one_within_two_percent(values: list[int], percent: float) -> None:

@@ -64,6 +64,7 @@ def replicas_by_node(cluster: LiveCluster) -> dict[str, int]:
     return {row["id"]: row["replicas"] for row in cluster.ask("GET", "/v1/nodes")["nodes"]}
 
 
+@pytest.mark.slow
 @WITH_A_SPARE_NODE
 @pytest.mark.usefixtures("quick")
 def test_a_node_is_drained_when_it_holds_nothing(run: Run, cluster: LiveCluster) -> None:
@@ -73,6 +74,7 @@ def test_a_node_is_drained_when_it_holds_nothing(run: Run, cluster: LiveCluster)
     assert replicas_by_node(cluster)["n3"] == 0
 
 
+@pytest.mark.slow
 @WITH_A_SPARE_NODE
 @pytest.mark.usefixtures("quick")
 def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: LiveCluster) -> None:
@@ -84,6 +86,7 @@ def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: LiveClus
     assert is_listed == [True] * (len(is_listed) - 1) + [False]
 
 
+@pytest.mark.slow
 @cluster_of(4, replication=3)
 def test_nobody_has_to_wait_for_it(run: Run, cluster: LiveCluster) -> None:
     expected = {"node": "n3", "moves": replicas_by_node(cluster)["n3"]}

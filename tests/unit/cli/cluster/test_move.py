@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.support.live_cluster import Answer, LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 
@@ -49,6 +51,7 @@ def test_a_move_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, clu
     assert "continues in the background" in late.stderr
 
 
+@pytest.mark.slow
 @cluster_of(4, replication=3)
 def test_a_move_need_not_be_waited_for(run: Run, cluster: LiveCluster) -> None:
     source, target = source_and_target(cluster, "meta")

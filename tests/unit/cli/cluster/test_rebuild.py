@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.support.live_cluster import Answer, LiveCluster, Seen
 from tests.unit.cli.conftest import Run, cluster_of
 
@@ -12,6 +14,7 @@ def rows(*roles: tuple[str, str]) -> Answer:
     return Answer(200, {"id": 1, "replicas": [{"node": node, "role": role} for node, role in roles]})
 
 
+@pytest.mark.slow
 def test_a_rebuild_waits_until_the_new_replica_votes(run: Run, cluster: LiveCluster) -> None:
     seen_rows = [
         rows(("n1", "quarantined"), ("n1", "learner"), ("n2", "leader")),

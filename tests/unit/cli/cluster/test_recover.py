@@ -3,6 +3,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from kvstore.types import META_SHARD
 from tests.support.live_cluster import Answer, LiveCluster, Seen
 from tests.unit.cli.conftest import Run, cluster_of
@@ -59,6 +61,7 @@ def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster:
     assert (document["shards"], document["torn"]) == (LOST, [TORN])
 
 
+@pytest.mark.slow
 @cluster_of(3)
 def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: LiveCluster) -> None:
     cluster.stop("n2")

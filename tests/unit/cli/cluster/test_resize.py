@@ -24,6 +24,7 @@ def _quick(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.after = lambda seen: cluster.advance(1) if seen.target == "/v1/cluster" else None
 
 
+@pytest.mark.slow
 @WITH_ONE_COPY
 def test_both_numbers_change_and_the_change_is_audited(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "kvstore.audit")

@@ -19,6 +19,7 @@ from kvstore.cli.demo import command as demo
 from kvstore.cli.processes import background
 from tests.support.kvctl import run_kvctl
 from tests.support.processes import Work, is_alive
+from tests.support.shares import few
 
 ROOT = Path(__file__).parents[4]
 FAKE_NODE = (sys.executable, str(ROOT / "tests" / "support" / "fake_node.py"))
@@ -60,6 +61,7 @@ def assert_gone(scratch: Path) -> None:
     assert running(scratch) == []
 
 
+@pytest.mark.slow
 def test_the_commands_exit_code_is_ours(scratch: Path) -> None:
     assert run("--exec", "true").exit_code == 0
     assert run("--exec", "exit 7").exit_code == 7
@@ -67,6 +69,7 @@ def test_the_commands_exit_code_is_ours(scratch: Path) -> None:
     assert list(scratch.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_command_sees_the_endpoints_and_kvctl(scratch: Path) -> None:
     output = scratch.parent / "seen"
     command = f'echo "$KVCTL_ENDPOINTS" > {output}; {sys.executable} -c "import kvstore" && exit 0'
@@ -103,12 +106,13 @@ def test_a_command_gets_the_url_of_the_redis_port(scratch: Path, monkeypatch: py
     assert output.read_text().startswith("redis://127.0.0.1:")
 
 
+@pytest.mark.slow
 def test_with_a_command_stdout_is_the_commands_alone(scratch: Path) -> None:
     done = run("--exec", "true")
     assert done.stdout == ""
 
 
-@pytest.mark.parametrize("taken_by", [None, "a demo that starts", "a server"])
+@pytest.mark.parametrize("taken_by", few([None, "a demo that starts", "a server"], 1))
 def test_the_usual_ports_are_taken_if_all_are_free(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, taken_by: str | None
 ) -> None:
@@ -190,6 +194,7 @@ def interactive(scratch: Path) -> Iterator[subprocess.Popen[str]]:
     process.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_signals_end_it_in_an_orderly_way(
     interactive: subprocess.Popen[str], scratch: Path, number: signal.Signals
@@ -203,6 +208,7 @@ def test_signals_end_it_in_an_orderly_way(
     assert list(scratch.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_command_that_is_interrupted_is_ended_too(scratch: Path, number: signal.Signals, code: int) -> None:
     process = start(scratch, "--exec", "echo $$ && exec sleep 60")
@@ -216,6 +222,7 @@ def test_a_command_that_is_interrupted_is_ended_too(scratch: Path, number: signa
     assert list(scratch.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_what_the_command_has_started_is_ended_too(scratch: Path, work: Work) -> None:
     process = start(scratch, "--exec", f"{work.script}; echo more")
     worker = work.process()
@@ -224,6 +231,7 @@ def test_what_the_command_has_started_is_ended_too(scratch: Path, work: Work) ->
     assert (process.returncode, is_alive(worker)) == (143, False)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_killed_is_reported_and_the_rest_goes_on(interactive: subprocess.Popen[str]) -> None:
     assert interactive.stdout is not None
     assert interactive.stderr is not None
@@ -233,6 +241,7 @@ def test_a_node_that_is_killed_is_reported_and_the_rest_goes_on(interactive: sub
     assert interactive.poll() is None
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells children of their parent's death")
 def test_nodes_end_even_if_kvctl_is_killed(interactive: subprocess.Popen[str], scratch: Path) -> None:
     assert interactive.stdout is not None

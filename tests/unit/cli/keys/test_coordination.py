@@ -17,6 +17,7 @@ from kvstore.cli import output, waiting
 from kvstore.client import Client
 from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen
 from tests.support.processes import Work, is_alive, until
+from tests.support.shares import few, few_rows
 from tests.unit.cli.conftest import Run, cluster_of
 
 ROOT = Path(__file__).parents[4]
@@ -45,11 +46,11 @@ def test_a_transaction_takes_the_branch_of_its_compares(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("compare", "holds"),
-    [
+    few_rows([
         ("a.value == x y", True), ("a.value = x y", True), ("a.value != x y", False), ("a.revision==1", True),
         ("a.version >= 2", False), ("a.version<2", True), ("a.create_revision > 0", True), ("a exists", True),
         ("a absent", False), ("a.b.value == 1", False), ("nope.revision == 0", True),
-    ],
+    ], 6),
 )  # fmt: skip
 def test_every_form_of_a_compare_is_understood(run: Run, compare: str, holds: bool) -> None:
     run("put", "a", "x y")
@@ -58,13 +59,13 @@ def test_every_form_of_a_compare_is_understood(run: Run, compare: str, holds: bo
 
 @pytest.mark.parametrize(
     ("value", "compare", "holds"),
-    [
+    few_rows([
         ("present", "k.value == absent", False), ("absent", "k.value == absent", True),
         ("x", "k.value == file exists", False), ("a.version=2", "k.value == a.version=2", True),
         ("a.version=2", "k.value != a.version=2", False), ("x", "k.value ==x", True),
         ("x", "k.value == x ", True),
         (" x", "k.value ==  x", True), ("=x", "k.value = =x", True), ("<3", "k.value=<3", True),
-    ],
+    ], 4),
 )  # fmt: skip
 def test_the_text_of_a_compare_is_never_taken_for_another(
     run: Run, value: str, compare: str, holds: bool
@@ -103,11 +104,11 @@ def test_a_transaction_may_come_as_a_document(run: Run, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    [
+    few([
         ["--if", "a"], ["--if", "a.revision == x"], ["--then", "put a"], ["--then", "frob a"], [],
         ["--then", "put a 1 --what 2"], ["--then", "put a 'b"], ["--then", "incr a b"],
         ["-", "--then", "get a"],
-    ],
+    ], 3),
 )  # fmt: skip
 def test_a_transaction_that_is_not_understood_is_wrong_usage(
     run: Run, cluster: LiveCluster, arguments: list[str]
@@ -217,6 +218,7 @@ def test_a_command_that_fails_ends_the_watch_and_says_where_to_go_on(run: Run, c
     assert f"--from {first_position(run, before)}" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_watch_that_is_ended_leaves_nothing_of_its_command_behind(
     run: Run, cluster: LiveCluster, work: Work
 ) -> None:
@@ -256,6 +258,7 @@ def test_a_lease_is_made_shown_renewed_and_ended(run: Run, cluster: LiveCluster)
         assert run("lease", *command, "mine").exit_code == 3
 
 
+@pytest.mark.slow
 def test_a_lease_is_kept_until_it_is_gone(run: Run, cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as kv:
         lease = kv.grant(2.0)
@@ -279,6 +282,7 @@ def test_a_key_with_a_ttl_goes_by_itself(run: Run, cluster: LiveCluster) -> None
 # lock and elect
 
 
+@pytest.mark.slow
 def test_a_command_runs_with_the_fence_while_the_lock_is_held(cluster: LiveCluster) -> None:
     fences = []
     for _ in range(2):
@@ -292,6 +296,7 @@ def test_a_command_runs_with_the_fence_while_the_lock_is_held(cluster: LiveClust
     assert b"_locks/jobs" not in cluster.keys, "given back"
 
 
+@pytest.mark.slow
 def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as kv, kv.lock("jobs"):
         refused = start(cluster, "lock", "jobs", "--wait", "0", "--", "touch", "/nowhere/at/all")
@@ -301,6 +306,7 @@ def test_a_lock_that_is_not_taken_exits_4_and_the_commands_own_code_is_kept(clus
     assert b"_locks/jobs" not in cluster.keys
 
 
+@pytest.mark.slow
 def test_the_holders_of_a_semaphore_are_shown_as_text(run: Run, cluster: LiveCluster) -> None:
     assert run("lock", "pool", "--show").exit_code == 3
     with Client(*cluster.endpoints) as kv, kv.semaphore("pool", 2, value="ann\x1b[2J"):
@@ -331,6 +337,7 @@ def test_times_to_live_are_set_by_incr_and_changed_by_touch(run: Run) -> None:
     assert (ttl_ms("a") <= 600_000, ttl_ms("b")) == (True, None)
 
 
+@pytest.mark.slow
 def test_a_person_hears_what_is_waited_for(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,6 +363,7 @@ def test_a_lock_that_nobody_answers_for_is_given_up_with_what_was_tried(
     assert refused.stderr.count("not sent: refused") == len(cluster.endpoints)
 
 
+@pytest.mark.slow
 def test_a_command_is_ended_when_its_lock_is_lost(cluster: LiveCluster) -> None:
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--", "sh", "-c", "echo ready; exec sleep 60")
     assert process.stdout is not None
@@ -370,6 +378,7 @@ def test_a_command_is_ended_when_its_lock_is_lost(cluster: LiveCluster) -> None:
     assert b"lock jobs was lost" in complaint
 
 
+@pytest.mark.slow
 def test_a_stubborn_command_is_killed_after_its_grace(cluster: LiveCluster) -> None:
     script = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--grace", "0.2s", "--", "sh", "-c", script)
@@ -379,6 +388,7 @@ def test_a_stubborn_command_is_killed_after_its_grace(cluster: LiveCluster) -> N
     assert process.wait(30) == 1
 
 
+@pytest.mark.slow
 def test_signals_are_handed_on_to_the_command_and_the_lock_is_given_back(cluster: LiveCluster) -> None:
     script = "trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done"
     process = start(cluster, "lock", "jobs", "--", "sh", "-c", script)
@@ -389,6 +399,7 @@ def test_signals_are_handed_on_to_the_command_and_the_lock_is_given_back(cluster
     assert b"_locks/jobs" not in cluster.keys
 
 
+@pytest.mark.slow
 def test_the_lock_is_given_back_when_all_of_its_command_is_gone(cluster: LiveCluster, work: Work) -> None:
     process = start(cluster, "lock", "jobs", "--", "sh", "-c", f"{work.script}; echo more")
     worker = work.process()
@@ -405,6 +416,7 @@ def test_the_lock_is_given_back_when_all_of_its_command_is_gone(cluster: LiveClu
     assert alive == [False]
 
 
+@pytest.mark.slow
 def test_a_lock_that_is_lost_ends_what_its_command_has_started(cluster: LiveCluster, work: Work) -> None:
     process = start(cluster, "lock", "jobs", "--ttl", "1s", "--", "sh", "-c", f"{work.script}; echo more")
     worker = work.process()
@@ -413,6 +425,7 @@ def test_a_lock_that_is_lost_ends_what_its_command_has_started(cluster: LiveClus
     assert not is_alive(worker)
 
 
+@pytest.mark.slow
 def test_without_a_command_the_lock_is_held_until_interrupted(cluster: LiveCluster) -> None:
     process = start(cluster, "lock", "jobs", "-o", "jsonl")
     assert process.stdout is not None
@@ -423,6 +436,7 @@ def test_without_a_command_the_lock_is_held_until_interrupted(cluster: LiveClust
     assert b"_locks/jobs" not in cluster.keys
 
 
+@pytest.mark.slow
 def test_one_leads_and_others_can_see_the_leader(run: Run, cluster: LiveCluster) -> None:
     assert run("elect", "svc").exit_code == 3
     with Client(*cluster.endpoints) as kv, kv.elect("svc", "me"):

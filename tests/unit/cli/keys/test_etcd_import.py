@@ -74,6 +74,7 @@ def test_a_wrong_input_is_refused_as_a_whole(run, cluster):
     assert stored(cluster) == []
 
 
+@pytest.mark.slow
 def test_a_refused_key_and_a_limit_are_reported(run, cluster):
     kvs = [dumped(b"k%03d" % number, b"v", number) for number in range(300)]
     kvs[7] = dumped(b"large", bytes(1536 << 10), 7)
@@ -91,6 +92,7 @@ def test_a_refused_key_and_a_limit_are_reported(run, cluster):
     assert cluster.ask("GET", "/v1/kv?prefix=_etcd/&count_only=1")["count"] == 298
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_a_backup_has_format_2_only_if_it_needs_it(run, cluster, tmp_path, has_keys):
     run("put", "plain", "1")

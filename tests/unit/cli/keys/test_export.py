@@ -135,6 +135,7 @@ def test_what_ls_prints_can_be_imported(run: Run, cluster: LiveCluster) -> None:
     assert cluster.keys[b"a"].version == 2
 
 
+@pytest.mark.slow
 def test_an_import_says_how_to_go_on_and_does(run: Run, cluster: LiveCluster, tmp_path: Path) -> None:
     file = tmp_path / "all.jsonl"
     file.write_bytes(lines(*({"key": f"k{n:04}", "value": "1"} for n in range(2500))))

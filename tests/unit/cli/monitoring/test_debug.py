@@ -66,6 +66,7 @@ def test_no_archive_is_made_of_nothing(run: Run, cluster: LiveCluster, tmp_path:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_a_failure(cluster: LiveCluster) -> None:
     command = [sys.executable, "-m", "kvstore.cli", "debug", "-", "--endpoints", cluster.endpoints[0]]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:

@@ -143,6 +143,7 @@ def test_a_command_may_read_from_the_terminal() -> None:
     assert terminal.wait() == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["", "read word; "])
 def test_ctrl_c_interrupts_the_command_whether_it_has_the_terminal_or_not(first: str) -> None:
     terminal = Terminal(f"{first}trap 'exit 130' INT; echo ready; while :; do sleep 0.01; done")

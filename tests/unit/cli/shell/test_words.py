@@ -18,6 +18,7 @@ def test_lines_are_split_as_shlex_splits_them() -> None:
             assert [word.text for word in words] == shlex.split(line), line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quote", ["", "'", '"'])
 def test_a_word_may_be_as_long_as_the_largest_value(quote: str) -> None:
     value = "x" * (15 << 20)

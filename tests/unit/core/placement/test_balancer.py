@@ -18,6 +18,7 @@ from kvstore.core.placement.balancer import (
     starting_map,
 )
 from kvstore.types import META_SHARD, NodeId, ShardId
+from tests.support.shares import few
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
 S0, S1, S2 = map(ShardId, range(3))
@@ -219,7 +220,7 @@ def test_a_node_with_a_full_disk_gets_no_replica_for_balance() -> None:
     assert "whose disk is nearly full" in found.waiting[0]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", few(range(20), 7))
 def test_two_joins_and_an_absent_founder_end_within_the_tolerance_of_the_plan(seed: int) -> None:
     """A share is 5.4 of 27 replicas. Without those of the meta shard, that may be 4, 4, 5, 5 and 6."""
     rng = Random(seed)

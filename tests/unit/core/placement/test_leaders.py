@@ -1,6 +1,7 @@
 from collections import Counter
 from math import ceil, floor
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ HOLDERS = st.lists(
 ).map(lambda rows: {ShardId(number): row for number, row in enumerate(rows)})
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(HOLDERS, st.data())
 def test_a_node_leads_its_share_rounded_up_or_down(

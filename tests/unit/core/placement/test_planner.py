@@ -6,6 +6,7 @@ from fractions import Fraction
 from math import ceil, floor
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -63,18 +64,21 @@ def assert_keeps_the_rules(members: list[Member], placement: Placement, *, is_ch
         assert held[node] >= floor(share) or (is_change and held[node] >= share - max(share / 4, 1) > 0)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(CLUSTERS)
 def test_every_placement_keeps_nodes_and_hosts_apart_and_load_bounded(members: list[Member]) -> None:
     assert_keeps_the_rules(members, plan(members))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(CLUSTERS, CLUSTERS)
 def test_rules_hold_from_whatever_map_the_planner_starts(before: list[Member], after: list[Member]) -> None:
     assert_keeps_the_rules(after, plan(after, plan(before)), is_change=True)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(CLUSTERS, st.integers(0, 8))
 def test_a_plan_carried_out_asks_for_nothing_more(members: list[Member], gone: int) -> None:
@@ -86,12 +90,14 @@ def test_a_plan_carried_out_asks_for_nothing_more(members: list[Member], gone: i
         assert plan(rest, after) == after
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.permutations(nodes_on_own_hosts(6, zones=3)))
 def test_every_node_computes_the_same_placement(shuffled: list[Member]) -> None:
     assert plan(shuffled) == plan(nodes_on_own_hosts(6, zones=3))
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.integers(3, 12), st.integers(1, 4))
 def test_a_new_node_receives_its_share_and_nothing_else_moves(count: int, zones: int) -> None:
@@ -101,6 +107,7 @@ def test_a_new_node_receives_its_share_and_nothing_else_moves(count: int, zones:
     assert moved(before, after) == loads(after)[newcomer] == ALL_SHARDS * 3 // (count + 1)
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.integers(4, 12), st.integers(0, 11))
 def test_a_node_that_leaves_moves_only_what_it_held(count: int, gone: int) -> None:
@@ -120,6 +127,7 @@ def test_what_was_moved_by_hand_stays() -> None:
         assert moved(placement, plan(members, placement)) == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(st.randoms(use_true_random=False), st.sampled_from([1, 3]), st.booleans())
 def test_through_any_changes_the_rules_hold_and_only_what_must_moves(

@@ -1,5 +1,6 @@
 from fractions import Fraction
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -41,6 +42,7 @@ def test_with_too_few_hosts_the_host_limit_is_dropped() -> None:
     assert set(fair_shares(crowd, 16, 3).values()) == {16}
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.tuples(st.integers(1, 5), st.sampled_from([0.25, 1.0, 1.5, 8.0])), min_size=3, max_size=12),

@@ -87,6 +87,7 @@ def test_configuration_survives_the_log() -> None:
 _subset = st.sets(st.integers(1, 6), max_size=6)
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(1, 6), min_size=1), _subset, _subset, _subset, _subset, _subset)
 @settings(max_examples=150, deadline=None)
 def test_quorums_of_successive_configurations_always_meet(

@@ -32,6 +32,7 @@ from tests.support.raft_schedules import (
     transfer_comes_to_nothing,
     voter_restarts_between_two_requests,
 )
+from tests.support.shares import few_rows
 
 Remove = Callable[[pytest.MonkeyPatch], None]
 
@@ -178,7 +179,7 @@ GUARDS: list[tuple[Callable[[], None], Remove]] = [
 
 @pytest.mark.parametrize(
     ("schedule", "remove"),
-    GUARDS,
+    few_rows(GUARDS, 5),
     ids=[f"{schedule.__name__}-{remove.__name__[1:]}" for schedule, remove in GUARDS],
 )
 def test_schedule_fails_when_its_guard_is_taken_away(

@@ -56,6 +56,7 @@ def test_pitfall_09_no_vote_leaves_before_it_is_on_disk() -> None:
     voter_restarts_between_two_requests()
 
 
+@pytest.mark.slow
 def test_pitfall_09_whole_group_restarting_during_elections_keeps_every_promise() -> None:
     group = Group(voters(1, 2, 3), rng=lambda me: lambda low, _high: low + int(me[1]))
     for repetition in range(30):

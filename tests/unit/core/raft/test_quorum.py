@@ -55,6 +55,7 @@ def _brute_outcome(voters: list[int], votes: dict[int, bool]) -> VoteOutcome:
     return VoteOutcome.LOST if results == {False} else VoteOutcome.PENDING
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 6), min_size=1, max_size=5, unique=True),
     st.lists(st.integers(1, 6), max_size=5, unique=True),

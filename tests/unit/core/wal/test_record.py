@@ -54,6 +54,7 @@ RECORDS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(RECORDS)
 def test_record_decodes_to_what_was_encoded(record: Record) -> None:

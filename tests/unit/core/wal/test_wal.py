@@ -146,6 +146,7 @@ def test_destroyed_replica_is_reported_as_such() -> None:
     assert not recovered.replicas[key(1, 2)].destroyed
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_any_sequence_of_batches_reclaims_and_restarts_gives_back_what_the_model_says(rng: Random) -> None:

@@ -179,6 +179,7 @@ messages = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(messages, max_size=4))
 def test_what_is_encoded_is_decoded_equal(batch: list[PeerMessage]) -> None:

@@ -32,7 +32,6 @@ from kvstore.store import commands
 from kvstore.store.results import OK, SESSION_UNKNOWN
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome
-from tests.support.shares import few
 
 N4 = NodeId("n4")
 BYTES_MAX = 4 << 20
@@ -241,7 +240,8 @@ def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
     assert len(entries) == 1
 
 
-@pytest.mark.parametrize("policy", few(["lru", "lfu", "fifo", "sieve"], 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["lru", "lfu", "fifo", "sieve"])
 @pytest.mark.parametrize("size", [0, 1000])
 def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     """Measures all memory that Python allocates while entries are added and evicted, including their TTLs."""

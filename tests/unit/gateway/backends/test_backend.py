@@ -58,6 +58,7 @@ async def test_sequential_requests_take_turns_at_the_urls_that_work():
         assert (len(one.requests), len(other.requests)) == (10, 10)
 
 
+@pytest.mark.slow
 async def test_retry_prefers_a_busy_url_to_one_that_has_just_failed():
     async with backend(quiet_after(CHUNKS), OK) as busy:
         with dead_port() as one, dead_port() as other:
@@ -112,6 +113,7 @@ async def test_streams_are_rated_by_their_head_and_other_answers_by_their_end(an
         assert breaker_of(running).failures == failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [EVENTS, CHUNKS, HALF])
 async def test_head_of_a_probe_closes_the_breaker(begun):
     more = "timeout: 1h, breaker: {failures: 1, open: 10ms}"
@@ -183,6 +185,7 @@ async def test_caller_who_only_half_closed_gets_its_answer():
         assert (await running.exchange(get(), half_close=True)).endswith(b"\r\n\r\nhiho")
 
 
+@pytest.mark.slow
 async def test_running_streams_count_after_a_reload_and_in_the_metrics():
     async with backend(quiet_after(EVENTS)) as behind:
         config = to(behind.url, more="timeout: 1h", route="streams: 1")

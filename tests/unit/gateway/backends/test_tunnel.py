@@ -136,6 +136,7 @@ async def test_a_stopping_gateway_finishes_the_frame_and_drops_a_backend_that_st
         await stopping
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_upward", [True, False])
 async def test_a_side_that_does_not_read_stops_the_sender_and_loses_nothing(is_upward):
     frame = b"\x82\x7f" + (1 << 20).to_bytes(8) + bytes(1 << 20)

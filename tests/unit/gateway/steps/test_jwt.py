@@ -270,6 +270,7 @@ async def test_the_first_tokens_of_a_rotated_key_wait_for_one_fetch(kid, monkeyp
         assert len(issuer.requests) == 2
 
 
+@pytest.mark.slow
 async def test_an_issuer_that_hangs_holds_up_no_token_for_ever(monkeypatch):
     async def hang(reader, writer):
         await reader.read()

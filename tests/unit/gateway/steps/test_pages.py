@@ -85,6 +85,7 @@ async def trickling(reader, writer):
         await asyncio.sleep(0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [silent, trickling])
 async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, caplog):
     async with backend(answer) as slow:

@@ -49,6 +49,7 @@ async def ask(running, line="POST /api/x"):
     return await running.exchange(f"{head}Authorization: Bearer {SECRET}\r\n\r\n".encode())
 
 
+@pytest.mark.slow
 async def test_gateways_share_the_limit_of_a_token_exactly(cluster):
     put_token(cluster, rate_limit=20, period="hour")
     async with limited(cluster) as one, limited(cluster) as other:
@@ -103,6 +104,7 @@ async def test_the_log_says_why_a_token_cannot_be_looked_up(cluster, caplog):
     assert "a request to the store failed: " in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_log_says_when_an_outage_begins_and_ends_without_any_request(cluster, caplog, monkeypatch):
     monkeypatch.setattr("kvstore.gateway.store.HEALTH_S", 0.2)
     caplog.set_level("INFO")

@@ -13,7 +13,6 @@ from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
-from tests.support.shares import few
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SEEDS = (N1, N2, N3)
@@ -552,7 +551,8 @@ def explore(seed: int, kind: type[Boot] = Boot) -> Seeds:
     return seeds
 
 
-@pytest.mark.parametrize("block", few(range(10), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("block", range(10))
 def test_pitfall_26_no_schedule_of_losses_crashes_and_wipes_makes_two_clusters(block: int) -> None:
     outcomes = set()
     for seed in range(block * 150, block * 150 + 150):

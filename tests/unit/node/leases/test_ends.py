@@ -116,6 +116,7 @@ def _count_on(node: HostedNode, shard: int) -> int:
     return node.replica(shard).machine.key_count
 
 
+@pytest.mark.slow
 def test_very_many_keys_go_in_slices() -> None:
     group = _led()
     generation = _grant(group, 60_000)

@@ -168,6 +168,7 @@ def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> No
     assert levels(script) == [3, 3, 3]
 
 
+@pytest.mark.slow
 def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_too(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)

@@ -63,6 +63,7 @@ def test_a_leader_that_is_to_leave_hands_over_first(moving: Moving) -> None:
     assert leader.name != N1
 
 
+@pytest.mark.slow
 def test_a_learner_that_never_answers_makes_room_for_another() -> None:
     moving = Moving(is_hosted=False)
     moving.desired = (N2, N3, N4)
@@ -73,6 +74,7 @@ def test_a_learner_that_never_answers_makes_room_for_another() -> None:
     assert moving.voters() == [N1, N2, N3]
 
 
+@pytest.mark.slow
 def test_a_node_that_is_away_is_waited_for() -> None:
     moving = Moving(is_hosted=False)
     moving.desired = (N2, N3, N4)

@@ -199,6 +199,7 @@ def applied(configuration: Configuration, change: Change) -> Configuration:
     return left_joint(following) if following.is_joint else following
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(EVENTS, max_size=25))
 def test_desired_placements_are_met_without_losing_a_voter_and_no_incarnation_comes_twice(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.core.raft.messages import VoteReply
 from kvstore.core.wal import ClockRecord
 from kvstore.core.wire.peer import NodeHeartbeat, RaftMessages
@@ -36,6 +38,7 @@ def test_all_replicas_run_one_clock_within_what_a_message_takes() -> None:
         assert clocks[0] - min(clocks) < 20
 
 
+@pytest.mark.slow
 def test_a_follower_that_knows_nothing_hears_the_clock_in_the_next_beat() -> None:
     group = _with_a_deadline()
     group.run(100.0)
@@ -127,6 +130,7 @@ def test_a_leader_goes_by_its_own_clock_whatever_it_hears() -> None:
     assert _clock(group[N1]) == before
 
 
+@pytest.mark.slow
 def test_votes_carry_the_clock_as_it_is_and_not_as_it_was_applied() -> None:
     group = _with_a_deadline()
     group.run(600.0)
@@ -166,6 +170,7 @@ def test_what_was_logged_is_where_the_next_life_goes_on() -> None:
     assert 5_000_000 <= _clock(node) <= 5_000_010
 
 
+@pytest.mark.slow
 def test_clock_of_is_the_leader_s_or_what_was_heard_lately() -> None:
     group = HostGroup(nodes=4, holders=3)
     group.lead(N1)

@@ -18,6 +18,7 @@ from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
+from tests.support.shares import few
 
 LIMITS = http2.Limits(header_bytes_max=32_768, header_s=10, body_s=30, write_s=30, write_bytes_min=65_536)
 PUT = pb.PutRequest(key=b"a", value=b"1")
@@ -222,7 +223,7 @@ FLOODS = {
 }
 
 
-@pytest.mark.parametrize("name", FLOODS)
+@pytest.mark.parametrize("name", few(FLOODS, 3))
 def test_a_flood_ends_the_connection(node, little_credit, name):
     peer = Peer(node, window=1000)
     for stream in range(1, 602, 2):
@@ -525,6 +526,7 @@ def test_a_stop_ends_streams_and_answers_the_writes_that_are_on_their_way(node):
     assert peer.goaways == [(wire.WINDOW_MAX, 0, ""), (5, 0, "")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 2000), marks=pytest.mark.slow)])
 def test_no_input_raises_or_leaks(node, seeds):
     answered = closed = 0

@@ -69,6 +69,7 @@ def put_over(connection):
     return read_until(connection, lambda received: received.status(1)).status(1)
 
 
+@pytest.mark.slow
 def test_one_port_serves_both_encodings(cluster):
     with connect(cluster.etcd["n1"]) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -197,6 +197,7 @@ _OPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(_OPS, max_size=25))
 def test_batch_equals_its_operations_one_by_one_on_each_key(ops: list[dict[str, Any]]) -> None:
@@ -383,6 +384,7 @@ def test_malformed_msgpack_is_400(node: ApiNode, body: bytes) -> None:
     node.problem(reply, 400, "invalid-argument")
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=200), st.booleans())
 def test_no_body_makes_a_500(body: bytes, is_msgpack: bool) -> None:
@@ -416,6 +418,7 @@ _FIELDS = (
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     st.lists(

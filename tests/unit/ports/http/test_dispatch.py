@@ -76,6 +76,7 @@ def test_absolute_target_is_its_path(node: ApiNode) -> None:
     node.problem(node.ask("GET", "/v1/kv/a#b"), 400, "invalid-argument")
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     st.sampled_from(["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "SEARCH"]),
@@ -87,6 +88,7 @@ def test_no_target_makes_a_500(method: str, rest: str, start: str) -> None:
     assert reply.status < 500 or reply.status == 501
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     st.dictionaries(

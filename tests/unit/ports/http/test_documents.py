@@ -55,6 +55,7 @@ def test_a_long_list_is_sent_in_pieces(accept, decode):
     assert len(decode(b"".join(stream.pieces))["experiments"]) == 5
 
 
+@pytest.mark.slow
 def test_the_most_policies_is_kept_by_a_node_that_has_evaluated_no_check():
     node, (route, prefix, document) = ApiNode(), KINDS["policies"]
     for number in range(1000):

@@ -44,6 +44,7 @@ IDENTITIES: list[dict[str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(

@@ -16,6 +16,7 @@ from kvstore.reserved import prefix_end
 from kvstore.service import ranges, scans
 from kvstore.service.scans import Cursor, KeyRange
 from tests.support.api_node import ApiNode
+from tests.support.shares import few_rows
 from tests.unit.ports.http.watch_calls import keys_of
 
 
@@ -80,19 +81,22 @@ def test_all_pages_show_one_snapshot_and_one_position() -> None:
 
 @pytest.mark.parametrize(
     ("query", "expected"),
-    [
-        ("prefix=k00", [f"k00{n}" for n in range(10)]),
-        ("prefix=k005", ["k005"]),
-        ("prefix=x", []),
-        ("start=k095", [f"k{n:03}" for n in range(95, 100)]),
-        ("end=k003", ["k000", "k001", "k002"]),
-        ("start=k003&end=k005", ["k003", "k004"]),
-        ("start=k005&end=k003", []),
-        ("prefix=k00&start=k008", ["k008", "k009"]),
-        ("prefix=k00&end=k002", ["k000", "k001"]),
-        ("prefix=k00&start=k500", []),
-        ("prefix=&end=", [f"k{n:03}" for n in range(100)]),
-    ],
+    few_rows(
+        [
+            ("prefix=k00", [f"k00{n}" for n in range(10)]),
+            ("prefix=k005", ["k005"]),
+            ("prefix=x", []),
+            ("start=k095", [f"k{n:03}" for n in range(95, 100)]),
+            ("end=k003", ["k000", "k001", "k002"]),
+            ("start=k003&end=k005", ["k003", "k004"]),
+            ("start=k005&end=k003", []),
+            ("prefix=k00&start=k008", ["k008", "k009"]),
+            ("prefix=k00&end=k002", ["k000", "k001"]),
+            ("prefix=k00&start=k500", []),
+            ("prefix=&end=", [f"k{n:03}" for n in range(100)]),
+        ],
+        3,
+    ),
 )
 def test_range_is_what_prefix_start_and_end_have_in_common(query: str, expected: list[str]) -> None:
     content = filled().ask("GET", f"/v1/kv?{query}").content

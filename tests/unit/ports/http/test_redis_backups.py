@@ -5,6 +5,7 @@ import pytest
 
 from kvstore.ports.redis.engine import layout
 from tests.support.api_node import ApiNode
+from tests.support.shares import few_rows
 from tests.unit.ports.http.restore_calls import REVISION, done, step
 
 DB3 = b"_redis/{db3}/"
@@ -54,12 +55,15 @@ def test_a_collection_that_expired_during_an_earlier_attempt_does_not_return():
 
 @pytest.mark.parametrize(
     ("name", "row"),
-    [
-        ("redis", [b"plain", b"", None]),
-        ("redis", [b"_redis/{db16}/k", b"", None]),
-        ("redis", [STRING[0], b"\0", 0]),
-        ("keys", [STRING[0], b"a user's value in an older backup", None, None, None]),
-    ],
+    few_rows(
+        [
+            ("redis", [b"plain", b"", None]),
+            ("redis", [b"_redis/{db16}/k", b"", None]),
+            ("redis", [STRING[0], b"\0", 0]),
+            ("keys", [STRING[0], b"a user's value in an older backup", None, None, None]),
+        ],
+        2,
+    ),
 )
 def test_a_row_that_is_no_record_of_a_database_is_refused(name, row):
     node = ApiNode()

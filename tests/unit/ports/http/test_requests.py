@@ -181,6 +181,7 @@ def test_no_more_requests_are_started_while_the_answer_is_not_read(
     assert node.api.service.backend.answers.held_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["batch", "txn", "prev"])
 def test_answers_that_wait_are_not_held_as_json(
     node: ApiNode, kind: str, monkeypatch: pytest.MonkeyPatch

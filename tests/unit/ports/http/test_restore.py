@@ -11,6 +11,7 @@ from kvstore.node.watch.positions import behind, seal_some
 from kvstore.rules.access import directory
 from kvstore.rules.access.directory import ON, Directory, User
 from tests.support.api_node import ApiNode
+from tests.support.shares import few_rows
 from tests.unit.ports.http.restore_calls import REVISION, done, step
 
 ROWS = [
@@ -158,22 +159,25 @@ def test_shards_that_were_not_opened_are_opened_by_the_next_run() -> None:
 
 @pytest.mark.parametrize(
     ("name", "row"),
-    [
-        ("keys", [b"k", 7, None, None, None]),
-        ("keys", ["text", b"1", None, None, None]),
-        ("keys", [b"", b"1", None, None, None]),
-        ("keys", [b"k", b"1", 7, None, None]),
-        ("keys", [b"k", b"1", None, None, "soon"]),
-        ("keys", [b"k", b"1", None, None, -1]),
-        ("keys", [b"k", b"1", "a/b\r\nSet-Cookie: c", None, None]),
-        ("leases", [b"\xff", 1000]),
-        ("leases", [b"w8", "long"]),
-        ("leases", [b"w8", 1000, b""]),
-        ("leases", [b"w8", 1000, b"ann", b"more"]),
-        ("end", [b"access", b"torn"]),
-        ("end", [7, b"{}"]),
-        ("end", [b"access", b'{"mode": "maybe"}']),
-    ],
+    few_rows(
+        [
+            ("keys", [b"k", 7, None, None, None]),
+            ("keys", ["text", b"1", None, None, None]),
+            ("keys", [b"", b"1", None, None, None]),
+            ("keys", [b"k", b"1", 7, None, None]),
+            ("keys", [b"k", b"1", None, None, "soon"]),
+            ("keys", [b"k", b"1", None, None, -1]),
+            ("keys", [b"k", b"1", "a/b\r\nSet-Cookie: c", None, None]),
+            ("leases", [b"\xff", 1000]),
+            ("leases", [b"w8", "long"]),
+            ("leases", [b"w8", 1000, b""]),
+            ("leases", [b"w8", 1000, b"ann", b"more"]),
+            ("end", [b"access", b"torn"]),
+            ("end", [7, b"{}"]),
+            ("end", [b"access", b'{"mode": "maybe"}']),
+        ],
+        5,
+    ),
 )
 def test_a_malformed_row_is_named_and_reaches_no_log(name: str, row: list[Any]) -> None:
     node = ApiNode()
@@ -222,18 +226,21 @@ def test_a_late_end_brings_no_removed_role_back() -> None:
 
 @pytest.mark.parametrize(
     ("level", "key", "value", "says"),
-    [
-        (2, b"_etcd/a", b"", "the backup has the key _etcd/a"),
-        (1, b"_etcd/a", b"", None),
-        (
-            1,
-            b"_limits/a",
-            b'{"by":"all","rate":0}',
-            "`rate: 0` in the backup's _limits/a needs feature level 2",
-        ),
-        (2, b"_limits/a", b'{"by":"all","rate":0}', None),
-        (1, b"_limits/a", b"\xff", None),
-    ],
+    few_rows(
+        [
+            (2, b"_etcd/a", b"", "the backup has the key _etcd/a"),
+            (1, b"_etcd/a", b"", None),
+            (
+                1,
+                b"_limits/a",
+                b'{"by":"all","rate":0}',
+                "`rate: 0` in the backup's _limits/a needs feature level 2",
+            ),
+            (2, b"_limits/a", b'{"by":"all","rate":0}', None),
+            (1, b"_limits/a", b"\xff", None),
+        ],
+        3,
+    ),
 )
 def test_a_key_that_does_not_fit_the_feature_level_is_named(level, key, value, says) -> None:
     node = ApiNode()

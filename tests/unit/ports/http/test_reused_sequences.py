@@ -43,6 +43,7 @@ def second_of(first: str, second: str) -> Reply:
     return reply
 
 
+@pytest.mark.slow
 def test_every_pair_of_writes_is_answered() -> None:
     for first, second in permutations(WRITES, 2):
         assert second_of(first, second).is_there, (first, second)

@@ -44,6 +44,7 @@ def all_pages(node, query, between=lambda: None):
     return pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["asc", "desc"])
 @pytest.mark.parametrize("shard_count", [3, 7])
 def test_a_scan_shows_its_snapshot_whichever_read_meets_the_split(order, shard_count):
@@ -66,6 +67,7 @@ def test_a_scan_shows_its_snapshot_whichever_read_meets_the_split(order, shard_c
             assert len(events_of(watch(node, f"?from={page['pos']}"))) == 3 * (len(pages) - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slice_s", [0.0, 1.0])
 def test_a_count_is_exact_whichever_read_meets_the_split(slice_s, monkeypatch):
     monkeypatch.setattr(ranges, "COUNT_SLICE_S", slice_s)

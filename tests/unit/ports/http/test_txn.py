@@ -378,6 +378,7 @@ def test_conflict_is_no_result(node: ApiNode) -> None:
     assert "Idempotency-Replayed" not in reply.headers
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(
@@ -411,6 +412,7 @@ def test_transactions_equal_a_dictionary(ops: list[tuple[str, str]], compared: s
     assert is_clean(node)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.binary(max_size=60)

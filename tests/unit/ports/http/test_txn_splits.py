@@ -9,6 +9,7 @@ import pytest
 from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode
+from tests.support.shares import few
 from tests.unit.ports.http.txn_calls import get, incr, is_clean, put, txn
 
 IDENTITY = {"KV_Session": "c" * 32, "KV_Sequence": "1"}
@@ -26,7 +27,7 @@ def values(content: Any) -> list[int]:
 
 
 @pytest.mark.parametrize("founding", [1, 2])
-@pytest.mark.parametrize("identity", [{}, IDENTITY, {"Idempotency_Key": "once"}])
+@pytest.mark.parametrize("identity", few([{}, IDENTITY, {"Idempotency_Key": "once"}], 1))
 def test_a_node_that_has_not_heard_of_the_splits_plans_again(founding: int, identity: dict[str, str]) -> None:
     node = ApiNode(founding)
     node.router.split(7, is_known=False)

@@ -251,6 +251,7 @@ def test_progress_comes_every_ten_seconds_with_the_position(node: ApiNode) -> No
     assert events_of(watch(node, f"?from={reply.lines[2]['pos']}")) == [("put", "c", "1")]
 
 
+@pytest.mark.slow
 def test_no_progress_is_reported_while_a_shard_is_not_heard_of(node: ApiNode) -> None:
     reply, other = watch(node, "?key=a"), watch(node, "?key=b")
     assert node.router.shard_of(b"a") != node.router.shard_of(b"b")

@@ -15,6 +15,7 @@ from kvstore.node.watch.hub import PROGRESS_S
 from kvstore.node.watch.source import FRESH_S
 from kvstore.store import StoreLimits
 from tests.support.api_node import ApiNode
+from tests.support.shares import few
 from tests.unit.ports.http.watch_calls import (
     by_key,
     events_of,
@@ -53,6 +54,7 @@ def closed(node, reply):
     return last_position(reply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_watches_see_each_change_once_and_resume_from_every_line(seed, monkeypatch):
     """Slow and fast watches stay open, while shards split between puts and range deletes."""
@@ -151,7 +153,7 @@ def test_the_position_of_keys_in_several_shards_serves_any_watch_after_a_split()
 
 
 @pytest.mark.parametrize("query", QUERIES)
-@pytest.mark.parametrize("writes", [0, 20], ids=["equal entries", "different entries"])
+@pytest.mark.parametrize("writes", few([0, 20], 1), ids=["equal entries", "different entries"])
 def test_a_node_that_has_heard_of_no_split_takes_a_later_position(query, writes):
     node = ApiNode(2)
     reply = watch(node, query)
@@ -198,6 +200,7 @@ def test_history_that_a_child_has_compacted_is_reported():
     assert (compacted["type"], compacted["shard"]) == ("compacted", 3)
 
 
+@pytest.mark.slow
 def test_a_split_does_not_make_a_silent_shard_look_fresh():
     node = ApiNode(2)
     watch(node, f"?key={key_in(2)}")

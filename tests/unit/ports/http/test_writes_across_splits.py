@@ -9,6 +9,7 @@ import pytest
 from kvstore.errors import NoLeader
 from kvstore.store.kv import mvcc
 from tests.support.api_node import ApiNode, Reply
+from tests.support.shares import few
 
 KEYS = [f"k{number:02}" for number in range(24)]
 SESSION = {"kv_session": "ab" * 16, "kv_sequence": "1"}
@@ -46,7 +47,7 @@ def leased_puts(node: ApiNode) -> list[Any]:
     return [{"op": "put", "key": key, "value": "v", "lease": "job"} for key in KEYS]
 
 
-@pytest.mark.parametrize("is_known", [True, False])
+@pytest.mark.parametrize("is_known", few([True, False], 1))
 @pytest.mark.parametrize("headers", [SESSION, {"idempotency_key": "once"}], ids=["session", "key"])
 @pytest.mark.parametrize("name", BATCHES)
 def test_a_batch_that_is_repeated_after_splits_gets_its_first_results(

@@ -75,6 +75,7 @@ def wait_until_blocked(peer, count):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_a_half_closed_connection_gets_its_replies(address):
     with Peer(address) as peer:
         peer.socket.sendall(b"RPUSH half x\r\nBLPOP half 0\r\nPING\r\nBLPOP half 0\r\nPING\r\n")
@@ -102,6 +103,7 @@ def test_a_client_may_write_a_whole_pipeline_before_it_reads(address):
         assert [peer.read() for _ in range(33)] == ["+OK", *[value] * 32]
 
 
+@pytest.mark.slow
 def test_a_subscriber_that_does_not_read_is_disconnected(address):
     with Peer(address) as slow, Peer(address) as publisher:
         slow("SUBSCRIBE", "flood")
@@ -121,6 +123,7 @@ def test_unfinished_commands_of_all_connections_share_a_limit(address):
         assert others[0].read() == bytes(8_000_000)
 
 
+@pytest.mark.slow
 def test_damaged_conversations_do_not_harm_the_node(address):
     rng = Random(1)
     commands = ["HELLO 3", "MULTI", "SET a 1", "EXEC", "WATCH a", "PSUBSCRIBE a*", "PUBLISH a b", "BLPOP q 0"]

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.rules.caches.entries import POLICIES, Entries
 from kvstore.rules.caches.lfu import USES_MAX
+from tests.support.shares import few_rows
 
 
 def entries(policy, capacity=3):
@@ -19,7 +20,9 @@ def kept(found, keys):
     return "".join(key for key in keys if key in found._entries)
 
 
-@pytest.mark.parametrize(("policy", "theirs"), [("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)])
+@pytest.mark.parametrize(
+    ("policy", "theirs"), few_rows([("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)], 2)
+)
 @pytest.mark.parametrize("heaviest", [1, 30])
 def test_the_same_as_cachetools(policy, theirs, heaviest):
     rng = random.Random(7)
@@ -121,6 +124,7 @@ def hit_share(policy, trace, capacity):
     return found.hits / len(trace)
 
 
+@pytest.mark.slow
 def test_sieve_hits_more_than_lru():
     trace = zipf(40_000, 4000, 0.9, seed=1)
     shares = {policy: hit_share(policy, trace, 400) for policy in POLICIES}

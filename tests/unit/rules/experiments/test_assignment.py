@@ -54,6 +54,7 @@ def test_buckets_are_even(name):
     assert all(0 <= bucket(user) < BUCKETS for user in USERS[:100])
 
 
+@pytest.mark.slow
 def test_experiments_with_similar_names_do_not_go_together():
     variants = {name: names(experiment(name)) for name in ("exp1", "exp2", "exp3", "exp11")}
     for left in variants:
@@ -70,6 +71,7 @@ def test_weights():
     assert abs(counts["b"] - 4000) < 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", HASHES)
 def test_more_traffic_moves_nobody(scheme):
     before, seen = {}, 0

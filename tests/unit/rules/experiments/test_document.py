@@ -141,6 +141,7 @@ GOOD = documents(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, derandomize=True, database=None)
 @given(GOOD, st.lists(ANYTHING, min_size=2, max_size=2))
 def test_a_document_that_was_stored_means_the_same(document, found):
@@ -151,6 +152,7 @@ def test_a_document_that_was_stored_means_the_same(document, found):
     assert variants[0]._replace(value=None) == variants[1]._replace(value=None)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, derandomize=True, database=None)
 @given(documents(ANYTHING, traffic=ANYTHING, target=ANYTHING, hash=ANYTHING) | ANYTHING)
 def test_whatever_else_is_given_is_refused_as_an_argument(document):

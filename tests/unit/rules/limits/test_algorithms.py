@@ -70,12 +70,14 @@ def test_a_clock_may_begin_at_zero(algorithm):
     assert evaluate(state, 2000, limit, 2)[0].allowed
 
 
+@pytest.mark.slow
 @quick
 @given(limits(), requests)
 def test_no_period_admits_more_than_the_algorithm_promises(limit, arrivals):
     assert most_in_a_period(run(limit, arrivals), limit.period_ms) <= most_ever(limit)
 
 
+@pytest.mark.slow
 @quick
 @given(limits([Algorithm.SLIDING_LOG]), requests)
 def test_a_sliding_log_refuses_only_what_would_exceed_the_rate(limit, arrivals):
@@ -109,6 +111,7 @@ def test_a_leaky_bucket_lets_no_more_than_its_rate_set_out_in_a_period(limit, ar
     assert most_in_a_period(out, limit.period_ms) <= limit.rate
 
 
+@pytest.mark.slow
 @quick
 @given(limits(), requests, st.integers(0, 70), st.integers(1, 12))
 def test_retry_after_is_the_first_moment_at_which_the_same_request_passes(limit, arrivals, gap, cost):
@@ -126,6 +129,7 @@ def test_retry_after_is_the_first_moment_at_which_the_same_request_passes(limit,
     assert not evaluate(state, now_ms + verdict.retry_after_ms - 1, limit, cost)[0].allowed
 
 
+@pytest.mark.slow
 @quick
 @given(limits(), requests)
 def test_a_state_may_go_when_it_ends_and_not_before(limit, arrivals):
@@ -148,6 +152,7 @@ def test_a_state_may_go_when_it_ends_and_not_before(limit, arrivals):
         assert not evaluate(state, end - 1, limit, limit.capacity)[0].allowed
 
 
+@pytest.mark.slow
 @quick
 @given(limits(), requests, requests, st.integers(1, 12), st.integers(1, 12))
 def test_a_change_of_the_rate_forgets_nothing(old, before, after, rate, burst):
@@ -219,6 +224,7 @@ def test_a_cost_above_the_whole_limit_is_refused_whatever_the_state(algorithm):
             assert after is state
 
 
+@pytest.mark.slow
 @quick
 @given(limits(), requests, st.data())
 def test_what_is_given_back_lets_no_period_admit_more(limit, arrivals, data):

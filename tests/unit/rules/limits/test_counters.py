@@ -121,6 +121,7 @@ def test_a_changed_rate_keeps_the_books(clock):
     assert counters.bytes_reserved == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Algorithm.SLIDING_LOG, Algorithm.TOKEN_BUCKET])
 def test_the_bound_is_one_of_real_memory(clock, algorithm):
     tracemalloc.start()

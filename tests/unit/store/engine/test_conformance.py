@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store import Engine, Engines
+from tests.support.shares import few_rows
 
 
 @pytest.fixture
@@ -66,15 +67,18 @@ def test_get_many_answers_in_order_with_gaps_and_repeats(engine: Engine) -> None
 @pytest.mark.parametrize("flushed", [False, True])
 @pytest.mark.parametrize(
     ("start", "end", "expected"),
-    [
-        (b"", b"\xff", "abcdef"),
-        (b"b", b"e", "bcd"),
-        (b"bb", b"e", "cd"),
-        (b"c", b"c", ""),
-        (b"d", b"b", ""),
-        (b"x", b"z", ""),
-        (b"", b"b", "a"),
-    ],
+    few_rows(
+        [
+            (b"", b"\xff", "abcdef"),
+            (b"b", b"e", "bcd"),
+            (b"bb", b"e", "cd"),
+            (b"c", b"c", ""),
+            (b"d", b"b", ""),
+            (b"x", b"z", ""),
+            (b"", b"b", "a"),
+        ],
+        4,
+    ),
 )
 def test_scan_gives_the_half_open_range_both_ways(
     engine: Engine, start: bytes, end: bytes, expected: str, flushed: bool
@@ -158,6 +162,7 @@ def test_reading_a_checkpoint_does_not_change_its_files(
     assert {path.name: path.read_bytes() for path in copy.iterdir()} == before
 
 
+@pytest.mark.slow
 def test_flush_and_checkpoint_run_beside_writes(engines: Engines, engine: Engine, tmp_path: Path) -> None:
     failures: list[BaseException] = []
 

@@ -32,6 +32,7 @@ def test_writes_leave_no_byte_in_a_log(engines: RocksEngines, tmp_path: Path) ->
     engine.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget_bytes", "shard_count"), [(8 << 20, 64), (1 << 20, 32), (1, 32)])
 def test_a_few_writes_to_a_tablet_of_every_shard_flush_nothing(tmp_path, budget_bytes, shard_count):
     """If filters and arena blocks of nearly empty buffers take the whole budget, every write flushes."""

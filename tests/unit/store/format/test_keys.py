@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -7,6 +8,7 @@ KEY = st.binary(min_size=1, max_size=6) | st.lists(st.sampled_from([0, 1, 255]),
 REVISION = st.integers(0, keys.REVISION_MAX)
 
 
+@pytest.mark.slow
 @given(first=KEY, second=KEY, low=REVISION, high=REVISION)
 def test_marks_are_in_key_order_and_newest_first(first: bytes, second: bytes, low: int, high: int) -> None:
     if first < second:
@@ -15,6 +17,7 @@ def test_marks_are_in_key_order_and_newest_first(first: bytes, second: bytes, lo
         assert keys.marker(first, low) > keys.marker(first, high)
 
 
+@pytest.mark.slow
 @given(key=KEY, other=KEY, revision=REVISION)
 def test_the_range_of_a_keys_marks_holds_them_and_no_others(key: bytes, other: bytes, revision: int) -> None:
     is_inside = keys.markers_of(key) <= keys.marker(other, revision) < keys.markers_end(key)
@@ -26,6 +29,7 @@ def test_a_version_marker_holds_its_key_and_revision(key: bytes, revision: int) 
     assert keys.marker_parts(keys.marker(key, revision)) == (key, revision)
 
 
+@pytest.mark.slow
 @given(first=KEY, second=KEY, one=REVISION, two=REVISION)
 def test_results_of_one_session_never_lie_among_those_of_another(
     first: bytes, second: bytes, one: int, two: int
@@ -36,6 +40,7 @@ def test_results_of_one_session_never_lie_among_those_of_another(
         assert keys.result(first, one) < keys.result(first, two)
 
 
+@pytest.mark.slow
 @given(session=KEY, due=REVISION)
 def test_an_expiry_key_holds_its_deadline_and_key(session: bytes, due: int) -> None:
     assert keys.expiry_parts(keys.expiry(due, session)) == (due, session)

@@ -89,6 +89,7 @@ def test_changes_of_one_revision_know_their_place(tablet: Tablet) -> None:
     assert [event[5:] for event in events] == [[0, 0], [1, 1]], "as if nothing were left out"
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 1 << 32), limit=st.integers(1, 7), size=st.integers(1, 4000))
 def test_any_slicing_gives_the_history_that_reads_at_each_revision_show(

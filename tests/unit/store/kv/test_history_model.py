@@ -87,6 +87,7 @@ def compare(tablet: Tablet, model: Model) -> None:
         machine.query(["get", b"a", newest + 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "rocks"])
 def test_pitfall_24_what_is_kept_is_whole_and_what_is_not_is_refused(
     make_tablet: MakeTablet, kind: str

@@ -19,6 +19,7 @@ def keys_of(tablet):
     return [row[0] for row in tablet.machine.query(["scan", b"", None, {}])[0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "rocksdb"])
 def test_random_ops_give_the_results_of_a_model(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(apply, "PURGED_MAX", 3)

@@ -71,6 +71,7 @@ def split_under_load(seed, parent, shard=ROOT):
     return children
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 50))]
 )
@@ -95,6 +96,7 @@ def test_a_copy_ends_although_more_than_a_slice_is_appended_between_two_steps(is
     assert [child.pairs() for child in finish_copy(parent, copier, engines)] == copied_afterwards(parent)
 
 
+@pytest.mark.slow
 def test_both_engines_make_the_same_children(make_tablet):
     on_rocks = split_under_load(5, make_tablet("rocks", LIMITS))
     assert [child.pairs() for child in on_rocks] == [
@@ -104,6 +106,7 @@ def test_both_engines_make_the_same_children(make_tablet):
         child.machine.close()
 
 
+@pytest.mark.slow
 def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes():
     written, load = set(), Load(0, new_tablet())
     load.tablet.machine.on_write = written.update
@@ -115,6 +118,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     assert {deadlines.parts(key)[1] for key in written if key[:1] == keys.DEADLINE} == DEADLINE_RULES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", [[77], [ROOT], [keys.HOME_SHARD], [77, ROOT, keys.HOME_SHARD]])
 def test_a_lease_that_ends_during_the_copy_has_the_right_registrations_wherever_the_cursor_is(done):
     for position in range(12):

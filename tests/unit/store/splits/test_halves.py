@@ -118,12 +118,14 @@ def assert_continues(child, twin, shard, seed):
     assert reads(child, shard) == reads(twin, shard)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 14))])
 def test_a_child_answers_queries_and_ops_as_its_parent_would_have(seed):
     for child, shard in zip(split(loaded(seed)), (LOW, HIGH), strict=True):
         assert_continues(child, loaded(seed), shard, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_a_grandchild_answers_as_its_grandparent_would_have(seed):
     for child, shard in zip(split(loaded(seed)), (LOW, HIGH), strict=True):
@@ -131,6 +133,7 @@ def test_a_grandchild_answers_as_its_grandparent_would_have(seed):
             assert_continues(grandchild, loaded(seed), its_shard, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_everything_that_can_expire_in_a_child_does_and_leaves_no_record(seed):
     for child in split(loaded(seed)):

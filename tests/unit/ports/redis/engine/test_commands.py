@@ -129,6 +129,7 @@ def test_a_refused_command_says_why_and_leaves_nothing(redis, words, text):
     assert not redis.records.rows
 
 
+@pytest.mark.slow
 def test_the_number_of_written_records_is_limited(redis):
     assert b"more than 50000 records" in run(redis, "sadd", "s", *range(25_000))
     assert not redis.records.rows

@@ -100,6 +100,7 @@ def cut(rng, content):
     return [content[start:end] for start, end in zip([0, *places], [*places, None], strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_cutting_of_the_bytes_gives_the_same_result(seed):
     rng = Random(seed)

@@ -5,6 +5,7 @@ import pytest
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.service.sweeps import SLICE_KEYS_MAX
+from tests.support.shares import few
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.engine.sweeps import SCAN_AHEAD, sweep
 
@@ -68,18 +69,21 @@ def full():
 
 @pytest.mark.parametrize(
     "words",
-    [
-        *["keys *", "keys none", "dbsize", "randomkey", "scan 0 count 9999", "mget ...", "exists ..."],
-        *[
-            "hgetall h",
-            "hmget h ...",
-            "hscan h 0 count 9999",
-            "hrandfield h 9999",
-            "hrandfield h -4000 withvalues",
+    few(
+        [
+            *["keys *", "keys none", "dbsize", "randomkey", "scan 0 count 9999", "mget ...", "exists ..."],
+            *[
+                "hgetall h",
+                "hmget h ...",
+                "hscan h 0 count 9999",
+                "hrandfield h 9999",
+                "hrandfield h -4000 withvalues",
+            ],
+            *["smembers s", "smismember s ...", "sscan s 0 count 9999 match none", "srandmember s 9999"],
+            *["sunion s t", "sinter s t", "sdiff s t", "sunion s ...:", "sinterstore u s t", "msetnx ...:"],
         ],
-        *["smembers s", "smismember s ...", "sscan s 0 count 9999 match none", "srandmember s 9999"],
-        *["sunion s t", "sinter s t", "sdiff s t", "sunion s ...:", "sinterstore u s t", "msetnx ...:"],
-    ],
+        2,
+    ),
 )
 def test_a_long_command_pauses(full, words):
     *head, last = words.split()

@@ -13,6 +13,7 @@ from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import finish
 from kvstore.ports.redis.engine.replies import Double, TooLarge
 from kvstore.ports.redis.engine.tree import Tree
+from tests.support.shares import few
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 
 LARGE = 20_000
@@ -66,6 +67,7 @@ def ranking():
     return redis
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_it_behaves_as_a_list_and_leaves_no_page_behind(small_pages, seed):
     dice, redis, model = random.Random(seed), MemoryRedis(), []
@@ -93,6 +95,7 @@ def test_it_behaves_as_a_list_and_leaves_no_page_behind(small_pages, seed):
     assert count_of(redis, layout.ORDER) == 0
 
 
+@pytest.mark.slow
 def test_items_that_differ_only_late_are_ranked(small_pages):
     dice, redis, model = random.Random(1), MemoryRedis(), []
     for _ in range(500):
@@ -107,6 +110,7 @@ def test_items_that_differ_only_late_are_ranked(small_pages):
         model.insert(rank, item)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_members_in_garbage_are_gone_and_can_return(small_pages, seed):
     dice, redis, model = random.Random(seed), MemoryRedis(), {b"stays": 99}
@@ -180,7 +184,9 @@ def test_a_change_in_the_middle_of_a_list_moves_nothing(queue, words, reply):
 
 @pytest.mark.parametrize(
     "words",
-    [["LRANGE", "k", 0, -1], ["LPOS", "k", "absent"], ["LREM", "k", 0, "absent"], ["RPOP", "k", LARGE]],
+    few(
+        [["LRANGE", "k", 0, -1], ["LPOS", "k", "absent"], ["LREM", "k", 0, "absent"], ["RPOP", "k", LARGE]], 1
+    ),
 )
 def test_a_walk_over_a_list_pauses(queue, words):
     _, steps, longest, _ = cost_of(queue, *words)
@@ -201,6 +207,7 @@ def test_a_list_that_ends_with_garbage_is_left_to_the_sweep(queue):
     assert (count_of(queue, layout.KEYS), count_of(queue, layout.DROPPED)) == (0, 1)
 
 
+@pytest.mark.slow
 def test_ranks_and_counts_read_one_page_of_each_level(ranking):
     for words, reply in [
         (["ZRANK", "k", job(4000)], 4000),
@@ -211,6 +218,7 @@ def test_ranks_and_counts_read_one_page_of_each_level(ranking):
         assert (found, steps < 10) == (reply, True)
 
 
+@pytest.mark.slow
 def test_removing_a_large_range_of_scores_writes_little(ranking):
     removed, _, longest, writes = cost_of(ranking, "ZREMRANGEBYSCORE", "k", 1, 4990)
     assert (removed, writes < 700, longest < 700) == (4990, True, True)
@@ -226,6 +234,7 @@ def test_a_reply_that_is_too_large_is_refused_early(queue, words):
     assert queue.records.steps - steps < 20
 
 
+@pytest.mark.slow
 def test_the_commands_of_a_transaction_share_the_bound_on_freeing(ranking):
     ranking("ZREMRANGEBYSCORE", "k", 1, 4990)
     ranking.database.freed_work, before = 0, len(ranking.records.rows)
@@ -277,6 +286,7 @@ def test_a_short_timeout_is_not_taken_as_for_ever():
     assert MemoryRedis()("BLPOP", "k", "0.0001").timeout_ms == 1
 
 
+@pytest.mark.slow
 def test_a_command_holds_few_of_the_large_pages_that_it_passes():
     redis, count = MemoryRedis(), 80
     for number in range(1, count + 1):

@@ -94,6 +94,7 @@ def is_running(pid):
         return False
 
 
+@pytest.mark.slow
 async def test_one_child_serves_many_scripts_and_large_values(leader_with):
     leader, large = leader_with(), os.urandom(3 << 20)
     assert leader.started == []
@@ -159,6 +160,7 @@ async def test_a_script_is_killed_at_its_memory_limit(leader_with, greedy):
     assert await leader.eval("return 1") == b":1\r\n"
 
 
+@pytest.mark.slow
 async def test_a_script_that_loops_delays_no_other_shard_and_may_be_abandoned(leader_with):
     leader = leader_with()
     looping = asyncio.ensure_future(leader.eval(f"redis.call('SET', 'a', 1) {LOOP}"))
@@ -169,6 +171,7 @@ async def test_a_script_that_loops_delays_no_other_shard_and_may_be_abandoned(le
     assert [interpreter.is_alive for interpreter in leader.started] == [False, True, True]
 
 
+@pytest.mark.slow
 async def test_a_dead_child_fails_only_its_script_and_is_replaced(leader_with):
     leader = leader_with()
     looping = asyncio.ensure_future(leader.eval(f"redis.call('SET', 'a', 1) {LOOP}"))
@@ -244,6 +247,7 @@ async def test_a_child_that_loops_ends_with_its_node():
     await until(lambda: not is_running(pid))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bounds", ["0, 2147483647", "'-2', '2147483647'", "2^32, 2^32 + 2^31 - 1", "1, 9000"]
 )
@@ -252,6 +256,7 @@ async def test_unpack_refuses_a_range_whose_length_overflows(leader_with, bounds
     assert reply.startswith(b"-ERR user_script:1: too many results to unpack")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opening", [b"[[", b'\\"', b"\\'"])
 async def test_a_source_with_many_open_strings_is_refused_at_once(leader_with, opening):
     reply = await leader_with(script_ms_max=20_000).eval(opening * 500_000)

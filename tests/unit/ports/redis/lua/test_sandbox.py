@@ -5,6 +5,7 @@ from lupa.lua51 import LuaRuntime
 
 from kvstore.ports.redis.engine import stored_scripts
 from kvstore.ports.redis.engine.execution import run_command, run_multi
+from tests.support.shares import few, few_rows
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.lua.replayed import Replayed, run
 
@@ -106,6 +107,7 @@ def test_a_seed_of_one_script_does_not_fix_the_numbers_of_the_next(redis):
     assert after_a_seed() != after_a_seed()
 
 
+@pytest.mark.slow
 def test_garbage_of_earlier_scripts_does_not_count(redis):
     for number in range(8):
         assert redis.eval(f"return #string.rep('{number}', 6 * 2^20)") == b":6291456\r\n"
@@ -132,12 +134,15 @@ def test_an_ordinary_error_keeps_earlier_writes(redis):
 
 @pytest.mark.parametrize(
     ("excess", "setting"),
-    [
-        ("for i = 1, 20 do redis.pcall('SET', i, string.rep('x', 1000)) end", b"write_bytes_max"),
-        ("pcall(redis.call, 'SET', 'b', string.rep('x', 2^23))", b"write_bytes_max"),
-        ("return string.rep('x', 20000)", b"reply_bytes_max"),
-        ("return string.rep('x', 2^23)", b"reply_bytes_max"),
-    ],
+    few_rows(
+        [
+            ("for i = 1, 20 do redis.pcall('SET', i, string.rep('x', 1000)) end", b"write_bytes_max"),
+            ("pcall(redis.call, 'SET', 'b', string.rep('x', 2^23))", b"write_bytes_max"),
+            ("return string.rep('x', 20000)", b"reply_bytes_max"),
+            ("return string.rep('x', 2^23)", b"reply_bytes_max"),
+        ],
+        4,
+    ),
 )
 def test_a_script_beyond_a_limit_of_bytes_writes_nothing(excess, setting):
     redis = Scripted(write_bytes_max=10_000, reply_bytes_max=10_000)
@@ -190,16 +195,19 @@ def test_a_script_has_the_limit_on_channels(redis):
 
 @pytest.mark.parametrize(
     "call",
-    [
-        "'SADD', 's', string.rep('m', 17000)",
-        "'HSET', 'h', string.rep('f', 17000), 1",
-        "'SET', string.rep('k', 5000), 1",
-        "'PUBLISH', string.rep('c', 5000), 1",
-        "'KEYS', string.rep('?', 2000)",
-        "'SET', 'k', 1, unpack(cjson.decode('[' .. string.rep('\"nx\",', 200) .. '\"nx\"]'))",
-        "'SETRANGE', 'k', 9000000, 'x'",
-        "'SRANDMEMBER', 'full', -9000000",
-    ],
+    few(
+        [
+            "'SADD', 's', string.rep('m', 17000)",
+            "'HSET', 'h', string.rep('f', 17000), 1",
+            "'SET', string.rep('k', 5000), 1",
+            "'PUBLISH', string.rep('c', 5000), 1",
+            "'KEYS', string.rep('?', 2000)",
+            "'SET', 'k', 1, unpack(cjson.decode('[' .. string.rep('\"nx\",', 200) .. '\"nx\"]'))",
+            "'SETRANGE', 'k', 9000000, 'x'",
+            "'SRANDMEMBER', 'full', -9000000",
+        ],
+        3,
+    ),
 )
 @pytest.mark.parametrize("how", ["call", "pcall"])
 def test_a_script_that_passes_any_limit_is_undone(redis, how, call):
@@ -208,6 +216,7 @@ def test_a_script_that_passes_any_limit_is_undone(redis, how, call):
     assert (reply[:4], b"nothing was written" in reply, redis("LLEN", "jobs")) == (b"-ERR", True, b":1\r\n")
 
 
+@pytest.mark.slow
 def test_the_memory_limit_is_not_caught_around_a_coroutine(redis):
     reply = redis.eval("pcall(coroutine.wrap(function() return string.rep('x', 2^26) end)) return 1")
     assert b"redis.script_bytes_max" in reply

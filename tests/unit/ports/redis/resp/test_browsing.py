@@ -3,6 +3,7 @@
 import pytest
 
 from kvstore.ports.redis.service import browsing
+from tests.support.shares import few_rows
 
 
 def pages(node, target, field):
@@ -34,13 +35,16 @@ def test_a_string_is_cut_and_any_bytes_are_kept(node, client):
 
 @pytest.mark.parametrize(
     ("command", "parts"),
-    [
-        ("HSET c f{0} v{0}", "f{0} v{0}"),
-        ("RPUSH c e{0}", "e{0}"),
-        ("SADD c m{0}", "m{0}"),
-        ("ZADD c {0}.5 m{0}", "m{0} {0}.5"),
-        ("XADD c {0}-1 f v{0}", "{0}-1 f v{0}"),
-    ],
+    few_rows(
+        [
+            ("HSET c f{0} v{0}", "f{0} v{0}"),
+            ("RPUSH c e{0}", "e{0}"),
+            ("SADD c m{0}", "m{0}"),
+            ("ZADD c {0}.5 m{0}", "m{0} {0}.5"),
+            ("XADD c {0}-1 f v{0}", "{0}-1 f v{0}"),
+        ],
+        5,
+    ),
 )
 def test_pages_have_each_member_of_a_collection_once(node, client, command, parts):
     client.send(*(command.format(number) for number in range(140)))

@@ -50,12 +50,14 @@ def test_a_long_pipeline_is_read_in_several_turns_and_stays_one_batch(node, clie
     assert (client.read(), len(node.redis.batches)) == (list(range(1, 251)), 1)
 
 
+@pytest.mark.slow
 def test_batches_are_bounded_in_steps_and_bytes(node, client):
     assert client.send(*["INCR a"] * 2001) == list(range(1, 2002))
     client.send(*[["SET", "a", "x" * 600_000]] * 3)
     assert [len(batch.commands) for batch in node.redis.batches] == [1000, 1000, 1, 2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_replies_do_not_depend_on_timing(seed):
     rng = Random(seed)
@@ -83,6 +85,7 @@ def test_replies_do_not_depend_on_timing(seed):
     assert client.read() == expected
 
 
+@pytest.mark.slow
 def test_no_command_starts_while_the_client_does_not_read(node, client):
     node.redis.steps_max, client.is_paused = 1, True
     assert client.send("INCR a", "NOPE", "INCR a") == [1, UNKNOWN]
@@ -197,6 +200,7 @@ def test_a_mistake_of_ours_costs_only_that_connection(node, client, caplog):
     assert node.client()("PING") == "+PONG"
 
 
+@pytest.mark.slow
 def test_odd_arguments_get_replies(node):
     rng, client = Random(1), node.client()
     words = [
@@ -220,6 +224,7 @@ def test_odd_arguments_get_replies(node):
     assert client.ending is None
 
 
+@pytest.mark.slow
 def test_a_long_reply_is_encoded_in_slices(node, client, monkeypatch):
     async def many(connection, arguments):
         return [0] * 20_000

@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.real_redis import real_redis
 from tests.support.redis_calls import packed, plain
+from tests.support.shares import few
 
 CONVERSATIONS = [
     "PING; PING a; PING a b; ECHO a; ECHO; NOPE a b; CLIENT; CLIENT NOPE; CONFIG GET; AUTH a b c",
@@ -32,7 +33,7 @@ def real():
         yield peer
 
 
-@pytest.mark.parametrize("protocol", [b"2", b"3"])
+@pytest.mark.parametrize("protocol", few([b"2", b"3"], 1))
 @pytest.mark.parametrize("conversation", CONVERSATIONS, ids=lambda text: text[:20])
 def test_same_replies(real, client, conversation, protocol):
     real.exchange([[b"RESET"], [b"FLUSHALL"]])

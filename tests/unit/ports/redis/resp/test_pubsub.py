@@ -41,6 +41,7 @@ def test_a_subscription_begins_after_what_was_answered_before_it(node, client):
     assert (payloads(client), payloads(early)) == ([1, b"new"], [b"old", b"new"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_known", [True, False])
 def test_no_message_is_lost_or_repeated_through_splits_and_outages(node, client, is_known):
     publisher = node.client()

@@ -44,6 +44,7 @@ def test_nothing_runs_before_authentication(node, client):
     assert node.redis.batches == []
 
 
+@pytest.mark.slow
 def test_without_a_grant_only_commands_of_the_connection_run(node):
     client = client_of(node, "eve")
     for command in COMMANDS.values():
