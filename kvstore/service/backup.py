@@ -114,12 +114,7 @@ class Backups:
             if (shard := self._shard_with(prefix, shards)) is None:
                 return False
             # One of the two may be a record that is left out.
-            options: ScanOptions = {
-                "revision": shard.revision,
-                "limit": 2,
-                "keys_only": True,
-                "cost": SLICE_COST,
-            }
+            options = ScanOptions(revision=shard.revision, limit=2, keys_only=True, cost=SLICE_COST)
             start, end = prefix, prefix_end(prefix)
             while True:
                 page = await self._read(shard.id, Scan(start, end, options), deadline)
@@ -238,9 +233,8 @@ class Backups:
         """Return a page of the meta shard's current records that belong in a backup (`IN_BACKUPS`). Records
         about this cluster's nodes, placement and settings are left out."""
         authorize_shard(self._backend, context, META_SHARD)
-        page = await self._read(
-            META_SHARD, Scan(b"", None, {"after": after, "limit": PAGE_ITEMS}), context.deadline
-        )
+        query = Scan(b"", None, {"after": after, "limit": PAGE_ITEMS})
+        page = await self._read(META_SHARD, query, context.deadline)
         rows = (Row(*row) for row in page.rows)
         items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
         return BackupPage(items, page.last_key if page.has_more else None)

@@ -40,6 +40,7 @@ from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
 from kvstore.store.kv import queries
 from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import Items
 from kvstore.types import ShardId
 
 HISTORY_READS_MAX: Final = 32
@@ -288,11 +289,7 @@ class _Run:
         self.backend.router.read_then(part.shard, queries.Gets(keys), "linearizable", self.deadline, done)
 
     def on_read(
-        self,
-        part: Part,
-        keys: list[bytes],
-        answer: ReadAnswer[list[Item | None]] | None,
-        error: BaseException | None,
+        self, part: Part, keys: list[bytes], answer: ReadAnswer[Items] | None, error: BaseException | None
     ) -> None:
         count = len(keys)
         if answer is not None:
@@ -346,13 +343,13 @@ class _Run:
         self.backend.runtime.call_soon(self.read_history, history)
 
     def take_items(
-        self, positions: list[int], keys: list[bytes], items: list[Item | None], answer: ReadAnswer[Any]
+        self, positions: list[int], keys: list[bytes], items: Items, answer: ReadAnswer[Any]
     ) -> None:
         result = self.result
         result.clock_ms = answer.clock_ms
         result.clocks.update(dict.fromkeys(keys, answer.clock_ms))
         self.answered.add(answer.shard)
-        byte_count = sum(len(item.value or b"") for item in items if item)
+        byte_count = sum([len(item.value or b"") for item in items if item])
         refusal = result.held.refusal(byte_count)
         if refusal is None:
             result.held.add(byte_count)

@@ -29,10 +29,8 @@ from kvstore.node.replication.parts import ask_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.store import commands
 from kvstore.store.kv.queries import Revision
 from kvstore.store.queries import A, Query
-from kvstore.store.results import require_ok
 from kvstore.store.stream.ops import PinFollower
 from kvstore.store.stream.queries import ChangedLeases
 from kvstore.store.stream.rows import SLICE_BYTES, ChangedRows
@@ -137,12 +135,7 @@ class Changes:
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 
     async def _write(self, context: Context, shards: list[ShardId], op: PinFollower) -> None:
-        router, command = self._router, commands.encode(None, [op])
-        answers = await ask_shards(
-            router, shards, lambda at, _: router.write(at, command, True, context.deadline)
-        )
-        for answer in answers.values():
-            require_ok(answer.first)
+        await ask_shards(self._router, shards, lambda at, _: self._router.run(at, op, context.deadline))
 
 
 def _check_name(name: str) -> None:

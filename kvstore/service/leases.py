@@ -23,25 +23,17 @@ from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.descendants import has_existed
-from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.parts import read_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import LEASE_ID, check_lease_id
 from kvstore.service.lease_grants import may_read
 from kvstore.store import commands
-from kvstore.store.leases import ops
+from kvstore.store.leases import ops, queries
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
-from kvstore.store.leases.queries import (
-    FindLease,
-    LeaseKeys,
-    LeaseKeysPage,
-    LeaseList,
-    LeasePage,
-    LeaseRow,
-    LeaseShards,
-)
+from kvstore.store.leases.queries import LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.queries import A, Query
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 from kvstore.types import ShardId
@@ -147,18 +139,18 @@ class Leasing:
         """Return the lease's times and up to `limit` of its keys, less those that the caller may not read."""
         self._locate(context, lease_id)
         _check_limit(limit, 0)
-        generation = await self._grants.authorize(context, lease_id, writes=False)
-        answer = await self._leases.read_home(lease_id, FindLease(lease_id, None), context.deadline)
+        generation, deadline = await self._grants.authorize(context, lease_id, writes=False), context.deadline
+        answer = await self._leases.read_home(lease_id, queries.FindLease(lease_id, None), deadline)
         lease = answer.value
         if lease is None or generation not in (ANY_GENERATION, lease.generation):
             raise LeaseNotFound(_NO_LEASE)
-        home = await self._leases.read_home(lease_id, LeaseShards(lease.generation), context.deadline)
+        home = await self._leases.read_home(lease_id, queries.LeaseShards(lease.generation), deadline)
         shards = shards_with_keys(self._router.shard_map, home.shard, home.value)
         keys: list[bytes] = []
         has_more = False
 
         def read_keys(shard: ShardId) -> Promise[list[ReadAnswer[LeaseKeysPage]]]:
-            query = LeaseKeys(lease_id, lease.generation, b"", limit - len(keys) + 1)
+            query = queries.LeaseKeys(lease_id, lease.generation, b"", limit - len(keys) + 1)
             return spawn(self._read(context, shard, query))
 
         for reading in prefetched(map(read_keys, shards if limit else ())):
@@ -199,7 +191,7 @@ class Leasing:
 
         def read_page(shard: ShardId) -> Promise[list[ReadAnswer[LeasePage]]]:
             start = after if shard == first else b""
-            return spawn(self._read(context, shard, LeaseList(start, limit - len(leases))))
+            return spawn(self._read(context, shard, queries.LeaseList(start, limit - len(leases))))
 
         for index, reading in enumerate(prefetched(map(read_page, shards))):
             found, has_more = _merged(await reading)
@@ -227,8 +219,8 @@ class Leasing:
         identity, deadline = context.identity, context.deadline
         generation = await self._grants.authorize(context, lease_id, writes=True)
         if generation == ANY_GENERATION:
-            lease = (await self._leases.read_home(lease_id, FindLease(lease_id, None), deadline)).value
-            generation = None if lease is None else lease.generation
+            home = await self._leases.read_home(lease_id, queries.FindLease(lease_id, None), deadline)
+            generation = None if home.value is None else home.value.generation
         if generation is None and identity is None:
             raise LeaseNotFound(_NO_LEASE)
         # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
@@ -251,11 +243,7 @@ class Leasing:
 
     async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> list[ReadAnswer[A]]:
         """Return the answer of `shard` or, if it has split, those of its living descendants."""
-        router, deadline = self._router, context.deadline
-        answers = await ask_shards(
-            router, [shard], lambda each, _: router.read(each, query, "linearizable", deadline)
-        )
-        return list(answers.values())
+        return list((await read_shards(self._router, [shard], query, context.deadline)).values())
 
     async def _position_in(self, context: Context, cursor: str) -> tuple[ShardId, bytes]:
         """Return the shard in which a listing continues, and the last id that was listed there."""

@@ -14,14 +14,13 @@ from kvstore.node.features import QUOTAS_KEY, QUOTAS_LEVEL
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.quotas import record
 from kvstore.node.quotas.record import Quota
-from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.parts import read_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.key_spaces import InSpace, fields_of
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.quotas.use import NOTHING, Use
-from kvstore.types import ShardId
 
 USE_S: Final = 1.0
 """The list of quotas waits this long for their use."""
@@ -102,14 +101,9 @@ class Quotas:
     async def _rows(self, quotas: Mapping[str, Quota]) -> list[QuotaRow]:
         query = QuotaUse([quota.stored_prefix() for quota in quotas.values()])
         deadline = self._runtime.now() + USE_S
-
-        async def ask(shard: ShardId, _: object) -> list[Use | None]:
-            return (await self._router.read(shard, query, "linearizable", deadline)).value
-
         try:
-            answers = [
-                *(await ask_shards(self._router, self._router.shards() if quotas else (), ask)).values()
-            ]
+            found = await read_shards(self._router, self._router.shards() if quotas else (), query, deadline)
+            answers = [answer.value for answer in found.values()]
         except KvError:
             answers = [[None] * len(quotas)]
         rows: list[Any] = []

@@ -22,7 +22,7 @@ from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
-from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.parts import ask_shards, read_shards
 from kvstore.reserved import ETCD, QUEUES, REDIS
 from kvstore.rules.access import directory
 from kvstore.rules.access.directory import ON, Directory
@@ -277,10 +277,8 @@ class _AllShards:
                 state = (await self._write(shard, ops.EndRestore(restore_id, False))).state
 
     async def _states(self) -> dict[ShardId, RestoreAnswer]:
-        async def state_of(shard: ShardId, _is_doubtful: bool) -> RestoreAnswer:
-            return (await self._router.read(shard, FindRestore(), "linearizable", self._deadline)).value
-
-        return await ask_shards(self._router, self._router.shards(), state_of)
+        found = await read_shards(self._router, self._router.shards(), FindRestore(), self._deadline)
+        return {shard: answer.value for shard, answer in found.items()}
 
     async def _write_all(self, op: BaseOp[R]) -> dict[ShardId, R]:
         return await ask_shards(self._router, self._router.shards(), lambda shard, _: self._write(shard, op))

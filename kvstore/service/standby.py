@@ -16,7 +16,7 @@ from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument, StandbyRefused
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
+from kvstore.node.replication.parts import Part, ask_by_key, ask_shards, read_shards
 from kvstore.rules.access import directory
 from kvstore.rules.access.directory import EMPTY, ON, Directory
 from kvstore.rules.access.grants import ADMIN
@@ -274,7 +274,7 @@ class _AllShards:
         """Send `op` to each shard until it has done it all. Returns their states, or None if time is up."""
 
         async def until_done(shard: ShardId, _is_doubtful: bool) -> Standby | None:
-            while (result := (await self._write(shard, op))).has_more:
+            while (result := await self._write(shard, op)).has_more:
                 if self._is_late:
                     return None
             return standby_of(result.standby)
@@ -293,12 +293,7 @@ class _AllShards:
         return ledger_of(result.ledger)
 
     async def _read_all(self, query: Query[A]) -> dict[ShardId, A]:
-        router = self._router
-        found = await ask_shards(
-            router,
-            router.shards(),
-            lambda shard, _: router.read(shard, query, "linearizable", self._deadline),
-        )
+        found = await read_shards(self._router, self._router.shards(), query, self._deadline)
         return {shard: answer.value for shard, answer in found.items()}
 
     async def _write(self, shard: ShardId, op: BaseOp[R], key: bytes | None = None) -> R:

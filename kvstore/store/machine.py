@@ -405,7 +405,7 @@ class Machine:
             raise ShardSealed("the shard has split")
         if self._applied_restoring.refuses_some:
             self._applied_restoring.check_query(name)
-        if name == "wait" or (name == "get" and (len(query) == 2 or query[2] is None)):
+        if name == "wait" or (name == "get" and (query[-1] is None or len(query) == 2)):
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head)
         if name == "gets":

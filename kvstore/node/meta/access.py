@@ -240,8 +240,7 @@ class Access:
                 assert error is not None, "neither answer nor error"
                 pending.fail(error)
                 return
-            item = answer.value
-            record, revision = (b"", 0) if item is None else (item.value or b"", item.revision)
+            record, revision = (item.value or b"", item.revision) if (item := answer.value) else (b"", 0)
             if revision > self._as_of:
                 self._install(record, revision)
             pending.resolve(None)

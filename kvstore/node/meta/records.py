@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial
 
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import spawn
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
-from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.parts import ask_shards
+from kvstore.node.replication.parts import read_shards
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
-from kvstore.store.kv.queries import Get, Row, Scan, ScanOptions, ScanPage
+from kvstore.store.kv.queries import Get, Row, Scan
 from kvstore.store.results import OK
-from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.types import META_SHARD, NodeId
 
 log = logging.getLogger(__name__)
 
@@ -88,16 +86,12 @@ class MetaRecords:
         """Return the first `limit` keys in the data shards under `prefixes`, which must end with a slash.
 
         Raises: KvError, if a shard does not answer."""
-        options: ScanOptions = {"limit": limit, "keys_only": True}
-
-        def scan(prefix: bytes, shard: ShardId, _is_doubtful: bool) -> Promise[ReadAnswer[ScanPage]]:
-            query = Scan(prefix, prefix[:-1] + b"0", options)
-            return self._router.read(shard, query, "linearizable", deadline)
-
-        answers: list[ReadAnswer[ScanPage]] = []
+        keys: list[bytes] = []
         for prefix in prefixes:
-            answers += (await ask_shards(self._router, self._router.shards(), partial(scan, prefix))).values()
-        return sorted(Row(*row).key for answer in answers for row in answer.value.rows)[:limit]
+            query = Scan(prefix, prefix[:-1] + b"0", {"limit": limit, "keys_only": True})
+            answers = await read_shards(self._router, self._router.shards(), query, deadline)
+            keys += (Row(*row).key for answer in answers.values() for row in answer.value.rows)
+        return sorted(keys)[:limit]
 
     def announce(self, node: NodeId, record: NodeRecord, founding: Mapping[bytes, bytes], level: int) -> None:
         """Update this node's record, and write the feature level and the records in `founding` if they are

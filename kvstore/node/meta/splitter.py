@@ -25,14 +25,7 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.ops import BaseOp, R
-from kvstore.store.splits.ops import (
-    HAS_PREPARED,
-    IS_CLOSED,
-    IS_PINNED,
-    NO_OBSTACLE,
-    OTHER_MEMBERS,
-    Seal,
-)
+from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal
 from kvstore.store.txn.ops import Pause
 from kvstore.types import ReplicaId, ShardId
 

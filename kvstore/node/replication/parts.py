@@ -18,6 +18,8 @@ import msgspec
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.store.queries import A, Query
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -126,3 +128,10 @@ async def ask_shards(
     living = dict.fromkeys(each for shard in shards for each in router.shard_map.descendants_of(shard))
     found = await gather(spawn(ask_one(shard)) for shard in living)
     return {shard: answer for answers in found for shard, answer in answers.items()}
+
+
+async def read_shards(
+    router: Router, shards: Iterable[ShardId], query: Query[A], deadline: float
+) -> dict[ShardId, ReadAnswer[A]]:
+    """`ask_shards` with one linearizable query."""
+    return await ask_shards(router, shards, lambda at, _: router.read(at, query, "linearizable", deadline))

@@ -239,13 +239,6 @@ class Router:
         self.dispatch(call)
         return True
 
-    def wait(
-        self, shard: ShardId, query: WaitingQuery[A], wait_until: float, deadline: float
-    ) -> Promise[ReadAnswer[A]]:
-        promise: Promise[ReadAnswer[A]] = Promise()
-        self.wait_then(shard, query, wait_until, deadline, promise.settle)
-        return promise
-
     def cancel(self, call: Call) -> None:
         """Drop a waiting read without answering it."""
         call.done = None

@@ -58,16 +58,7 @@ from kvstore.store.results import (
     require_ok,
 )
 from kvstore.store.txn.apply import COMMITTED, EARLIER, IN_PROGRESS, NO, YES, Decision, decision_of
-from kvstore.store.txn.ops import (
-    Ask,
-    Decide,
-    Finish,
-    GetResult,
-    Prepare,
-    Txn,
-    TxnResult,
-    TxnStatus,
-)
+from kvstore.store.txn.ops import Ask, Decide, Finish, GetResult, Prepare, Txn, TxnResult, TxnStatus
 from kvstore.types import ShardId
 
 NOT_AFTER_MS: Final = 10_000

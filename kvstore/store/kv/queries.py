@@ -24,6 +24,7 @@ KEYS_MAX: Final = 10_000
 BYTES_MAX: Final = 16 << 20
 """Bounds of one page of a scan."""
 COUNT_KEYS_MAX: Final = 100_000
+Items = list[Item | None]
 
 
 @since_level(0)
@@ -72,7 +73,7 @@ class Wait(WaitingQuery[Item | None], frozen=True, tag="wait"):
 
 
 @since_level(0)
-class Gets(Query[list[Item | None]], frozen=True, tag="gets"):
+class Gets(Query[Items], frozen=True, tag="gets"):
     READS_KEYS = True
     keys: list[bytes]
 

@@ -14,21 +14,11 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.lease_grants import may_read
-from kvstore.store.etcd.ops import (
-    EtcdRenew,
-    EtcdRenewGeneration,
-    EtcdRevoke,
-    EtcdRevokeGeneration,
-)
+from kvstore.store.etcd.ops import EtcdRenew, EtcdRenewGeneration, EtcdRevoke, EtcdRevokeGeneration
 from kvstore.store.etcd.space import PREFIX, TAG, lease_id, lease_number
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Grant, GrantTo
-from kvstore.store.leases.queries import (
-    FindLease,
-    LeaseKeys,
-    LeaseList,
-    LeaseRow,
-)
+from kvstore.store.leases.queries import FindLease, LeaseKeys, LeaseList, LeaseRow
 from kvstore.store.results import PRECONDITION_FAILED, require_ok
 
 TTL_S_MIN: Final = 2

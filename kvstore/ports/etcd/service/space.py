@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
-from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.replication.calls import Answer
 from kvstore.reserved import ETCD
 from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
@@ -60,11 +59,8 @@ class Space:
         await self.open(deadline)
         return await self.read(EtcdState(), deadline, consistency)
 
-    def read(self, query: Query[A], deadline: float, consistency: str = "linearizable") -> Promise[A]:
-        promise: Promise[A] = Promise()
-        done = partial(_on_read, promise)
-        self._router.read_then(self.shard, query, consistency, deadline, done, None, PREFIX)
-        return promise
+    async def read(self, query: Query[A], deadline: float, consistency: str = "linearizable") -> A:
+        return (await self._router.read(self.shard, query, consistency, deadline, None, PREFIX)).value
 
     def write(self, op: commands.Op, deadline: float) -> Promise[Result]:
         """Returns the op's result, which may be a failed one. The op is sent again if the shard's leader
@@ -98,7 +94,3 @@ class Space:
                 promise.settle(None if answer is None else answer.result.results[position], error)
 
         self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)
-
-
-def _on_read(promise: Promise[A], answer: ReadAnswer[A] | None, error: BaseException | None) -> None:
-    promise.settle(None if answer is None else answer.value, error)

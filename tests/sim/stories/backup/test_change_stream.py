@@ -18,6 +18,7 @@ from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store import commands, journal
 from kvstore.store.format import keys
+from kvstore.store.kv.queries import Revision
 from kvstore.store.stream import queries, rows
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
@@ -242,7 +243,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
         script.run(0.1)
         for pair in ((1, 2), (0, 1)):
             assert bank.ask(N2, [incr(bank.accounts[each], 1) for each in pair]).status == 200
-    read(0, ("revision",), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
+    read(0, Revision(), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
         lambda done: held[0].resolve(done.result())
     )
     script.run_until(lambda: cut.is_done, 1.0, "a cut")

@@ -335,7 +335,8 @@ def _hide_overdue_holders(patch: pytest.MonkeyPatch) -> None:
 
         def filtered(found: Any, error: BaseException | None) -> None:
             assert done is not None
-            if call.payload[0] == "holder" and found.value and found.value.due_ms <= replica.known_clock_ms:
+            held = found.value if call.payload[0] == "holder" else None
+            if held and (held.due_ms if call.query else held[2]) <= replica.known_clock_ms:
                 found = ReadAnswer(found.shard, None, found.clock_ms, found.staleness_s)
             done(found, error)
 

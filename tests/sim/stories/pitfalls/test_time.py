@@ -338,7 +338,8 @@ def _hide_what_is_overdue(patch: pytest.MonkeyPatch) -> None:
         def filtered(answer: Any, error: BaseException | None) -> None:
             assert done is not None
             item = answer.value if answer is not None and call.payload[0] == "get" else None
-            if item and item.deadline_ms is not None and item.deadline_ms <= replica.known_clock_ms:
+            deadline_ms = item and (item.deadline_ms if call.query else item[6])
+            if deadline_ms is not None and deadline_ms <= replica.known_clock_ms:
                 answer = ReadAnswer(answer.shard, None, answer.clock_ms, answer.staleness_s)
             done(answer, error)
 
