@@ -230,7 +230,11 @@ def test_the_grants_are_read_and_write(tmp_path):
         token = kvctl(cluster, "user", "add", "ann", "--role", "app").stdout.strip()
         assert kvctl(cluster, "auth", "enable").returncode == 0
         allowed = ["GET r/a", "SET w/a 1 EX 99", "DEL w/a", "INCR rw/a", "KEYS r/*", "COPY r/{a} rw/{a}"]
+        allowed += ["BITOP NOT rw/{b} r/{b}", "PFMERGE rw/{c} r/{c}", "PFCOUNT r/a", "BITCOUNT r/a"]
         refused = {
+            "SETBIT w/a 0 1": "read w/a",
+            "BITOP NOT rw/{a} w/{a}": "read w/{a}",
+            "PFMERGE r/{a} rw/{a}": "write r/{a}",
             "GET w/a": "read w/a",
             "MGET r/a w/a": "read w/a",
             "WATCH w/a": "read w/a",

@@ -437,10 +437,17 @@ GROUPS = {
             REFUSED,
         ),
         (
-            "words of the options of `SET`, `GETEX`, `EXPIRE`, `COPY` and the scans",
+            "words of the options of `SET`, `GETEX`, `EXPIRE`, `COPY`, `SORT`, the scans and the like",
             "ports.redis.engine.arguments:OPTION_WORDS_MAX",
             REFUSED,
         ),
+        (
+            "the elements and weights of a `SORT`; each element, and each `GET` for it, adds 160 bytes",
+            "ports.redis.engine.commands.sorting:SORTED_BYTES_MAX",
+            REFUSED,
+        ),
+        ("a string of `LCS`", "ports.redis.engine.subsequences:STRING_BYTES_MAX", REFUSED),
+        ("the product of the two lengths", "ports.redis.engine.subsequences:CELLS_MAX", REFUSED),
         (
             "keys that a blocking command waits for",
             "ports.redis.service.execution.executor:WAITED_KEYS_MAX",

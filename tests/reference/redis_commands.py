@@ -10,15 +10,16 @@ from tests.support.pages import ROOT
 
 PAGE = "docs/reference/redis.md"
 LIST = re.compile(rf"(?<=<!-- {COMMAND} -->\n).*?\n\n", re.DOTALL)
+TITLES = {"connection": "Connections, transactions and messages", "hyperloglog": "HyperLogLog"}
 
 
 def write():
     items = []
     commands = sorted(COMMANDS.values(), key=lambda command: (command.family, command.name))
     for family, members in groupby(commands, lambda command: command.family):
-        title = "connections, transactions and messages" if family == "connection" else family
+        title = TITLES.get(family) or family.replace("_", " ").capitalize()
         names = codes(command.name.upper() for command in members)
-        items.append(f"**{title.replace('_', ' ').capitalize()}**: {names}")
+        items.append(f"**{title}**: {names}")
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     changed, count = LIST.subn(bullets(items).replace("|", " ") + "\n\n", text)
     assert count == 1

@@ -1,5 +1,6 @@
 """Starts a real redis-server, and talks RESP to it or to the Redis port, keeping the types of replies."""
 
+import os
 import socket
 import subprocess
 import tempfile
@@ -64,7 +65,8 @@ def real_redis():
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory, "socket"))
         flags = ["--port", "0", "--unixsocket", path, "--save", "", "--dir", directory]
-        process = subprocess.Popen(["redis-server", *flags], stdout=subprocess.DEVNULL)
+        environment = os.environ | {"LC_ALL": "C"}  # SORT ALPHA follows the locale.
+        process = subprocess.Popen(["redis-server", *flags], stdout=subprocess.DEVNULL, env=environment)
         try:
             with closing(_connect(path, process)) as peer:
                 yield peer

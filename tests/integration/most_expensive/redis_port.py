@@ -9,6 +9,7 @@ or all keys if it takes many. The others have lines of words, in which these sta
 | `KEYS` | all large strings; or the collection three times |
 | `ITEM`, `ITEMS` | one, or as many as fit, of the collection's fields, members or ids |
 | `VALUE`, `LARGEST` | 1 MiB; and nearly as much as a command may have |
+| `SQUARE` | the longest string that LCS compares with itself |
 | `MANY` | a count that is larger than any collection |
 | `NEW`, `NEW_MEMBER` | a new name each time: a short one, or the longest |
 | `A+B*` | the words A and B, as often as they fit |
@@ -45,7 +46,16 @@ KEEPING = f"""
     set KEY LARGEST get; set KEY VALUE | setnx KEY LARGEST | setex KEY 9999 VALUE | psetex KEY 9999999 VALUE
     getset KEY VALUE | getex KEY ex 9999 | msetnx NEW+VALUE*; msetnx NEW+x*; msetnx KEYS_AND_X
     append KEY VALUE | getrange KEY 0 -1 | substr KEY 0 -1 | setrange KEY 7000000 VALUE
-    incrby KEY 1 | decrby KEY 1 | incrbyfloat KEY 1
+    incrby KEY 1 | decrby KEY 1 | incrbyfloat KEY 1 | lcs KEY KEY
+    set a SQUARE; lcs a a idx
+
+    getbit KEY 0 | setbit KEY 60000000 1 | bitcount KEY | bitpos KEY 0 | bitop xor NEW KEYS
+    bitfield KEY incrby+i64+NEW+1* | bitfield_ro KEY get+i64+NEW*
+    pfadd sketch LARGEST; pfadd sketch NEW* | pfadd sketch NEW*; pfcount sketch*
+    pfadd sketch NEW*; pfmerge sketch*
+
+    sort KEY alpha store NEW; rpush numbers NEW*; sort numbers by w*x get # store NEW
+    sort_ro KEY alpha; rpush numbers NEW*; sort_ro numbers desc
 
     rename KEY KEY | renamenx KEY NEW | copy KEY KEY replace | keys * | scan 0 count MANY type string
     expire KEY 9999 | pexpire KEY 9999999 | expireat KEY 9999999999 | pexpireat KEY 9999999999999
@@ -69,7 +79,7 @@ KEEPING = f"""
     spop KEY MANY | srandmember KEY MANY; srandmember KEY -MANY
     sscan KEY 0 count MANY; sscan KEY 0 count MANY match none
     sdiff KEY none
-    sunionstore NEW KEY KEY | sinterstore NEW KEY KEY | sdiffstore NEW KEY none
+    sunionstore NEW KEY KEY | sintercard 2 KEY KEY | sinterstore NEW KEY KEY | sdiffstore NEW KEY none
 
     zadd KEY 1+NEW_MEMBER*; zadd NEW 1+NEW* | zincrby KEY 1 ITEM | zscore KEY ITEM | zmscore KEY ITEMS
     zrank KEY ITEM | zrevrank KEY ITEM | zscan KEY 0 count MANY; zscan KEY 0 count MANY match none
@@ -78,6 +88,8 @@ KEEPING = f"""
     zcount KEY -inf +inf | zlexcount KEY - + | zpopmin KEY MANY | zpopmax KEY MANY
     bzpopmin KEYS 0 | bzpopmax KEYS 0 | zmpop 1 KEY min count MANY | bzmpop 0 1 KEY max count MANY
     zunionstore NEW 2 KEY KEY | zinterstore NEW 2 KEY KEY | zrem KEY ITEMS
+    zunion 2 KEY KEY | zinter 2 KEY KEY | zdiff 2 KEY none | zdiffstore NEW 2 KEY none | zintercard 2 KEY KEY
+    zrangestore NEW KEY 0 -1 | zrandmember KEY MANY; zrandmember KEY -MANY withscores
 
     xadd KEY * f LARGEST; xadd KEY * NEW+x* | xrange KEY - + | xrevrange KEY + - | xread streams KEY 0
 
@@ -180,6 +192,7 @@ CONSTANTS = {
     "VALUE": lambda: VALUE,
     "LARGEST": lambda: b"v" * BYTES_MAX,
     "LARGEST_SCRIPT": lambda: b"return '%b'" % (b"v" * BYTES_MAX),
+    "SQUARE": lambda: bytes(range(256)) * 45,
     "LABEL": lambda: b"n" * LABEL_BYTES_MAX,
     "MANY": lambda: b"1000000000",
     "-MANY": lambda: b"-1000000000",
@@ -192,7 +205,9 @@ def member(number):
 
 def family_of(name):
     family = COMMANDS[name.encode()].family
-    return "strings" if family in ("keys", "scripts", "connection") else family
+    if family == "sorting":
+        return "lists"
+    return family if family in FAMILIES else "strings"
 
 
 def case_of(line, uses_up=False):
@@ -220,7 +235,7 @@ def lines_of(text):
 def lines_by_rule():
     """For the commands that take nothing but keys."""
     for command in COMMANDS.values():
-        if command.key_positions == ALL_KEYS and "readonly" in command.flags:
+        if command.key_positions == ALL_KEYS and "readonly" in command.flags and command.name != "pfcount":
             yield f"{command.name} KEYS"
         elif command.key_positions == ONE_KEY and command.arity == 2:
             yield f"{command.name} KEY"
@@ -239,6 +254,13 @@ def pipeline_and_multi(redis):
     for command in ([b"get"], [b"strlen"], [b"append", b"x"], [b"expire", b"9999"]):
         queued = ([command[0], key, *command[1:]] for key in keys)
         redis([b"watch", *keys], [b"multi"], *queued, [b"exec"])
+
+
+@CASES.add("copy")
+def copies_of_collections(redis):
+    for family in FAMILIES[1:]:
+        redis.items(family)
+        redis([b"copy", family.encode(), b"copied", b"replace"])
 
 
 @CASES.add("subscribe", "psubscribe", "unsubscribe", "punsubscribe")

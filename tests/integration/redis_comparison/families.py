@@ -1,14 +1,29 @@
 """Importing a family's module enters its generators."""
 
 from tests.integration.redis_comparison import (
+    bitmaps,
     hashes,
+    hyperloglog,
     keys,
     lists,
     scripts,
     sets,
     sorted_sets,
+    sorting,
     streams,
     strings,
 )
 
-__all__ = ["hashes", "keys", "lists", "scripts", "sets", "sorted_sets", "streams", "strings"]
+__all__ = [
+    "bitmaps",
+    "hashes",
+    "hyperloglog",
+    "keys",
+    "lists",
+    "scripts",
+    "sets",
+    "sorted_sets",
+    "sorting",
+    "streams",
+    "strings",
+]

@@ -8,9 +8,6 @@ from tests.integration.redis_comparison.draws import (
     unordered,
 )
 
-ONLY_STRING = "string:only"
-"""Never gets another kind, so COPY can copy it."""
-
 
 def time_of(draw, per_second, origin_s):
     """Far ahead, or not above zero. Redis' DBSIZE would count a key that SET gave a time in the past."""
@@ -57,14 +54,9 @@ def rename(draw, name):
     return [draw.key(kind), draw.key(kind)]
 
 
-@generates("copy", may_spoil=False)
+@generates("copy", weight=2)
 def copy(draw, name):
-    options = draw.options(["REPLACE"], draw.maybe("x"))
-    return [
-        draw.one(ONLY_STRING, ONLY_STRING, "missing"),
-        draw.one(draw.key("string"), ONLY_STRING),
-        *options,
-    ]
+    return [*rename(draw, name), *draw.maybe("REPLACE", probability=0.6), *draw.maybe("x", probability=0.05)]
 
 
 @generates("expire", "pexpire", "expireat", "pexpireat")

@@ -1,5 +1,7 @@
 from tests.integration.redis_comparison.draws import generates
 
+NUMBERS = "list:numbers"
+"""Holds only numbers, so that SORT can sort it without ALPHA."""
 BLOCKING_WEIGHT = 0.08
 """Redis takes up to 100 ms to notice a timeout."""
 
@@ -25,6 +27,8 @@ def _end(draw):
 
 @generates("lpush", "rpush", weight=3)
 def push(draw, name):
+    if draw.chance(0.15):
+        return [NUMBERS, *draw.some(lambda: draw.one(draw.randint(-1, 3), draw.randint(-9, 9) / 2))]
     return [draw.key("list"), *draw.some(draw.member, draw.one(1, 4, 40))]
 
 

@@ -33,6 +33,10 @@ class Sent:
     normal: object = exact
 
 
+_CLEAR_ERRNO = Sent(b"ZADD none XX 1.5 m".split())
+"""Redis' SORT fails if the last float that any command parsed was out of range. This parses a good one."""
+
+
 class Run:
     """`real` and `ours` have the method `exchange` of `RespPeer`.
 
@@ -78,8 +82,8 @@ class Run:
 
     def _step(self):
         if not self._draw.chance(0.1):
-            return [self._command()]
-        queued = [self._command() for _ in range(self._draw.randint(0, 6))]
+            return self._command()
+        queued = [sent for _ in range(self._draw.randint(0, 6)) for sent in self._command()]
         queued = [sent for sent in queued if not b" ".join(sent.words).lower().startswith(_NOT_IN_MULTI)]
 
         if self._has_connection and self._draw.chance(0.3):
@@ -99,9 +103,9 @@ class Run:
         if not self._has_connection or draw.chance(0.5):
             return []
         between = self._command()
-        keys = [word for word in between.words if word in ALL_KEYS and draw.chance(0.8)]
+        keys = [word for word in between[-1].words if word in ALL_KEYS and draw.chance(0.8)]
         last = draw.maybe(draw.one(b"UNWATCH", b"EXEC", b"DISCARD", b"WATCH", b"NONSENSE"), probability=0.2)
-        return [Sent([b"WATCH", draw.key(), *keys]), between, *(Sent([word]) for word in last)]
+        return [Sent([b"WATCH", draw.key(), *keys]), *between, *(Sent([word]) for word in last)]
 
     def _command(self):
         draw = self._draw
@@ -115,7 +119,7 @@ class Run:
         words = [*as_words(name), *arguments]
         if generator.in_scripts and command.family != "scripts" and draw.chance(0.1):
             words = [b"EVAL", draw.choice(_SCRIPTS), b"0", *words]
-        return Sent(words, generator.normal)
+        return [*[_CLEAR_ERRNO] * (command.family == "sorting"), Sent(words, generator.normal)]
 
     def _compare_contents(self):
         self._exchange([Sent([b"keys", b"*"], unordered)])

@@ -58,3 +58,9 @@ def combine(draw, name):
 @generates("sunionstore", "sinterstore", "sdiffstore")
 def store(draw, name):
     return [draw.key("set"), *combine(draw, name)]
+
+
+@generates("sintercard")
+def sintercard(draw, name):
+    keys = combine(draw, name)
+    return [len(keys), *keys, *draw.maybe("LIMIT", draw.integer(-1, 3), probability=0.5)]

@@ -114,12 +114,31 @@ def bzmpop(draw, name):
     return [timeout(draw), *zmpop(draw, name)]
 
 
-@generates("zunionstore", "zinterstore")
-def store(draw, name):
+@generates("zunion", "zinter", "zdiff", "zintercard")
+def combine(draw, name):
     keys = draw.some(lambda: draw.key(draw.one("zset", "zset", "set")), 3)
-    weights = ["WEIGHTS", *(_score(draw) for _ in keys)]
-    options = draw.options(weights, ["AGGREGATE", draw.one("SUM", "min", "MAX")], probability=0.5)
-    return [draw.key("zset"), len(keys), *keys, *options]
+    weighing = [["WEIGHTS", *(_score(draw) for _ in keys)], ["AGGREGATE", draw.one("SUM", "min", "MAX")]]
+    options = draw.options(*weighing, probability=0.03 if "diff" in name or "card" in name else 0.5)
+    options += draw.maybe("WITHSCORES", probability=0.03 if "store" in name or "card" in name else 0.6)
+    options += draw.maybe("LIMIT", draw.integer(-1, 3), probability=0.5 if "card" in name else 0.03)
+    return [len(keys), *keys, *options]
+
+
+@generates("zunionstore", "zinterstore", "zdiffstore")
+def store(draw, name):
+    return [draw.key("zset"), *combine(draw, name)]
+
+
+@generates("zrangestore", weight=2)
+def zrangestore(draw, name):
+    words = zrange(draw, "zrange")
+    return [draw.key("zset"), *(word for word in words if word != "WITHSCORES" or draw.chance(0.1))]
+
+
+@generates("zrandmember", normal=draws.shape)
+def zrandmember(draw, name):
+    count = draw.one(draw.randint(-8, 30), draw.randint(-2, 2), 2**63 - 1, -(2**63))
+    return [draw.key("zset"), *draw.maybe(count, *draw.maybe("WITHSCORES"), probability=0.8)]
 
 
 def _scanned(reply):

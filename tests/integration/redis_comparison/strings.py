@@ -1,5 +1,5 @@
 from tests.integration.redis_comparison.draws import FUTURE_S, generates
-from tests.integration.redis_comparison.keys import ONLY_STRING, time_of
+from tests.integration.redis_comparison.keys import time_of
 
 
 def _expiry(draw):
@@ -20,8 +20,7 @@ def key_and_value(draw, name):
 @generates("set", weight=4)
 def set_(draw, name):
     groups = [["NX"], ["xx"], ["GET"], ["KEEPTTL"], _expiry(draw), _expiry(draw)]
-    key = ONLY_STRING if draw.chance(0.1) else draw.key("string")
-    return [key, draw.value(), *draw.options(*groups, probability=0.2)]
+    return [draw.key("string"), draw.value(), *draw.options(*groups, probability=0.2)]
 
 
 @generates("setex", "psetex")
@@ -57,6 +56,12 @@ def setrange(draw, name):
         draw.one(draw.randint(-1, 20), draw.randint(0, 3), 2**31, "01"),
         draw.member(),
     ]
+
+
+@generates("lcs")
+def lcs(draw, name):
+    groups = [["IDX"], ["len"], ["WITHMATCHLEN"], ["MINMATCHLEN", draw.integer(-1, 3)]]
+    return [draw.key("string"), draw.key("string"), *draw.options(*groups, probability=0.4)]
 
 
 @generates("incrby", "decrby")

@@ -13,9 +13,7 @@ from redis._parsers.base import BaseParser
 
 NOT_BUILT = {
     "users are the store's": "ACL",
-    "bitmaps, HyperLogLog and geo are not built": (
-        "BITCOUNT BITFIELD BITOP BITPOS GETBIT SETBIT PFADD GEOADD GEOPOS"
-    ),
+    "geo is not built": "GEOADD GEOPOS",
     "consumer groups and XINFO are not built": "XACK XGROUP XINFO",
     "shard channels are not built": "SSUBSCRIBE",
     "Redis' files, memory and replication do not exist here": (
@@ -26,10 +24,7 @@ NOT_BUILT = {
         "CLIENT|NO-EVICT CLIENT|REPLY"
     ),
     "client tracking is not built": "CLIENT|TRACKING CLIENT|TRACKINGINFO CLIENT|GETREDIR",
-    "another command that is not built": (
-        "SORT LCS LOLWUT SINTERCARD ZDIFF ZDIFFSTORE ZINTER ZINTERCARD ZUNION ZRANDMEMBER ZRANGESTORE "
-        "COMMAND|LIST COMMAND|GETKEYS COMMAND|GETKEYSANDFLAGS"
-    ),
+    "another command that is not built": ("LOLWUT COMMAND|LIST COMMAND|GETKEYS COMMAND|GETKEYSANDFLAGS"),
 }
 """Maps a reason to the commands that it explains."""
 

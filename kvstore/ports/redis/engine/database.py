@@ -74,6 +74,7 @@ class Database:
         self.records = records
         self.limits = limits
         self.protocol = protocol
+        self.number = 0
         self.is_atomic = False
         """True while a MULTI or a script is running."""
         self.is_in_script = False
@@ -258,12 +259,16 @@ class Database:
             size_bytes = max(size_bytes - counted_bytes, 0)
             self._counted_bytes[key] = counted_bytes + size_bytes
             if len(self._counted_bytes) > WRITTEN_RECORDS_MAX:
-                raise TooLarge(
-                    f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
-                    "for a member of a set), which no setting raises: nothing was written; write less at once"
-                )
+                self.check_records(len(self._counted_bytes))
         self.written_bytes += size_bytes
         self.check_write(self.written_bytes)
+
+    def check_records(self, count: int) -> None:
+        if count > WRITTEN_RECORDS_MAX:
+            raise TooLarge(
+                f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
+                "for a member of a set), which no setting raises: nothing was written; write less at once"
+            )
 
     def check_write(self, size_bytes: int) -> None:
         if size_bytes > self.limits.write_bytes_max:

@@ -19,9 +19,16 @@ _STRING: Final = bytes([Kind.STRING])
 
 def runs_in_a_shard(command: Command) -> bool:
     """Whether the native database supports the command and it touches only the keys that it names."""
-    if command.family in ("strings", "keys"):
+    if command.family in ("strings", "keys", "bitmaps", "hyperloglog"):
         return command.key_positions != NO_KEYS
     return command.name in ("ping", "echo", "time")
+
+
+def writes_key(command: Command, at: int) -> bool:
+    """Whether the command may write the key with this index among its keys. Sources are only read."""
+    if command.name in ("bitop", "pfmerge"):
+        return at == 0
+    return "write" in command.flags and (command.name, at) != ("copy", 0)
 
 
 def reveals(command: Command, words: Arguments) -> bool:

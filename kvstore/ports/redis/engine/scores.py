@@ -5,6 +5,7 @@ only unlinks tree pages, and the members' records stay until those pages are del
 such garbage, a member exists only if it is also in the tree."""
 
 import struct
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
@@ -102,6 +103,22 @@ class SortedSet:
 def sorted_set_of(database: Database, name: bytes) -> SortedSet | None:
     header = database.collection(name, Kind.ZSET)
     return None if header is None else SortedSet(database, header)
+
+
+def store_items(
+    database: Database, name: bytes, items: Iterable[bytes], deadline_ms: int | None = None
+) -> Work[None]:
+    """Creates a sorted set from tree items with distinct members, if there are any. `name` must not exist."""
+    zset, size_bytes = None, 0
+    for item in items:
+        size_bytes += len(item)
+        database.check_write(size_bytes)
+        zset = zset or SortedSet(database, database.create(name, Kind.ZSET))
+        zset.set(item[SCORE_BYTES:], unpack_score(item), None)
+        yield from database.pace()
+    if zset:
+        zset.header.deadline_ms = deadline_ms
+        yield from zset.save()
 
 
 def flatten(database: Database, items: list[bytes], has_scores: bool) -> Work[list[Reply]]:

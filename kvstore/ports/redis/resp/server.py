@@ -47,6 +47,8 @@ _REPORTED_FLAGS: Final = {
 }
 _GROUPS: Final = {
     "strings": b"string",
+    "bitmaps": b"bitmap",
+    "hyperloglog": b"hyperloglog",
     "keys": b"generic",
     "hashes": b"hash",
     "sets": b"set",

@@ -1,15 +1,31 @@
 """The commands, one module for each family. Importing a module registers its commands in `table.py`."""
 
 from kvstore.ports.redis.engine.commands import (
+    bitmaps,
     connection,
     hashes,
+    hyperloglog,
     keys,
     lists,
     scripts,
     sets,
     sorted_sets,
+    sorting,
     streams,
     strings,
 )
 
-__all__ = ["connection", "hashes", "keys", "lists", "scripts", "sets", "sorted_sets", "streams", "strings"]
+__all__ = [
+    "bitmaps",
+    "connection",
+    "hashes",
+    "hyperloglog",
+    "keys",
+    "lists",
+    "scripts",
+    "sets",
+    "sorted_sets",
+    "sorting",
+    "streams",
+    "strings",
+]

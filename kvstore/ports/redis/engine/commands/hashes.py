@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.ports.redis.engine import cursors, layout, long_doubles, picks
-from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, integer, sum_of
+from kvstore.ports.redis.engine.arguments import integer, sum_of
 from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
@@ -159,12 +159,7 @@ def hscan(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hrandfield", -2, "readonly")
 def hrandfield(database: Database, arguments: Arguments) -> Work[Reply]:
-    count = picks.parse_count(arguments[1]) if len(arguments) > 1 else 1
-    has_values = len(arguments) > 2
-    if has_values and (len(arguments) > 3 or arguments[2].lower() != b"withvalues"):
-        raise CommandError(SYNTAX_ERROR)
-    if has_values and abs(count) > INTEGER_MAX // 2:
-        raise CommandError("ERR value is out of range")
+    count, has_values = picks.parse_count_and_option(arguments[1:], b"withvalues")
     header = database.collection(arguments[0], Kind.HASH)
     if header is None:
         return [] if len(arguments) > 1 else None

@@ -3,7 +3,8 @@
 from typing import Final
 
 from kvstore.ports.redis.engine import cursors, deadlines, layout
-from kvstore.ports.redis.engine.arguments import INTEGER_MIN, SYNTAX_ERROR, check_option_count
+from kvstore.ports.redis.engine.arguments import INTEGER_MIN, SYNTAX_ERROR, check_option_count, integer
+from kvstore.ports.redis.engine.copies import copy_collection
 from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.deadlines import TimeForm
@@ -69,20 +70,28 @@ def _rename(database: Database, source: bytes, target: bytes, *, may_replace: bo
 
 
 @command("copy", -3, "write", TWO_KEYS)
-def copy(database: Database, arguments: Arguments) -> Reply:
+def copy(database: Database, arguments: Arguments) -> Work[Reply]:
     source, target, *options = arguments
     check_option_count(options)
-    for option in map(bytes.lower, options):
-        if option != b"replace":
-            raise CommandError("ERR COPY's option DB is not supported" if option == b"db" else SYNTAX_ERROR)
+    may_replace, words = False, iter(options)
+    for option in map(bytes.lower, words):
+        if option == b"replace":
+            may_replace = True
+        elif option != b"db" or (number := next(words, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        elif integer(number) != database.number:
+            raise CommandError("ERR COPY to another DB is not supported: databases lie in different shards")
     if source == target:
         raise CommandError("ERR source and destination objects are the same")
     record = database.find(source)
-    if record is not None and record[0][0] != Kind.STRING:
-        raise CommandError(
-            b"ERR COPY supports only strings, and the source is a " + _KIND_NAMES[record[0][0]]
-        )
-    return int(record is not None and _overwrite(database, target, record, may_replace=bool(options)))
+    if record is None or (not may_replace and database.find(target)):
+        return 0
+    if record[0][0] == Kind.STRING:
+        _overwrite(database, target, record, may_replace=True)
+    else:
+        database.remove(target)
+        yield from copy_collection(database, database.open(source, Kind(record[0][0])), target)
+    return 1
 
 
 def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: bool) -> bool:

@@ -5,16 +5,18 @@ member has two records, from member to position and back. So picking a random me
 scan never has to skip deleted records."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
-from kvstore.ports.redis.engine import cursors, picks
-from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, count
+from kvstore.ports.redis.engine import cursors, picks, pops
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, count, integer_between
 from kvstore.ports.redis.engine.database import Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import CommandError, Reply, Set
 from kvstore.ports.redis.engine.table import ALL_KEYS, TWO_KEYS, Arguments, command
 
+NEGATIVE_LIMIT: Final = "ERR LIMIT can't be negative"
 _POSITION_BYTES: Final = 6
 
 
@@ -239,13 +241,18 @@ def _select(
         yield from database.pace()
 
 
-def _combine(
-    database: Database, names: Arguments, operation: _Operation, count_bytes: Callable[[int], None]
-) -> Work[list[bytes]]:
+def _open_all(database: Database, names: Arguments) -> Work[list[Members]]:
     sets = []
     for name in names:
         sets.append(Members(database, name))
         yield from database.pace()
+    return sets
+
+
+def _combine(
+    database: Database, names: Arguments, operation: _Operation, count_bytes: Callable[[int], None]
+) -> Work[list[bytes]]:
+    sets = yield from _open_all(database, names)
     result: dict[bytes, None] = {}
 
     def take(member: bytes) -> None:
@@ -275,3 +282,27 @@ def _register_operation(name: str, operation: _Operation) -> None:
 _register_operation("sunion", _union)
 _register_operation("sinter", _intersection)
 _register_operation("sdiff", _difference)
+
+
+@command("sintercard", -3, "readonly", partial(pops.counted_keys, 1))
+def sintercard(database: Database, arguments: Arguments) -> Work[Reply]:
+    name_count = integer_between(arguments[0], 1, error="ERR numkeys should be greater than 0")
+    if name_count >= len(arguments):
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    options, limit, total = arguments[1 + name_count :], 0, 0
+    check_option_count(options)
+    for at in range(0, len(options), 2):
+        if options[at].lower() != b"limit" or at + 1 == len(options):
+            raise CommandError(SYNTAX_ERROR)
+        limit = count(options[at + 1], NEGATIVE_LIMIT)
+
+    def take(member: bytes) -> None:
+        nonlocal total
+        total += 1
+
+    sets = yield from _open_all(database, arguments[1 : 1 + name_count])
+    for pause in _intersection(database, sets, take):
+        yield pause
+        if 0 < limit <= total:
+            break
+    return min(total, limit or total)

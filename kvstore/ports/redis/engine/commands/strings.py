@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from kvstore.ports.redis.engine import deadlines, long_doubles
+from kvstore.ports.redis.engine import deadlines, long_doubles, subsequences
 from kvstore.ports.redis.engine.arguments import (
     INTEGER_MIN,
     SYNTAX_ERROR,
@@ -16,8 +16,8 @@ from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.records import Record
-from kvstore.ports.redis.engine.replies import OK, CommandError, Reply
-from kvstore.ports.redis.engine.table import ALL_KEYS, Arguments, command, wrong_arity
+from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply
+from kvstore.ports.redis.engine.table import ALL_KEYS, TWO_KEYS, Arguments, command, wrong_arity
 
 _TIME_FORMS: Final = {
     b"ex": deadlines.SECONDS,
@@ -185,6 +185,36 @@ def setrange(database: Database, arguments: Arguments) -> Reply:
         value = value[:offset].ljust(offset, b"\0") + patch + value[end:]
         database.store_string(name, value, deadline_ms)
     return len(value)
+
+
+@command("lcs", -3, "readonly", TWO_KEYS)
+def lcs(database: Database, arguments: Arguments) -> Work[Reply]:
+    records = [database.find(name) for name in arguments[:2]]
+    if any(record and record[0][0] != Kind.STRING for record in records):
+        raise CommandError("ERR The specified keys must contain string values")
+    a, b = (record[0][1:] if record else b"" for record in records)
+    check_option_count(arguments[2:])
+    options, length_min, words = set(), 0, iter(arguments[2:])
+    for word in map(bytes.lower, words):
+        if word in (b"idx", b"len", b"withmatchlen"):
+            options.add(word)
+        elif word == b"minmatchlen" and (number := next(words, None)) is not None:
+            length_min = integer(number)
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    if {b"idx", b"len"} <= options:
+        raise CommandError("ERR If you want both the length and indexes, please just use IDX.")
+    matches = yield from subsequences.matches(database, a, b)
+    common = b"".join(a[start : start + length] for start, _, length in reversed(matches))
+    if b"idx" not in options:
+        return len(common) if b"len" in options else common
+    shown: list[Reply] = []
+    for in_a, in_b, length in matches:
+        if length >= length_min:
+            ranges = [in_a, in_a + length - 1], [in_b, in_b + length - 1]
+            shown.append([*ranges, length] if b"withmatchlen" in options else ranges)
+        yield from database.pace(1)
+    return Map([b"matches", shown, b"len", len(common)])
 
 
 @command("incr", 2, "write")

@@ -202,6 +202,7 @@ class Executor:
         else:
             database = Database(overlay, self._limits, pipeline.protocol)
             database.keeps_scripts = pipeline.database == 0
+        database.number = pipeline.database
         database.is_standby = overlay.snapshot.machine.is_standby
         return database
 

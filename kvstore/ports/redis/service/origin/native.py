@@ -137,9 +137,9 @@ class NativeSender:
             self._guard.check_count(
                 "the MULTI" if is_multi else "the command", "batch_ops_max", len(keys), "keys"
             )
-            writes, reads = "write" in spec.flags, native.reveals(spec, words)
+            reads = native.reveals(spec, words)
             for at, key in enumerate(own):
-                self._check_key(context, key, writes and (spec.name, at) != ("copy", 0), reads)
+                self._check_key(context, key, native.writes_key(spec, at), reads)
         return keys
 
     def _check_key(self, context: Context, key: bytes, writes: bool, reads: bool) -> None:

@@ -85,6 +85,10 @@ def test_unix_times_are_those_of_the_wall_clock(redis):
         "rename other c",
         "copy other c replace",
         "sunionstore c none",
+        "zdiffstore c 1 none",
+        "zrangestore c none 0 -1",
+        "sort none store c",
+        "bitop not c other",
         "flushdb",
     ],
 )
@@ -120,6 +124,8 @@ def test_a_small_hash_keeps_the_order_of_insertion(redis):
         (["hset", "h", "f", 1, "f" * 16385, 2], b"16385 bytes, and the limit is 16384"),
         (["sadd", "s", "m", "m" * 16385], b"the limit is 16384"),
         (["setrange", "a", 500 << 20, "x"], b"redis.write_bytes_max"),
+        (["setbit", "a", 1 << 26, 1], b"redis.write_bytes_max"),
+        (["bitfield", "a", "set", "u8", 4_000_000_000, 1], b"redis.write_bytes_max"),
         (["set", "a", 1, *["nx"] * 101], b"101 words"),
         (["copy", "a", "b", "db", 1], b"DB is not supported"),
     ],
@@ -135,9 +141,45 @@ def test_the_number_of_written_records_is_limited(redis):
     assert not redis.records.rows
 
 
-def test_copy_refuses_a_collection_by_name(redis):
-    redis("sadd", "s", 1)
-    assert redis("copy", "s", "t") == Error(b"ERR COPY supports only strings, and the source is a set")
+@pytest.mark.parametrize("create", COLLECTIONS)
+def test_a_copy_has_the_deadline_and_records_of_its_own(redis, create):
+    redis(create[0], "c", *create[1:])
+    redis("expire", "c", 100)
+    count = len(redis.records.rows)
+    assert redis("copy", "c", "d", "db", 0) == redis("copy", "c", "d", "replace") == redis("del", "c") == 1
+    list(sweep(redis.records))
+    assert (redis("ttl", "d"), len(redis.records.rows)) == (100, count)
+
+
+def test_counting_a_sketch_and_sorting_only_read(redis):
+    redis("pfadd", "sketch", 1, 2, 3)
+    redis("rpush", "l", 2, 1)
+    redis.records.commit()
+    assert (redis("pfcount", "sketch"), redis("sort_ro", "l")) == (3, [b"1", b"2"])
+    assert not redis.records.commit()
+
+
+def test_sort_does_not_see_expired_keys(redis):
+    redis("rpush", "l", 1, 2)
+    redis("set", "w1", 9, "px", 1)
+    redis("set", "w2", 5)
+    assert redis("sort", "l", "by", "w*", "get", "w*") == [b"5", b"9"]
+    redis.records.now_ms += 1
+    assert redis("sort", "l", "by", "w*", "get", "w*") == [None, b"5"]
+
+
+def test_lcs_and_sort_refuse_at_once_what_is_too_large(redis):
+    redis("mset", "long", "x" * (128 * 1024 + 1), "short", "x" * 12_000)
+    redis("rpush", "l", *range(5000))
+    assert b"131073 bytes, and the limit is 131072" in run(redis, "lcs", "long", "none")
+    assert b"144000000, and the limit is 134217728" in run(redis, "lcs", "short", "short")
+    redis.records.steps = 0
+    assert b"the limit is 33554432" in run(redis, "sort", "l", *["get", "*"] * 50)
+    assert redis.records.steps < 10
+
+
+def test_the_largest_bit_offset_that_the_manual_names(redis):
+    assert run(redis, "setbit", "k" * 1024, 67_000_000, 1) == b":0\r\n"
 
 
 def test_a_multi_that_passes_a_limit_is_undone_whole():

@@ -1,23 +1,39 @@
-"""Commands that compute the union or the intersection of sorted sets."""
+"""Commands that compute the union, the intersection or the difference of sorted sets.
+
+Only a few sources are open at a time, because each keeps the root of its tree in memory."""
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, TypeAlias
+from functools import partial
+from itertools import islice
+from typing import Final, Literal, TypeAlias
 
-from kvstore.ports.redis.engine import pops
-from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, double, integer
-from kvstore.ports.redis.engine.commands.sets import Members
+from msgspec import Struct
+
+from kvstore.ports.redis.engine import ordering, pops
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, count, double, integer
+from kvstore.ports.redis.engine.commands.sets import NEGATIVE_LIMIT, Members
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
-from kvstore.ports.redis.engine.replies import CommandError, Reply
-from kvstore.ports.redis.engine.scores import SCORE_BYTES, SortedSet, sorted_set_of, unpack_score
+from kvstore.ports.redis.engine.replies import CommandError, Pairs, Reply
+from kvstore.ports.redis.engine.scores import (
+    SCORE_BYTES,
+    flatten,
+    pack_score,
+    sorted_set_of,
+    store_items,
+    unpack_score,
+)
 from kvstore.ports.redis.engine.table import Arguments, command
 
+_Operation: TypeAlias = Literal["union", "inter", "diff"]
 _Aggregate: TypeAlias = Callable[[float, float], float]
+_Scores: TypeAlias = dict[bytes, float]
 
 _MEMBER_OVERHEAD_BYTES: Final = 48
 """A lower bound on a member's overhead in the log, to refuse a large result early."""
+_REPLIED_OVERHEAD_BYTES: Final = 6
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda a, b: _zero_for_nan(a + b),
     b"min": min,
@@ -25,84 +41,159 @@ _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
 }
 
 
+class _Request(Struct):
+    operation: _Operation
+    sources: list[tuple[bytes, float]]
+    """The keys and their weights, in the order in which they are combined."""
+    aggregate: _Aggregate = _AGGREGATES[b"sum"]
+    has_scores: bool = False
+    count_max: int = 0
+
+
+class _Source:
+    """A sorted set, or a plain set, whose members have the score 1."""
+
+    def __init__(self, database: Database, name: bytes) -> None:
+        record = database.find(name)
+        is_plain = record is None or record[0][0] == Kind.SET
+        self._members = Members(database, name) if record and is_plain else None
+        self._zset = None if is_plain else sorted_set_of(database, name)
+        self.size = self._zset.tree.size if self._zset else self._members.size if self._members else 0
+
+    def pages(self) -> Iterator[_Scores]:
+        if self._members:
+            yield from (dict.fromkeys(page, 1.0) for page in self._members.pages())
+        elif self._zset:
+            for _, run in self._zset.tree.runs(0, self.size):
+                yield {item[SCORE_BYTES:]: unpack_score(item) for item in run}
+
+    def score(self, member: bytes) -> float | None:
+        if self._zset:
+            return self._zset.score(member)
+        return 1.0 if self._members and member in self._members else None
+
+
 def _store_keys(words: Arguments) -> Arguments:
     return [words[1], *pops.counted_keys(2, words)]
 
 
-@command("zunionstore", -4, "write", _store_keys)
-def zunionstore(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _combine(database, arguments, "zunionstore", is_union=True)
+def _register(operation: _Operation) -> None:
+    name = f"z{operation}"
+    options = () if operation == "diff" else (b"weights", b"aggregate")
+
+    @command(name, -3, "readonly", partial(pops.counted_keys, 1))
+    def read(database: Database, arguments: Arguments) -> Work[Reply]:
+        request = yield from _parse(database, arguments, name, operation, (*options, b"withscores"))
+        scores = yield from _combine(database, request, database.check_reply, _REPLIED_OVERHEAD_BYTES)
+        items = []
+        for member, score in scores.items():
+            items.append(pack_score(score) + member)
+            yield from database.pace(1)
+        items = yield from ordering.sort(database, items, bytes)
+        flat = yield from flatten(database, items, request.has_scores)
+        return Pairs(flat) if request.has_scores else flat
+
+    @command(f"{name}store", -4, "write", _store_keys)
+    def store(database: Database, arguments: Arguments) -> Work[Reply]:
+        request = yield from _parse(database, arguments[1:], f"{name}store", operation, options)
+        scores = yield from _combine(database, request, database.check_write, _MEMBER_OVERHEAD_BYTES)
+        database.check_records(len(scores))
+        database.remove(arguments[0])
+        yield from store_items(database, arguments[0], (pack_score(s) + m for m, s in scores.items()))
+        return len(scores)
 
 
-@command("zinterstore", -4, "write", _store_keys)
-def zinterstore(database: Database, arguments: Arguments) -> Work[Reply]:
-    return _combine(database, arguments, "zinterstore", is_union=False)
+_register("union")
+_register("inter")
+_register("diff")
 
 
-def _combine(database: Database, arguments: Arguments, name: str, is_union: bool) -> Work[Reply]:
-    source_count = integer(arguments[1])
+@command("zintercard", -3, "readonly", partial(pops.counted_keys, 1))
+def zintercard(database: Database, arguments: Arguments) -> Work[Reply]:
+    request = yield from _parse(database, arguments, "zintercard", "inter", (b"limit",))
+    total = 0
+    for page in _Source(database, request.sources[0][0]).pages():
+        total += len((yield from _filter(database, request, page)))
+        if 0 < request.count_max <= total:
+            return request.count_max
+    return total
+
+
+def _combine(
+    database: Database, request: _Request, check_size: Callable[[int], None], overhead_bytes: int
+) -> Work[_Scores]:
+    """Returns the result. `check_size` is told its size as it grows, with `overhead_bytes` for a member."""
+    is_union = request.operation == "union"
+    scores: _Scores = {}
+    size_bytes = 0
+    for name, weight in request.sources if is_union else request.sources[:1]:
+        for page in _Source(database, name).pages():
+            found = {member: _zero_for_nan(weight * score) for member, score in page.items()}
+            if not is_union:
+                found = yield from _filter(database, request, found)
+            for member, score in found.items():
+                if member in scores:
+                    scores[member] = request.aggregate(scores[member], score)
+                else:
+                    scores[member] = score
+                    size_bytes += len(member) + overhead_bytes
+            check_size(size_bytes)
+            yield from database.pace(len(page))
+        yield from database.pace()
+    return scores
+
+
+def _filter(database: Database, request: _Request, page: _Scores) -> Work[_Scores]:
+    """Returns those members of a page of the first source that are in the intersection or difference."""
+    for name, weight in islice(request.sources, 1, None):
+        source, kept = _Source(database, name), {}
+        for member, score in page.items():
+            other = source.score(member)
+            if other is None and request.operation == "diff":
+                kept[member] = score
+            elif other is not None and request.operation == "inter":
+                kept[member] = request.aggregate(score, weight * other)
+            yield from database.pace(1)
+        if not (page := kept):
+            break
+    yield from database.pace()
+    return page
+
+
+def _parse(
+    database: Database, words: Arguments, name: str, operation: _Operation, allowed: tuple[bytes, ...]
+) -> Work[_Request]:
+    """Parses the number of keys, the keys and the options. As in Redis, the keys' types are checked first."""
+    source_count = integer(words[0])
     if source_count < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
-    if source_count > len(arguments) - 2:
+    if source_count >= len(words):
         raise CommandError(SYNTAX_ERROR)
-    # Only one source set is open at a time, because each keeps the root of its tree in memory.
-    names, sizes = arguments[2 : 2 + source_count], []
-    for key in names:
-        sizes.append(_source(database, key)[0])
+    sizes = []
+    for key in words[1 : 1 + source_count]:
+        sizes.append(_Source(database, key).size)
         yield from database.pace()
-    weights, aggregate = _combine_options(arguments[2 + source_count :], source_count)
-    scores: dict[bytes, float] = {}
-    size_bytes = 0
-    # Process the smallest set first, as Redis does: the order of a float sum affects its rounding.
-    for turn, at in enumerate(sorted(range(source_count), key=sizes.__getitem__)):
-        earlier, scores = scores, scores if is_union else {}
-        may_add = is_union or turn == 0
-        for member, score in _source(database, names[at])[1]:
-            weighted = _zero_for_nan(weights[at] * score) if may_add else weights[at] * score
-            if member in earlier:
-                scores[member] = aggregate(earlier[member], weighted)
-            elif may_add:
-                scores[member] = weighted
-                size_bytes += len(member) + _MEMBER_OVERHEAD_BYTES
-                database.check_write(size_bytes)
-            yield from database.pace(1)
-        yield from database.pace()
-    database.remove(arguments[0])
-    if scores:
-        target = SortedSet(database, database.create(arguments[0], Kind.ZSET))
-        for member, score in scores.items():
-            target.set(member, score, None)
-            yield from database.pace()
-        yield from target.save()
-    return len(scores)
-
-
-def _source(database: Database, name: bytes) -> tuple[int, Iterator[tuple[bytes, float]]]:
-    """Returns a set's size and its (member, score) pairs. The members of a plain set have the score 1."""
-    record = database.find(name)
-    if record is not None and record[0][0] == Kind.SET:
-        members = Members(database, name)
-        return members.size, ((member, 1.0) for page in members.pages() for member in page)
-    if (zset := sorted_set_of(database, name)) is None:
-        return 0, iter(())
-    items = (item for _, run in zset.tree.runs(0, zset.tree.size) for item in run)
-    return zset.tree.size, ((item[SCORE_BYTES:], unpack_score(item)) for item in items)
-
-
-def _combine_options(words: Arguments, source_count: int) -> tuple[list[float], _Aggregate]:
-    weights, aggregate, at = [1.0] * source_count, _AGGREGATES[b"sum"], 0
+    request, weights, at = _Request(operation, []), [1.0] * source_count, 1 + source_count
     while at < len(words):
-        option, at = words[at].lower(), at + 1
+        option, at = words[at].lower() if words[at].lower() in allowed else None, at + 1
         if option == b"weights" and at + source_count <= len(words):
-            weights = [
-                double(word, "ERR weight value is not a float") for word in words[at : at + source_count]
-            ]
+            for place in range(source_count):
+                weights[place] = double(words[at + place], "ERR weight value is not a float")
+                yield from database.pace(1)
             at += source_count
         elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
-            aggregate, at = _AGGREGATES[words[at].lower()], at + 1
+            request.aggregate, at = _AGGREGATES[words[at].lower()], at + 1
+        elif option == b"limit" and at < len(words):
+            request.count_max, at = count(words[at], NEGATIVE_LIMIT), at + 1
+        elif option == b"withscores":
+            request.has_scores = True
         else:
             raise CommandError(SYNTAX_ERROR)
-    return weights, aggregate
+        yield from database.pace(1)
+    # Take the smallest set first, as Redis does: the order of a float sum affects its rounding.
+    order = range(source_count) if operation == "diff" else sorted(range(source_count), key=sizes.__getitem__)
+    request.sources = [(words[1 + place], weights[place]) for place in order]
+    return request
 
 
 def _zero_for_nan(score: float) -> float:

@@ -4,7 +4,7 @@ import math
 from functools import partial
 from typing import Final
 
-from kvstore.ports.redis.engine import cursors, pops
+from kvstore.ports.redis.engine import cursors, picks, pops
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, count, double
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.layout import Kind
@@ -131,6 +131,24 @@ def _rank(database: Database, arguments: Arguments, reverse: bool) -> Reply:
         return None
     rank = zset.rank(member, score)
     return zset.tree.size - 1 - rank if reverse else rank
+
+
+@command("zrandmember", -2, "readonly")
+def zrandmember(database: Database, arguments: Arguments) -> Work[Reply]:
+    wanted, has_scores = picks.parse_count_and_option(arguments[1:], b"withscores")
+    zset = sorted_set_of(database, arguments[0])
+    if zset is None:
+        return [] if len(arguments) > 1 else None
+    database.count_reply(0, -wanted if wanted < 0 else min(wanted, zset.tree.size))
+    items = []
+    for position in picks.positions(database, zset.tree.size, wanted):
+        items.append(zset.tree.item(position))
+        database.count_reply(len(items[-1]) - SCORE_BYTES, has_scores)
+        yield from database.pace(1)
+    flat = yield from flatten(database, items, has_scores)
+    if len(arguments) == 1:
+        return flat[0]
+    return Pairs(flat) if has_scores else flat
 
 
 @command("zscan", -3, "readonly")

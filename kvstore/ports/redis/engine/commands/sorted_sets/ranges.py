@@ -2,19 +2,27 @@
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from kvstore.ports.redis.engine.arguments import FLOAT, SYNTAX_ERROR, integer
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import CommandError, Pairs, Reply
-from kvstore.ports.redis.engine.scores import SortedSet, flatten, sorted_set_of
-from kvstore.ports.redis.engine.table import Arguments, command
+from kvstore.ports.redis.engine.scores import SortedSet, flatten, sorted_set_of, store_items
+from kvstore.ports.redis.engine.table import TWO_KEYS, Arguments, command
 from kvstore.ports.redis.engine.tree import positions
 
 _By: TypeAlias = Literal["rank", "score", "lex"]
 _Span: TypeAlias = Callable[[SortedSet], Work[list[range]]]
 """Returns the ranks that a range covers, in ascending order. Only a BYLEX range can have several parts."""
+
+
+class _Selection(NamedTuple):
+    zset: SortedSet
+    spans: list[range]
+    """The ranks of the selected members. With `reverse`, the last range comes first."""
+    reverse: bool
+    has_scores: bool
 
 
 def _register_range(name: str, by: _By | None, reverse: bool | None) -> None:
@@ -32,12 +40,41 @@ _register_range("zrevrangebylex", "lex", reverse=True)
 
 
 def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bool | None) -> Work[Reply]:
-    """Runs ZRANGE or a variant. If `by` or `reverse` is None, the options BYSCORE, BYLEX and REV set it."""
+    selection = yield from _select(database, arguments, by, reverse, allows_scores=True)
+    if selection is None:
+        return []
+    items: list[bytes] = []
+    for ranks in selection.spans:
+        items += yield from selection.zset.tree.read(ranks.start, ranks.stop, selection.reverse)
+        yield from database.pace(1)
+    flat = yield from flatten(database, items, selection.has_scores)
+    return Pairs(flat) if selection.has_scores else flat
+
+
+@command("zrangestore", -5, "write", TWO_KEYS)
+def zrangestore(database: Database, arguments: Arguments) -> Work[Reply]:
+    selection = yield from _select(database, arguments[1:], None, None, allows_scores=False)
+    # If the target is the source, its records stay readable until this command has been applied.
+    database.remove(arguments[0])
+    if selection is None:
+        return 0
+    size, tree = sum(map(len, selection.spans)), selection.zset.tree
+    database.check_records(size)
+    runs = (run for ranks in selection.spans for _, run in tree.runs(ranks.start, ranks.stop))
+    yield from store_items(database, arguments[0], (item for run in runs for item in run))
+    return size
+
+
+def _select(
+    database: Database, arguments: Arguments, by: _By | None, reverse: bool | None, *, allows_scores: bool
+) -> Work[_Selection | None]:
+    """Finds the range of ZRANGE or a variant, or returns None if the key is missing. If `by` or `reverse` is
+    None, the options BYSCORE, BYLEX and REV set it."""
     name, low, high = arguments[:3]
     has_scores, offset, count_max, at = False, 0, -1, 3
     while at < len(arguments):
         match arguments[at].lower():
-            case b"withscores":
+            case b"withscores" if allows_scores:
                 has_scores = True
             case b"limit" if at + 2 < len(arguments):
                 offset, count_max = integer(arguments[at + 1]), integer(arguments[at + 2])
@@ -62,18 +99,17 @@ def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bo
     span = _span(by, high, low) if reverse and by != "rank" else _span(by, low, high)
     zset = sorted_set_of(database, name)
     if zset is None:
-        return []
+        return None
     spans = yield from span(zset)
     if by == "rank":
         offset, size = 0, zset.tree.size
         spans = [range(size - each.stop, size - each.start) for each in spans] if reverse else spans
-    items: list[bytes] = []
+    limited = []
     for ranks in _limited(spans, offset, count_max, reverse):
         if ranks:
-            items += yield from zset.tree.read(ranks.start, ranks.stop, reverse)
+            limited.append(ranks)
         yield from database.pace(1)
-    flat = yield from flatten(database, items, has_scores)
-    return Pairs(flat) if has_scores else flat
+    return _Selection(zset, limited, reverse, has_scores)
 
 
 def _limited(spans: list[range], offset: int, count_max: int, reverse: bool) -> Iterator[range]:

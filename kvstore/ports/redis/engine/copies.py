@@ -1,0 +1,63 @@
+"""Copies a collection under a new id."""
+
+from msgspec.structs import replace
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.cursors import Walk
+from kvstore.ports.redis.engine.database import Collection, Database
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.scores import store_items
+from kvstore.ports.redis.engine.tree import Tree
+
+
+def copy_collection(database: Database, source: Collection, name: bytes) -> Work[None]:
+    """Stores the copy, with the source's deadline, as the key `name`, which must not exist."""
+    if source.kind == Kind.ZSET:
+        database.check_records(source.size)
+        items = (item for _, run in Tree(database, source).runs(0, source.size) for item in run)
+        yield from store_items(database, name, items, source.deadline_ms)
+        return
+    target = replace(source, name=name, id=database.create(name, source.kind).id)
+    if source.kind == Kind.LIST:
+        tree = Tree(database, Collection(name, Kind.LIST, target.id, source.deadline_ms))
+        size_bytes = 0
+        for _, run in Tree(database, source).runs(0, source.size):
+            size_bytes += len(run) + sum(map(len, run))
+            database.check_write(size_bytes)
+            yield from tree.insert(tree.size, run)
+        yield from tree.save()
+        return
+    copy = {Kind.HASH: _copy_hash, Kind.SET: _copy_set, Kind.STREAM: _copy_stream}[source.kind]
+    yield from copy(database, source, target)
+    database.save(target)
+
+
+def _copy_hash(database: Database, source: Collection, target: Collection) -> Work[None]:
+    database.check_records(source.size)
+    target.removed = 0
+    for rows in Walk.of_members(database, source).pages():
+        for key, value, _ in rows:
+            database.put(target.members + key.removeprefix(source.members), value)
+        yield from database.pace()
+
+
+def _copy_set(database: Database, source: Collection, target: Collection) -> Work[None]:
+    """Reads only the positions, because no deleted records lie between them."""
+    database.check_records(2 * source.size)
+    for rows in database.pages(source.order, layout.end_of(source.order), source.size):
+        for key, member, _ in rows:
+            position = key.removeprefix(source.order)
+            database.put(target.order + position, member)
+            database.put(target.members + member, position)
+        yield from database.pace()
+
+
+def _copy_stream(database: Database, source: Collection, target: Collection) -> Work[None]:
+    """Copies all records as they are: entries, consumer groups, and the marks of destroyed groups."""
+    for prefix in (layout.ORDER, layout.MEMBERS, layout.DROPPED):
+        start = prefix + source.id
+        for rows in database.pages(start, layout.end_of(start)):
+            for key, value, _ in rows:
+                database.put(prefix + target.id + key.removeprefix(start), value)
+            yield from database.pace()

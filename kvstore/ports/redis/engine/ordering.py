@@ -1,0 +1,29 @@
+"""Sorts a long list with pauses."""
+
+import heapq
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.outcomes import Work
+
+T = TypeVar("T")
+
+_RUN_ITEMS: Final = 1000
+
+
+def sort(
+    database: Database, items: list[T], key: Callable[[T], Any], *, reverse: bool = False
+) -> Work[list[T]]:
+    """Returns the same as `sorted`."""
+    runs = []
+    for at in range(0, len(items), _RUN_ITEMS):
+        runs.append(sorted(items[at : at + _RUN_ITEMS], key=key, reverse=reverse))
+        yield from database.pace(len(runs[-1]) // 8)
+    merged = heapq.merge(*runs, key=key, reverse=reverse)
+    result: list[T] = []
+    while some := list(islice(merged, _RUN_ITEMS)):
+        result += some
+        yield from database.pace(len(some) // 4)
+    return result
