@@ -61,7 +61,8 @@ class _Run:
         self.allowed = [self.model]
 
 
-@pytest.mark.parametrize("seed", few(range(6), 3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_power_cut_at_every_step_loses_nothing_acknowledged(seed: int) -> None:
     run = _Run(seed)
 

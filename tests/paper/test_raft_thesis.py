@@ -241,6 +241,7 @@ class TestDisk:
             core.propose([b"x"])
             assert len(only(sent(core), AppendRequest)) == 2
 
+    @pytest.mark.slow
     def test_partition_heals_without_losing_what_was_committed(self) -> None:
         group = Group(voters(1, 2, 3, 4, 5), rng=lambda me: lambda low, _high: low + int(me[1]))
         group.elect(1)

@@ -124,6 +124,7 @@ def test_the_dashboard_shows_only_what_a_gateway_reports() -> None:
     assert shown
 
 
+@pytest.mark.slow
 @needs_promtool
 @pytest.mark.parametrize("name", ["gateway", "store"])
 def test_promtool_understands_the_dashboard(tmp_path: Path, name: str) -> None:

@@ -106,6 +106,7 @@ def test_every_source_file_that_a_page_names_exists() -> None:
     assert {path for path in named if not (ROOT / path).exists()} == set()
 
 
+@pytest.mark.slow
 def test_nothing_says_to_install_this_project_by_its_name() -> None:
     """On PyPI the name belongs to another project."""
     files = [*PAGES, *ROOT.glob("kvstore/**/*.py")]

@@ -54,6 +54,7 @@ def test_the_service_has_time_to_stop_and_files_for_all_connections() -> None:
     assert int(service()["LimitNOFILE"]) >= 2 * Limits().connections_max
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 def test_systemd_understands_the_service_and_finds_it_confined(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name

@@ -40,6 +40,7 @@ def test_malformed_text_is_none(text: str) -> None:
     assert units.seconds_of(text) is units.period_ms_of(text) is units.bytes_of(text) is None
 
 
+@pytest.mark.slow
 @given(st.text() | st.text("0123456789.mshdBKi -e"))
 def test_parsers_raise_nothing_but_invalid_argument(text: str) -> None:
     units.seconds_of(text), units.period_ms_of(text), units.bytes_of(text)

@@ -35,6 +35,7 @@ def cache(request, kv):
     return SharedCache(kv, "pages", replicated=request.param == "replicated")
 
 
+@pytest.mark.slow
 def test_a_key_chooses_the_arguments_that_count(cache):
     class Shop:
         @cache.cached(key=lambda self, item, db: item)
@@ -124,11 +125,13 @@ def test_get_many_returns_what_is_there_until_a_clear(cache, kv):
     assert (other.get("k1"), kv.get("_caches/pages").value) == (b"other", settings)
 
 
+@pytest.mark.slow
 def test_a_load_does_not_undo_a_clear(cache):
     assert cache.get_or_load("a", lambda _: cache.clear() or b"old") == b"old"
     assert cache.get("a") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicated", [False, True])
 async def test_the_same_for_asyncio(cluster, kv, replicated):
     async with AsyncClient(*cluster.endpoints) as client:
@@ -145,6 +148,7 @@ async def test_the_same_for_asyncio(cluster, kv, replicated):
         assert (await pages.get_many(["a"]), await pages.forget(now, None)) == ({}, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicated", [False, True])
 def test_a_result_that_is_too_large_is_returned_and_logged_once(kv, caplog, replicated):
     large = SharedCache(kv, "pages", replicated=replicated).cached(lambda: "x" * 3_000_000)

@@ -21,6 +21,7 @@ def test_the_user_who_was_exposed_longest_ago_is_forgotten(monkeypatch):
     assert users == [*"abcb"]
 
 
+@pytest.mark.slow
 def test_the_memory_is_bounded_however_long_the_names_are(monkeypatch):
     monkeypatch.setattr(exposures, "REPORTED_MAX", exposures.REPORTED_MAX // 128)
     reporter = Reporter(lambda each: None, True, is_async=False)

@@ -57,6 +57,7 @@ def test_a_limiter_needs_memory():
         Limiter("100/minute", bytes_max=0)
 
 
+@pytest.mark.slow
 def test_a_program_that_only_limits_loads_no_node_and_no_client():
     code = "import sys, kvstore.apps; print(*(name for name in sys.modules if name.startswith('kvstore.')))"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout

@@ -47,6 +47,7 @@ def save_policies(process, file):
     wait_for_files()
 
 
+@pytest.mark.slow
 def test_a_shadow_policy_with_prefetch_is_counted_exactly_and_never_refuses(cluster, process):
     cluster.put_policy("real", {"by": "user", "rate": "9000/minute", "prefetch": 0.5})
     cluster.put_policy("tried", {"by": "user", "rate": "10/minute", "prefetch": 0.5, "shadow": True})

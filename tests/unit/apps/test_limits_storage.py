@@ -31,6 +31,7 @@ def uri_of(cluster, scheme="kvstore"):
     return f"{scheme}://{','.join(cluster.endpoints)}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_strategy_says_what_it_says_in_memory(cluster, strategy):
     ours = STRATEGIES[strategy](storage_from_string(uri_of(cluster)))

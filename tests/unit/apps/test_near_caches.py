@@ -91,6 +91,7 @@ def reads(cluster):
     return len([seen for seen in cluster.seen if seen.target.startswith(("/v1/kv", "/v1/batch"))])
 
 
+@pytest.mark.slow
 def test_what_was_read_comes_from_memory_until_it_changes(make, cluster, other):
     other.put("cfg/a", "1")
     near = make()

@@ -327,6 +327,7 @@ async def test_a_load_does_not_undo_a_forget_on_asyncio(cluster):
         assert [await price("tea") for _ in range(3)] == ["old", "new", "new"]
 
 
+@pytest.mark.slow
 def test_a_delete_waits_for_the_put_of_a_load_that_is_on_its_way(cluster, kv):
     pages, is_sent, may_arrive = (
         SharedCache(kv, "pages", replicated=True),

@@ -148,6 +148,7 @@ def test_bad_arguments_are_named(cluster, shared, arguments, error, message):
     assert shared().allowed
 
 
+@pytest.mark.slow
 def test_without_a_grant_to_read_the_policies_the_cluster_evaluates_each_check(cluster, shared):
     cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
     cluster.before = deny_all_but_limits
@@ -155,6 +156,7 @@ def test_without_a_grant_to_read_the_policies_the_cluster_evaluates_each_check(c
     assert len(cluster.limit_requests) == 3
 
 
+@pytest.mark.slow
 def test_a_forked_process_goes_on_by_itself(cluster):
     """Some servers load the application first, and then fork their workers."""
     cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
@@ -180,6 +182,7 @@ async def test_checks_of_the_same_time_share_requests(cluster):
     assert len(cluster.limit_requests) < 5
 
 
+@pytest.mark.slow
 def test_checks_of_threads_share_requests(cluster):
     cluster.put_policy("users", {"by": "user", "rate": "5/minute"})
     passed = []
@@ -266,6 +269,7 @@ async def test_the_next_allowance_is_there_before_the_last_one_ends(cluster):
     assert len(asked) == len(exact)
 
 
+@pytest.mark.slow
 async def test_what_is_left_is_given_back(cluster):
     cluster.put_policy("users", {"by": "user", "rate": 1500, "period": "10s", "prefetch": 0.5})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:

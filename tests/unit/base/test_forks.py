@@ -89,6 +89,7 @@ def test_a_worker_that_closes_what_it_inherited_leaves_the_master_alone(cluster,
     assert cluster.requests("POST", "/v1/batch") == [], "the worker ended its master's session"
 
 
+@pytest.mark.slow
 def test_a_worker_keeps_the_files_that_have_taken_the_numbers_of_sockets(cluster):
     def work(kv, numbers):
         opened = os.open(os.devnull, os.O_WRONLY)
@@ -222,6 +223,7 @@ def test_a_worker_answers_from_no_copy_of_its_master(cluster, worker):
     assert in_child(master) == ("new", b"new")
 
 
+@pytest.mark.slow
 def test_nor_does_a_worker_with_an_async_client(cluster, worker):
     async def read(flags, near):
         await flags.ready()

@@ -1,11 +1,14 @@
 """A violation is explained by a minimal set of contradicting operations."""
 
+import pytest
+
 from chaos.checkers.explain import core_of, describe, explanation
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
 from tests.unit.chaos.busy_store import busy_history
 
 
+@pytest.mark.slow
 def test_a_stale_read_in_a_long_history_is_explained_by_a_handful_of_operations() -> None:
     history = busy_history(operations=2_000, keys=4, clients=10, unknown=0.02, seed=3)
     reads = [item for item in history if item.kind == "get" and item.outcome == "ok" and item.result]

@@ -111,6 +111,7 @@ def test_cluster_yaml():
     assert_only_the_harmless_pass(Config, CLUSTER, reads(parse_config), harmless, ["tls.peer.ca"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "kind", "sample", "documents", "widening"),
     [

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.cli.global_settings import DEFAULT_ENDPOINTS, DURATION, Settings
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few
 from tests.unit.cli.conftest import Run
 
 
@@ -49,6 +50,7 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "kvctl" / "contexts.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("--context", "lab", "del", "a"), ("del", "a", "--context", "lab")])
 def test_the_option_context_wins_over_variables_with_its_token(
     run: Run, cluster: LiveCluster, contexts: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
@@ -85,7 +87,7 @@ def test_options_win_over_the_context_and_variables_fill_it_in(
 
 @pytest.mark.parametrize(
     "line",
-    ["timeout = -1", "timeout = true", "timeout = nan", "token = 7", "ca = []", "a = " + "[" * 5000],
+    few(["timeout = -1", "timeout = true", "timeout = nan", "token = 7", "ca = []", "a = " + "[" * 5000], 2),
     ids=lambda line: line[:16],
 )
 def test_a_wrong_setting_of_a_context_is_named(run: Run, contexts: Path, line: str) -> None:

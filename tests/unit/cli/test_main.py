@@ -15,7 +15,6 @@ from kvstore.cli.main import _COMMANDS, cli
 from kvstore.errors import BY_CODE
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
-from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run, cluster_of
 
 ROOT = Path(__file__).parents[3]
@@ -165,6 +164,7 @@ def test_completion_scripts_name_the_program(run: Run, shell: str) -> None:
     assert "_KVCTL_COMPLETE" in shown.stdout
 
 
+@pytest.mark.slow
 def test_completion_offers_commands() -> None:
     environment = {
         **os.environ,
@@ -204,6 +204,7 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
     assert done.stdout.strip() == "[]", done.stderr
 
 
+@pytest.mark.slow
 def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
     cluster.fill({b"key%05d" % number: b"v" * 100 for number in range(3000)})
     environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}
@@ -214,18 +215,16 @@ def test_output_that_nobody_reads_on_is_no_error(cluster: LiveCluster) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code", "message"),
-    few_rows(
-        [
-            ("get a > /dev/full", 1, "kvctl: stdout: No space left on device\n"),
-            ("get a >&-", 1, "kvctl: stdout: Bad file descriptor\n"),
-            ("put a - <&-", 2, "stdin: Bad file descriptor\n"),
-            ("get none 2> /dev/full", 3, ""),
-            ("get none 2>&-", 3, ""),
-        ],
-        5,
-    ),
+    [
+        ("get a > /dev/full", 1, "kvctl: stdout: No space left on device\n"),
+        ("get a >&-", 1, "kvctl: stdout: Bad file descriptor\n"),
+        ("put a - <&-", 2, "stdin: Bad file descriptor\n"),
+        ("get none 2> /dev/full", 3, ""),
+        ("get none 2>&-", 3, ""),
+    ],
 )
 def test_streams_that_fail_are_named_in_one_line(
     cluster: LiveCluster, command: str, code: int, message: str

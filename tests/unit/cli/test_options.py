@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few, few_rows
 from tests.unit.cli.conftest import Run
 
 
@@ -30,19 +31,22 @@ def test_a_second_value_of_an_option_is_refused(
 
 @pytest.mark.parametrize(
     ("typed", "warning"),
-    [
-        ("-o raw -o json ls", "--output is given more than once"),
-        ("ls --timeout 9s --timeout 8s", "--timeout is given more than once"),
-        ("ls --count --limit 1", "--limit has no effect"),
-        ("elect boss --wait 5s", "--wait has no effect"),
-        ("watch k --prev --idle 10ms", "--prev has no effect"),
-        ("backup restore --abort --rate 1", "--rate has no effect"),
-        ("-o json user add ann", "--output has no effect"),
-        ("shard ls --leader n9", "there is no node n9"),
-        ("import --from-line 7", "beyond the input"),
-        ("lock job true -q", "-q is taken as an option of kvctl"),
-        ("elect boss -- echo true", "is taken as VALUE"),
-    ],
+    few_rows(
+        [
+            ("-o raw -o json ls", "--output is given more than once"),
+            ("ls --timeout 9s --timeout 8s", "--timeout is given more than once"),
+            ("ls --count --limit 1", "--limit has no effect"),
+            ("elect boss --wait 5s", "--wait has no effect"),
+            ("watch k --prev --idle 10ms", "--prev has no effect"),
+            ("backup restore --abort --rate 1", "--rate has no effect"),
+            ("-o json user add ann", "--output has no effect"),
+            ("shard ls --leader n9", "there is no node n9"),
+            ("import --from-line 7", "beyond the input"),
+            ("lock job true -q", "-q is taken as an option of kvctl"),
+            ("elect boss -- echo true", "is taken as VALUE"),
+        ],
+        6,
+    ),
 )
 def test_what_does_not_do_what_it_seems_to_gets_a_warning(run: Run, typed: str, warning: str) -> None:
     assert warning in run(*typed.split()).stderr
@@ -50,16 +54,19 @@ def test_what_does_not_do_what_it_seems_to_gets_a_warning(run: Run, typed: str, 
 
 @pytest.mark.parametrize(
     "typed",
-    [
-        "put k v --ttl 5s --ttl=5s",
-        "put -- --ttl --ttl",
-        "-o json ls -o raw -q -q",
-        "txn --if k.version=0 --if j.version=0",
-        "lock job --ttl 5s -- true -q",
-        "lock --ttl 5s job true",
-        "elect boss me -- true",
-        "elect boss -- -me true",
-    ],
+    few(
+        [
+            "put k v --ttl 5s --ttl=5s",
+            "put -- --ttl --ttl",
+            "-o json ls -o raw -q -q",
+            "txn --if k.version=0 --if j.version=0",
+            "lock job --ttl 5s -- true -q",
+            "lock --ttl 5s job true",
+            "elect boss me -- true",
+            "elect boss -- -me true",
+        ],
+        2,
+    ),
 )
 def test_what_is_clear_gets_no_warning(run: Run, typed: str) -> None:
     done = run(*typed.split())
@@ -68,14 +75,17 @@ def test_what_is_clear_gets_no_warning(run: Run, typed: str) -> None:
 
 @pytest.mark.parametrize(
     "words",
-    [
-        ("txn", "--then", "put k v --ttl 1s --ttl 1h"),
-        ("backup", "create", "b", "--rate", "nan"),
-        ("user", "rm", "\udcff"),
-        ("cert", "ca", "--force", "--cluster", "x" * 100),
-        ("cert", "node", "n1", "--host", "a,b"),
-        ("cert", "node", "n1", "--host", "10.0.0.1:7401"),
-    ],
+    few(
+        [
+            ("txn", "--then", "put k v --ttl 1s --ttl 1h"),
+            ("backup", "create", "b", "--rate", "nan"),
+            ("user", "rm", "\udcff"),
+            ("cert", "ca", "--force", "--cluster", "x" * 100),
+            ("cert", "node", "n1", "--host", "a,b"),
+            ("cert", "node", "n1", "--host", "10.0.0.1:7401"),
+        ],
+        2,
+    ),
 )
 def test_an_odd_argument_is_wrong_usage(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]

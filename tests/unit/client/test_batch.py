@@ -260,6 +260,7 @@ def send_with(kind: str, cluster: LiveCluster, fill: Callable[[Batch], None], **
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_batch_is_one_request_for_each_node(kind: str) -> None:
     def fill(batch: Batch) -> None:
@@ -273,6 +274,7 @@ def test_a_batch_is_one_request_for_each_node(kind: str) -> None:
         assert values == [1] * 20 + [2] * 20 + [3] * 20
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_large_batch_is_sent_in_several_requests(kind: str) -> None:
     def fill(batch: Batch) -> None:
@@ -292,6 +294,7 @@ def test_a_large_batch_is_sent_in_several_requests(kind: str) -> None:
         assert max(parts + sent) <= BATCH_OPS_MAX
 
 
+@pytest.mark.slow
 @BOTH
 def test_parts_that_need_another_attempt_are_waited_for(kind: str) -> None:
     refusals = iter([problem(503, "no-leader")] * 3)

@@ -91,6 +91,7 @@ def kv(request: pytest.FixtureRequest, cluster: LiveCluster) -> Iterator[Any]:
         loop.close()
 
 
+@pytest.mark.slow
 def test_values_come_back_as_they_were_written(kv: Any) -> None:
     for key, value in [("text", "grüße"), (b"\xff\x00/", b"\x00\xff"), ("empty", b""), ("a b?c#d%", "x")]:
         assert kv.put(key, value).created
@@ -104,6 +105,7 @@ def test_an_absent_key_reads_as_none_and_deletes_as_zero(kv: Any) -> None:
     assert kv.delete("nope").deleted == 0
 
 
+@pytest.mark.slow
 def test_a_condition_that_fails_raises_with_the_present_revision(kv: Any) -> None:
     written = kv.put("k", "1")
     assert kv.put("k", "2", if_revision=written.revision).version == 2
@@ -115,6 +117,7 @@ def test_a_condition_that_fails_raises_with_the_present_revision(kv: Any) -> Non
     assert kv.get("k").value == b"2"
 
 
+@pytest.mark.slow
 def test_media_types_and_previous_values_come_back(kv: Any) -> None:
     kv.put("k", "{}", content_type="application/json")
     assert kv.get("k").content_type == "application/json"
@@ -135,6 +138,7 @@ def test_counters_count_and_refuse(kv: Any) -> None:
 MANY = {b"p/%04d" % number: b"%d" % number for number in range(1203)}
 
 
+@pytest.mark.slow
 def test_scans_page_through_all_keys_in_order(kv: Any, cluster: LiveCluster) -> None:
     cluster.fill(MANY | {b"q": b"0"})
     found = [item.key for item in kv.scan(prefix="p/")]
@@ -157,6 +161,7 @@ def cursors_of(cluster: LiveCluster) -> list[str]:
     return [seen.target.partition("cursor=")[2] for seen in cluster.requests("GET")]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_slices")
 def test_a_count_goes_on_where_a_node_has_stopped(kv: Any, cluster: LiveCluster) -> None:
     cluster.fill(MANY | {b"q": b"0"})
@@ -181,6 +186,7 @@ def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: LiveC
         kv.count(timeout=0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_slices")
 def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: LiveCluster) -> None:
     cluster.fill(MANY)
@@ -192,6 +198,7 @@ def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: LiveCluster
     assert any(cursors_of(cluster))
 
 
+@pytest.mark.slow
 def test_a_batch_goes_to_the_leaders_and_answers_each_operation(kv: Any, cluster: LiveCluster) -> None:
     kv.put("there", "1")
     pending = kv.in_batch(
@@ -206,6 +213,7 @@ def test_a_batch_goes_to_the_leaders_and_answers_each_operation(kv: Any, cluster
     assert {seen.node for seen in cluster.requests("POST", "/v1/batch")} == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 def test_a_failed_operation_of_a_batch_is_raised_and_takes_nothing_with_it(kv: Any) -> None:
     kv.put("k", "1")
     kept: list[Any] = []
@@ -219,6 +227,7 @@ def test_a_failed_operation_of_a_batch_is_raised_and_takes_nothing_with_it(kv: A
     assert kept[1].result().created
 
 
+@pytest.mark.slow
 def test_an_unchecked_batch_leaves_errors_to_the_results(kv: Any) -> None:
     kv.put("k", "1")
     pending = kv.in_batch(lambda batch: batch.put("k", "2", if_absent=True), check=False)
@@ -226,6 +235,7 @@ def test_an_unchecked_batch_leaves_errors_to_the_results(kv: Any) -> None:
         pending.result()
 
 
+@pytest.mark.slow
 def test_a_batch_whose_block_fails_is_not_sent(kv: Any, cluster: LiveCluster) -> None:
     def fill(batch: Any) -> None:
         batch.put("k", "1")
@@ -236,6 +246,7 @@ def test_a_batch_whose_block_fails_is_not_sent(kv: Any, cluster: LiveCluster) ->
     assert b"k" not in cluster.keys
 
 
+@pytest.mark.slow
 def test_requests_go_straight_to_the_leader(kv: Any, cluster: LiveCluster) -> None:
     for shard in range(4):
         key = cluster.key_of_shard(shard)
@@ -245,6 +256,7 @@ def test_requests_go_straight_to_the_leader(kv: Any, cluster: LiveCluster) -> No
     assert len(cluster.requests(path="/v1/routes")) == 1
 
 
+@pytest.mark.slow
 def test_a_new_leader_is_found_by_one_wrong_route(kv: Any, cluster: LiveCluster) -> None:
     key = cluster.key_of_shard(0)
     kv.put(key, "1")
@@ -254,6 +266,7 @@ def test_a_new_leader_is_found_by_one_wrong_route(kv: Any, cluster: LiveCluster)
     assert [seen.node for seen in cluster.requests("PUT")] == ["n1", "n1", "n3", "n3"]
 
 
+@pytest.mark.slow
 def test_calls_go_on_when_the_leader_is_gone(kv: Any, cluster: LiveCluster) -> None:
     key = cluster.key_of_shard(0)
     kv.put(key, "1")
@@ -263,6 +276,7 @@ def test_calls_go_on_when_the_leader_is_gone(kv: Any, cluster: LiveCluster) -> N
     assert kv.get(key).value == b"2"
 
 
+@pytest.mark.slow
 def test_pitfall_23_a_write_whose_answer_is_lost_is_applied_once(kv: Any, cluster: LiveCluster) -> None:
     """Answers are dropped at random; counters must still be exact (etcd #14890, Jepsen jetcd)."""
     count = iter(range(1000))
@@ -304,6 +318,7 @@ def test_pitfall_23_guard_taken_away_without_identity_writes_are_doubled(
     assert kv.incr("n").value == 2, "one call, counted twice"
 
 
+@pytest.mark.slow
 def test_batches_whose_answers_are_lost_are_applied_once(kv: Any, cluster: LiveCluster) -> None:
     count = iter(range(1000))
 
@@ -408,6 +423,7 @@ def test_errors_carry_the_request_id(kv: Any, cluster: LiveCluster) -> None:
 # Behaviour that is specific to one of the clients.
 
 
+@pytest.mark.slow
 def test_threads_share_one_client(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as client:
 
@@ -444,6 +460,7 @@ def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None
     assert sessions[1] != sessions[0]
 
 
+@pytest.mark.slow
 def test_a_signals_handler_may_use_the_client_that_it_interrupts(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -499,6 +516,7 @@ async def test_a_cancelled_call_drops_its_connection(cluster: LiveCluster) -> No
         assert (await client.get("fast")).value == b"value"  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 async def test_concurrent_calls_of_one_client_have_identities_of_their_own(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints) as client, asyncio.TaskGroup() as tasks:
         for _ in range(50):

@@ -76,6 +76,7 @@ def test_writes_that_were_sent_have_an_unknown_outcome_also_in_a_batch_or_a_shar
         over.set()
 
 
+@pytest.mark.slow
 def test_a_candidate_leaves_the_queue_and_never_leads(kv, cluster):
     def campaign():
         with kv.elect("planner", "standby"):

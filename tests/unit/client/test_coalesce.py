@@ -80,6 +80,7 @@ PLACE = LaneKey("127.0.0.1:1", None, False, True, 1.0)
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
 
+@pytest.mark.slow
 @BOTH
 def test_calls_to_one_shard_share_requests_and_have_their_own_results(
     kind: str, cluster: LiveCluster
@@ -91,6 +92,7 @@ def test_calls_to_one_shard_share_requests_and_have_their_own_results(
     assert len(sent) < 15, "one by one would be 40"
 
 
+@pytest.mark.slow
 @BOTH
 def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
@@ -101,6 +103,7 @@ def test_error_of_one_call_is_not_that_of_others(kind: str, cluster: LiveCluster
     assert outcomes[4].fields["current_revision"] > 0
 
 
+@pytest.mark.slow
 @BOTH
 async def test_calls_do_not_wait_for_a_slow_answer(
     kind: str, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
@@ -164,6 +167,7 @@ def test_calls_whose_request_fails_all_fail_with_errors_of_their_own(kind: str, 
     assert len({id(outcome) for outcome in outcomes}) == 6
 
 
+@pytest.mark.slow
 @BOTH
 def test_calls_to_different_shards_do_not_wait_for_each_other(kind: str, cluster: LiveCluster) -> None:
     keys = [cluster.key_of_shard(shard) for shard in range(4)]
@@ -186,6 +190,7 @@ def test_an_argument_that_cannot_be_sent_is_refused_before_it_joins_others(
     assert sorted(result.value for result in outcomes) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_what_strikes_the_thread_that_sends_for_all_is_not_theirs(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,6 +269,7 @@ async def test_cancelled_call_takes_none_with_it(cluster: LiveCluster) -> None:
     assert sum(not isinstance(outcome, BaseException) for outcome in outcomes) == 4
 
 
+@pytest.mark.slow
 def test_calls_that_go_in_a_batch_build_no_request_of_their_own(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +286,7 @@ def test_calls_that_go_in_a_batch_build_no_request_of_their_own(
     assert built == [b"routes"]
 
 
+@pytest.mark.slow
 async def test_program_of_a_call_or_two_sends_each_alone(cluster: LiveCluster) -> None:
     hold_first(cluster, "PUT")
     async with AsyncClient(*cluster.endpoints, timeout=10.0, direct=False) as client:

@@ -18,6 +18,7 @@ def reply(content: object, status: int = 200, **headers: str) -> Reply:
     return Reply(status, {"content-type": "application/json"} | named, json.dumps(content).encode())
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.binary(min_size=1, max_size=40))
 def test_every_key_arrives_at_the_server_as_it_was(key: bytes) -> None:
@@ -54,6 +55,7 @@ def test_durations_are_whole_milliseconds_and_never_nothing(seconds: float, text
     assert codec.milliseconds(seconds) == text
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=20), st.binary(max_size=20))
 def test_items_read_alike_from_json_and_msgpack(key: bytes, value: bytes) -> None:

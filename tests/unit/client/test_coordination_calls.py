@@ -112,6 +112,7 @@ async def test_a_wait_that_was_cancelled_loses_nothing(cluster: LiveCluster) -> 
         assert change.text == "1"
 
 
+@pytest.mark.slow
 def test_a_list_and_a_watch_from_its_position_miss_nothing(kv: Client) -> None:
     kv.put("cfg/a", "1")
     scan = kv.scan(prefix="cfg/")
@@ -127,6 +128,7 @@ def test_a_list_and_a_watch_from_its_position_miss_nothing(kv: Client) -> None:
     assert second.prev.value == b"1"
 
 
+@pytest.mark.slow
 def test_a_watch_resyncs_where_history_is_gone(kv: Client, cluster: LiveCluster) -> None:
     kv.put("cfg/a", "1")
     with kv.watch(prefix="cfg/", snapshot=True, timeout=10.0) as watch:
@@ -174,6 +176,7 @@ async def test_a_watch_that_is_left_closes_its_connection(cluster: LiveCluster) 
         await kv.watch(prefix="").begin()
 
 
+@pytest.mark.slow
 def test_a_watch_can_show_that_it_lives(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="quiet/", progress=True, timeout=10.0) as watch:
         for _ in range(2):
@@ -181,6 +184,7 @@ def test_a_watch_can_show_that_it_lives(kv: Client, cluster: LiveCluster) -> Non
             assert isinstance(next(watch), Progress)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("make", [Client, AsyncClient])
 def test_a_watch_that_is_refused_leaves_no_trace(make: Any) -> None:
@@ -194,6 +198,7 @@ def test_a_watch_of_nobody_fails_in_time() -> None:
         next(kv.watch(prefix=""))
 
 
+@pytest.mark.slow
 def test_keys_expire_where_a_watch_sees_it(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(key="t", timeout=10.0) as watch:
         kv.put("t", "1", ttl=1)
@@ -233,6 +238,7 @@ def test_keys_live_as_long_as_the_block_of_their_lease(kv: Client) -> None:
         kv.put("worker", "gone", lease=lease.id)
 
 
+@pytest.mark.slow
 async def test_a_lease_that_is_lost_is_noticed(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         lease = await kv.grant(1.0)
@@ -257,6 +263,7 @@ def test_the_end_of_a_block_leaves_a_later_lease_of_the_same_id_alone(kv: Client
     assert kv.lease_info("other").ttl_s == 40
 
 
+@pytest.mark.slow
 async def test_an_async_block_leaves_a_later_lease_of_the_same_id_alone(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
         with pytest.raises(LeaseNotFound):
@@ -411,6 +418,7 @@ async def test_a_task_that_is_cancelled_as_it_leaves_a_block_gives_back_and_ends
     assert given_back(cluster) == 3
 
 
+@pytest.mark.slow
 def test_a_thread_that_is_interrupted_as_it_leaves_a_block_gives_back(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -540,6 +548,7 @@ def test_a_commit_takes_one_branch(kv: Client) -> None:
     assert done.results[0].value == b"1"
 
 
+@pytest.mark.slow
 async def test_transactions_that_meet_are_run_again_until_all_are_in(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=20.0) as kv:
 

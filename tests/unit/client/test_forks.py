@@ -45,6 +45,7 @@ def given_back(cluster: LiveCluster) -> list[str]:
     return [seen.target for seen in cluster.seen if seen.method == "DELETE"]
 
 
+@pytest.mark.slow
 def test_a_child_that_leaves_the_blocks_of_its_parent_gives_nothing_back(
     kv: Client, cluster: LiveCluster
 ) -> None:
@@ -72,6 +73,7 @@ def test_a_child_that_leaves_the_blocks_of_its_parent_gives_nothing_back(
     assert len(given_back(cluster)) == 3
 
 
+@pytest.mark.slow
 async def test_a_child_of_an_async_program_gives_nothing_back(cluster: LiveCluster) -> None:
     parent = os.getpid()
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
@@ -88,6 +90,7 @@ async def test_a_child_of_an_async_program_gives_nothing_back(cluster: LiveClust
             raise
 
 
+@pytest.mark.slow
 def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_gets_an_error(kv: Client) -> None:
     parent = os.getpid()
     is_reported = False
@@ -103,6 +106,7 @@ def test_a_child_that_leaves_a_lock_without_an_error_of_its_own_gets_an_error(kv
     assert status_of(child) == 0
 
 
+@pytest.mark.slow
 def test_a_child_may_close_a_watch_of_its_parents(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="w/", timeout=10.0) as watch:
 
@@ -117,6 +121,7 @@ def test_a_child_may_close_a_watch_of_its_parents(kv: Client, cluster: LiveClust
     assert len(cluster.requests("GET", "/v1/watch")) == 1, "its stream was not cut"
 
 
+@pytest.mark.slow
 def test_a_child_goes_on_with_a_watch_by_a_stream_of_its_own(kv: Client, cluster: LiveCluster) -> None:
     with kv.watch(prefix="w/", timeout=10.0) as watch:
 

@@ -8,6 +8,7 @@ from kvstore.client.exchange import Request
 from kvstore.client.http1 import HEAD_BYTES_MAX, ChunkDecoder, Response, encode
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.binary(min_size=1, max_size=40), max_size=6), st.integers(1, 50))
 def test_chunks_come_out_as_they_were_put_in_however_they_are_cut(pieces: list[bytes], step: int) -> None:

@@ -78,6 +78,7 @@ def test_a_holder_is_named_by_host_and_process_unless_it_gives_a_name(kv):
     assert names == [f"{socket.gethostname()}:{os.getpid()}", "worker-7"]
 
 
+@pytest.mark.slow
 def test_a_lock_stays_held_although_its_objects_are_dropped(kv):
     token = kv.lock("jobs", ttl=60).acquire().token
     gc.collect()
@@ -327,6 +328,7 @@ async def test_an_async_decorator_guards_coroutines_and_refuses_generators(akv):
             akv.lock("jobs")(function)
 
 
+@pytest.mark.slow
 async def test_a_grant_is_a_block_and_a_coroutine(akv):
     async with akv.grant(60) as lease:
         await akv.put("alive", "1", lease=lease.id)
@@ -430,6 +432,7 @@ async def test_cancelling_a_leader_cancels_its_job_and_resigns(akv):
     assert await akv.leader("boss") is None
 
 
+@pytest.mark.slow
 def test_a_namespace_has_its_own_semaphores_leaders_and_keys(kv):
     shop = kv.namespace("shop/")
     with shop.semaphore("pool", 2), shop.grant(60) as lease:
@@ -450,6 +453,7 @@ def test_a_namespace_has_its_own_semaphores_leaders_and_keys(kv):
 # Times to live.
 
 
+@pytest.mark.slow
 def test_touch_and_incr_set_times_to_live(kv):
     assert not kv.touch("a/b", 60)
     kv.incr("a/b", ttl="1h")
@@ -461,6 +465,7 @@ def test_touch_and_incr_set_times_to_live(kv):
     assert (kv.get("a/b").ttl_s, kv.get("a/b").text) == (None, "1")
 
 
+@pytest.mark.slow
 def test_the_puts_of_a_transaction_take_a_lease(kv):
     def register():
         with kv.txn() as t:

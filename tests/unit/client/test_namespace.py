@@ -18,6 +18,7 @@ def keys(items):
     return [item.key for item in items]
 
 
+@pytest.mark.slow
 def test_single_keys_and_ranges_stay_inside(kv):
     for outside in ("a", "shop", "shop0", "z"):
         kv.put(outside, "outside")
@@ -38,6 +39,7 @@ def test_single_keys_and_ranges_stay_inside(kv):
         shop.put("", "the prefix itself")
 
 
+@pytest.mark.slow
 def test_batches_and_transactions_stay_inside(kv):
     shop = kv.namespace("shop/").namespace(b"eu/")
     reused = op.put("a", "1")
@@ -65,6 +67,7 @@ def test_transact_returns_the_result_of_its_function_untouched(kv):
         assert shop.transact(lambda t, own=own: own) is own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [{"prefix": ""}, {"key": "a"}, {"keys": ["a", "b"]}])
 def test_a_watch_stays_inside(kv, what):
     shop = kv.namespace("shop/")
@@ -77,6 +80,7 @@ def test_a_watch_stays_inside(kv, what):
     assert (change.key, change.value, change.prev.key) == (b"a", b"2", b"a")
 
 
+@pytest.mark.slow
 def test_locks_elections_and_the_keys_of_leases_stay_inside(kv):
     shop = kv.namespace("shop/")
     with kv.lock("jobs"), shop.lock("jobs", wait=0) as held:
@@ -146,6 +150,7 @@ def test_a_bad_variable_is_named(monkeypatch, name, value):
         Client.from_env()
 
 
+@pytest.mark.slow
 def test_the_package_exports_the_clients_without_loading_them_in_advance():
     program = """import sys, kvstore
 assert "kvstore.client" not in sys.modules

@@ -460,6 +460,7 @@ def test_an_overloaded_shard_is_left_alone_as_long_as_it_asks() -> None:
         exhaust(script, lambda: script.problem(429, "overloaded", headers={"retry_after": "1"}))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=12))
 def test_pauses_have_full_jitter_within_a_bound_that_doubles(rngs: list[float]) -> None:
@@ -475,6 +476,7 @@ def test_pauses_have_full_jitter_within_a_bound_that_doubles(rngs: list[float]) 
             script.wake()
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(st.sampled_from(["refused", "lost", "slow", "503", "429", "504", "421", "ok?"]), max_size=40),

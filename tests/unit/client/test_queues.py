@@ -37,6 +37,7 @@ def test_items_come_in_order_and_a_block_acknowledges_or_gives_back(kv):
     assert kv.queues() == []
 
 
+@pytest.mark.slow
 def test_a_job_ends_once(kv):
     queue = kv.queue("q")
     queue.put("1")
@@ -96,6 +97,7 @@ def test_closing_gives_back_what_is_held(kv, cluster):
         assert (again.id, job.is_held) == (job.id, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_retried", [False, True])
 async def test_a_take_that_is_cancelled_while_its_answer_travels_gives_the_item_back(cluster, is_retried):
     answered, ended, drops = threading.Event(), threading.Event(), [Drop] * is_retried
@@ -123,6 +125,7 @@ async def test_a_take_that_is_cancelled_while_its_answer_travels_gives_the_item_
         assert (job.text, job.deliveries) == ("1", 1 + is_retried)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_arrived", [False, True])
 def test_ctrl_c_during_a_take_or_an_acquire_leaves_nothing_held(cluster, monkeypatch, has_arrived):
     exchange, strikes = Pool.exchange, []
@@ -167,6 +170,7 @@ def test_a_dropped_job_goes_back(cluster, caplog):
     assert caplog.text.count("was dropped") == 2
 
 
+@pytest.mark.slow
 def test_queues_are_listed_in_pages_and_by_namespace(kv, monkeypatch):
     monkeypatch.setattr(queues, "LISTED_MAX", 2)
     shop = kv.namespace("{shop}/")

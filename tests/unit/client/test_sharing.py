@@ -86,6 +86,7 @@ def test_calls_of_one_moment_leave_in_one_request_for_each_node_that_leads() -> 
         assert [len(asked) for asked in shared(cluster)] == [SHARDS // 2] * 2
 
 
+@pytest.mark.slow
 @BOTH
 def test_each_call_has_the_result_of_its_own_and_an_identity_for_its_shard(
     kind: str, cluster: LiveCluster
@@ -150,6 +151,7 @@ def test_a_slow_shard_holds_up_no_other(kind: str, cluster: LiveCluster) -> None
     asyncio.run(run()) if kind == "asyncio" else run_threads()
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: LiveCluster) -> None:
     lost, *others = keys_of(cluster)
@@ -170,6 +172,7 @@ def test_a_stream_cut_in_the_middle_applies_nothing_twice(kind: str, cluster: Li
         assert cluster.keys[key.encode()].value == b"6"
 
 
+@pytest.mark.slow
 @BOTH
 def test_one_shard_that_has_moved_is_asked_for_where_it_is(kind: str) -> None:
     with LiveCluster(2) as cluster:
@@ -245,6 +248,7 @@ async def test_the_caller_that_comes_first_can_be_cancelled_before_anything_is_s
         assert (await client.incr(keys_of(cluster)[0])).value == 1
 
 
+@pytest.mark.slow
 def test_too_many_calls_for_one_request_are_sent_in_several(cluster: LiveCluster) -> None:
     keys = keys_of(cluster)
     outcomes = together("asyncio", cluster, [("incr", (key,), {}) for key in keys * OPS_MAX])
@@ -264,6 +268,7 @@ def test_large_values_are_sent_in_several_requests(cluster: LiveCluster) -> None
     assert max(sizes) < 1 << 20
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_node_of_the_first_release_is_asked_one_by_one(kind: str, cluster: LiveCluster) -> None:
     cluster.before = refuse_newer_requests
@@ -283,6 +288,7 @@ async def test_a_node_that_knows_no_shared_requests_is_not_asked_again(cluster: 
     assert len(cluster.requests("POST", "/v1/requests")) == 1
 
 
+@pytest.mark.slow
 @BOTH
 def test_transactions_of_one_moment_share_a_request(kind: str, cluster: LiveCluster) -> None:
     keys = keys_of(cluster)
@@ -293,6 +299,7 @@ def test_transactions_of_one_moment_share_a_request(kind: str, cluster: LiveClus
         assert [len(asked) for asked in shared(cluster)] == [len(calls)]
 
 
+@pytest.mark.slow
 @BOTH
 def test_an_answer_that_nobody_understands_is_asked_for_again(kind: str, cluster: LiveCluster) -> None:
     nonsense = iter([b"\xc1", msgpack.packb([0, "200", b"", b""]), msgpack.packb([99, 200, b"", b"{}"])])
@@ -307,6 +314,7 @@ def test_an_answer_that_nobody_understands_is_asked_for_again(kind: str, cluster
     assert [each.value for each in outcomes] == [1] * SHARDS
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_node_that_refuses_all_of_them_is_not_taken_for_their_fault(
     kind: str, cluster: LiveCluster

@@ -25,6 +25,7 @@ def test_retries_and_failovers_are_logged_without_keys_values_or_tokens(cluster,
     ]
 
 
+@pytest.mark.slow
 def test_each_call_is_a_span_of_its_caller_without_keys_or_values(kv, monkeypatch):
     sdk = pytest.importorskip("opentelemetry.sdk.trace")
     from opentelemetry import trace

@@ -36,6 +36,7 @@ def cluster(made: Certificates) -> Iterator[LiveCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_blocking_client_reads_and_writes(cluster: LiveCluster, made: Certificates) -> None:
     with Client(*cluster.endpoints, tls=made.ca) as client:
         for number in range(20):
@@ -46,6 +47,7 @@ def test_a_blocking_client_reads_and_writes(cluster: LiveCluster, made: Certific
     assert len({seen.node for seen in cluster.requests("PUT")}) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_an_asyncio_client_reads_and_writes(run: object, cluster: LiveCluster, made: Certificates) -> None:
     async def work() -> bytes:
@@ -90,6 +92,7 @@ def test_a_name_that_the_certificate_lacks_is_not_believed(cluster: LiveCluster,
         client.get("a")
 
 
+@pytest.mark.slow
 def test_what_asks_for_tls_never_goes_in_plain(made: Certificates) -> None:
     """Keys that a node without TLS leads are reached through the other nodes."""
     with (
@@ -121,6 +124,7 @@ def test_mixed_or_useless_settings_are_refused(made: Certificates) -> None:
                 kind(*endpoints, tls=tls)
 
 
+@pytest.mark.slow
 def test_a_context_of_the_callers_own_is_used(cluster: LiveCluster, made: Certificates) -> None:
     own = made.client("ann")
     context = client_context(made.ca, own.certificate, own.key)
@@ -129,11 +133,13 @@ def test_a_context_of_the_callers_own_is_used(cluster: LiveCluster, made: Certif
     assert isinstance(context, ssl.SSLContext)
 
 
+@pytest.mark.slow
 def test_plain_clients_do_not_load_what_tls_needs() -> None:
     program = "import sys; from kvstore.client import Client; Client('a:1'); sys.exit('ssl' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_kvctl_takes_files_from_options_and_variables(
     cluster: LiveCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +155,7 @@ def test_kvctl_takes_files_from_options_and_variables(
     assert (plain.exit_code, "endpoints that begin with https://" in plain.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_command_of_watch_does_not_take_the_changed_key_for_a_file(
     cluster: LiveCluster, made: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:

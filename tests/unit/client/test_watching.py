@@ -252,6 +252,7 @@ def test_the_nodes_are_learnt_before_the_first_stream() -> None:
     assert isinstance(script.effect, Open)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 10**6))
 def test_no_run_of_cuts_loses_or_repeats_a_change(seed: int) -> None:

@@ -90,6 +90,7 @@ def test_it_gets_its_route_and_its_metric(node: ApiNode) -> None:
     assert b'kv_greetings_total{language="de"} 1.0' in node.ask("GET", "/metrics", **as_user("root")).body
 
 
+@pytest.mark.slow
 def test_it_is_described_in_openapi(node: ApiNode) -> None:
     document = node.ask("GET", "/v1/openapi.json", **as_user("ann")).content
     assert document["paths"]["/v1/greet/{language}"]["post"]["summary"] == "Greet the caller."

@@ -9,6 +9,7 @@ import pytest
 from kvstore.gateway import __main__ as main
 from kvstore.gateway import server
 from kvstore.gateway.loading import Source, load
+from tests.support.shares import few_rows
 
 GOOD = {
     "auth": "none",
@@ -61,29 +62,32 @@ def test_a_good_file_passes_without_a_word(check, changed):
 
 @pytest.mark.parametrize(
     ("changed", "message"),
-    [
-        (routes("/users/:id"), "routes[0].match: '/users/:id' cannot match"),
-        (routes("PSOT /a"), "PSOT is no HTTP method"),
-        (routes("TRACE /a"), "the gateway refuses TRACE"),
-        (routes("/a%2Fb"), "the gateway refuses such requests"),
-        (routes("/a;v=1"), "the gateway refuses such requests"),
-        (
-            {"routes": [*GOOD["routes"], {"match": "/admin/*", "backend": "b", "auth": "token"}]},
-            "routes[1].match: '/admin/*' is never taken, because its requests go to '/*'",
-        ),
-        (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
-        (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
-        (route(rewrite_cookie_paths=True), "rewrite_cookie_paths: expected strip_prefix"),
-        (page("/home", "/a b"), "pages./home.sections.s.path"),
-        ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
-        ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),
-        ({"backends": {"b": {"urls": ["http://b:0"]}}}, "backends.b.urls[0]"),
-        ({"backends": {"b": {"urls": ["http://${HOST}:9000"]}}}, "backends.b.urls[0]"),
-        ({"backends": {"b": {"urls": ["http://a,b:9000"]}}}, "backends.b.urls[0]"),
-        ({"jwt": {"keys": "https://<tenant>.example/jwks"}}, "jwt.keys"),
-        ({"jwt": {"keys": "jwks.json"}}, "no key is for signatures by RS256"),
-        ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
-    ],
+    few_rows(
+        [
+            (routes("/users/:id"), "routes[0].match: '/users/:id' cannot match"),
+            (routes("PSOT /a"), "PSOT is no HTTP method"),
+            (routes("TRACE /a"), "the gateway refuses TRACE"),
+            (routes("/a%2Fb"), "the gateway refuses such requests"),
+            (routes("/a;v=1"), "the gateway refuses such requests"),
+            (
+                {"routes": [*GOOD["routes"], {"match": "/admin/*", "backend": "b", "auth": "token"}]},
+                "routes[1].match: '/admin/*' is never taken, because its requests go to '/*'",
+            ),
+            (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
+            (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
+            (route(rewrite_cookie_paths=True), "rewrite_cookie_paths: expected strip_prefix"),
+            (page("/home", "/a b"), "pages./home.sections.s.path"),
+            ({"admin": "127.0.0.1:8080"}, "admin: expected another port"),
+            ({"backends": {"b": {"urls": ["http://a..b"]}}}, "backends.b.urls[0]"),
+            ({"backends": {"b": {"urls": ["http://b:0"]}}}, "backends.b.urls[0]"),
+            ({"backends": {"b": {"urls": ["http://${HOST}:9000"]}}}, "backends.b.urls[0]"),
+            ({"backends": {"b": {"urls": ["http://a,b:9000"]}}}, "backends.b.urls[0]"),
+            ({"jwt": {"keys": "https://<tenant>.example/jwks"}}, "jwt.keys"),
+            ({"jwt": {"keys": "jwks.json"}}, "no key is for signatures by RS256"),
+            ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
+        ],
+        6,
+    ),
 )
 def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check, tmp_path, changed, message):
     code, err = check(changed)
@@ -94,26 +98,29 @@ def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check
 
 @pytest.mark.parametrize(
     ("changed", "message"),
-    [
-        ({"jwt": {"keys": "htp://id/jwks"}}, "jwt.keys: expected a file, or an http(s) URL"),
-        ({"jwt": {"keys": "https://id:port/jwks"}}, "jwt.keys: expected a file"),
-        ({"jwt": {"keys": "https://[::1/jwks"}}, "jwt.keys: expected a file"),
-        ({"jwt": {"keys": "a\0b"}}, "jwt.keys: expected the name of a file"),
-        ({"tls": {"certificate": "a\0b", "key": "k"}}, "gateway.yaml"),
-        (route(sticky="header:"), "routes[0].sticky: expected cookie"),
-        (route(sticky="user"), "routes[0].sticky: expected auth"),
-        (route(token_from="query"), "routes[0].token_from: expected auth"),
-        (route(redirect_to_slash=True), "redirect_to_slash: expected strip_prefix"),
-        ({"store": [""]}, "store: expected addresses"),
-        ({"listen": "a..b:80"}, "listen: expected a valid host name"),
-        (page("/a b"), "pages./a b: expected a path"),
-        (page("/a?b"), "pages./a?b: expected a path"),
-        ({"a - at `$.b`": 1}, "no such setting 'a - at `$.b`'"),
-        ({"jwt": {"keys": "k", "\ud800": 1}}, r"'\ud800' has half of a surrogate pair"),
-        ({"auth": "a - at `$.b`"}, "auth: expected one of"),
-        ({"auth": "\ud800"}, "gateway.yaml"),
-        ({"backends": {"\x1b[2J": {}}}, r"backends.\x1b[2J: expected 'urls'"),
-    ],
+    few_rows(
+        [
+            ({"jwt": {"keys": "htp://id/jwks"}}, "jwt.keys: expected a file, or an http(s) URL"),
+            ({"jwt": {"keys": "https://id:port/jwks"}}, "jwt.keys: expected a file"),
+            ({"jwt": {"keys": "https://[::1/jwks"}}, "jwt.keys: expected a file"),
+            ({"jwt": {"keys": "a\0b"}}, "jwt.keys: expected the name of a file"),
+            ({"tls": {"certificate": "a\0b", "key": "k"}}, "gateway.yaml"),
+            (route(sticky="header:"), "routes[0].sticky: expected cookie"),
+            (route(sticky="user"), "routes[0].sticky: expected auth"),
+            (route(token_from="query"), "routes[0].token_from: expected auth"),
+            (route(redirect_to_slash=True), "redirect_to_slash: expected strip_prefix"),
+            ({"store": [""]}, "store: expected addresses"),
+            ({"listen": "a..b:80"}, "listen: expected a valid host name"),
+            (page("/a b"), "pages./a b: expected a path"),
+            (page("/a?b"), "pages./a?b: expected a path"),
+            ({"a - at `$.b`": 1}, "no such setting 'a - at `$.b`'"),
+            ({"jwt": {"keys": "k", "\ud800": 1}}, r"'\ud800' has half of a surrogate pair"),
+            ({"auth": "a - at `$.b`"}, "auth: expected one of"),
+            ({"auth": "\ud800"}, "gateway.yaml"),
+            ({"backends": {"\x1b[2J": {}}}, r"backends.\x1b[2J: expected 'urls'"),
+        ],
+        4,
+    ),
 )
 def test_what_cannot_start_is_refused_by_name(check, changed, message):
     code, err = check(changed)

@@ -70,6 +70,7 @@ def test_text_that_is_not_unicode_costs_no_line(tmp_path, field):
     assert (lines[0][field], lines[1]["user"]) == ("ann ?", "b\xe9a")
 
 
+@pytest.mark.slow
 def test_lines_that_waited_for_the_writer_need_no_later_request():
     reading, writing = os.pipe()
     log = access_log.AccessLog(writing)

@@ -186,6 +186,7 @@ async def test_good_tokens_are_looked_up_as_often_as_needed(cluster, monkeypatch
         assert status_of(await ask(running)) == 200
 
 
+@pytest.mark.slow
 async def test_many_valid_tokens_from_one_address_all_pass(cluster):
     secrets = [f"{SECRET}{number}" for number in range(30)]
     async with protected(cluster) as (running, store, _):
@@ -195,6 +196,7 @@ async def test_many_valid_tokens_from_one_address_all_pass(cluster):
         assert [status_of(each) for each in answers] == [200] * 30
 
 
+@pytest.mark.slow
 async def test_guesses_that_come_at_once_do_not_outrun_their_limit(cluster, monkeypatch):
     monkeypatch.setattr("kvstore.gateway.steps.lookups.MISSES", "10/hour")
     async with protected(cluster) as (running, _, _):

@@ -77,6 +77,7 @@ def test_before_the_first_boot_it_says_what_it_waits_for() -> None:
     assert "n2: not reached" in check.detail
 
 
+@pytest.mark.slow
 def test_full_disks_on_all_nodes_keep_no_request_away(script: Script) -> None:
     for name in script.cluster.config.node_ids():
         script.cluster.machines[name].files.capacity_bytes = 1
@@ -86,6 +87,7 @@ def test_full_disks_on_all_nodes_keep_no_request_away(script: Script) -> None:
         assert "0 MiB free, expected 256" in warned(script, name)["disk_space"]
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_is_a_warning_for_the_others_serve_its_shard(script: Script) -> None:
     host = script.process(N1).node.host
     shard = next(iter(host.replicas))
@@ -96,6 +98,7 @@ def test_a_damaged_replica_is_a_warning_for_the_others_serve_its_shard(script: S
     assert health(script).troubles() == tuple(warned(script).items())
 
 
+@pytest.mark.slow
 def test_transactions_that_do_not_end_are_named_and_keep_no_node_from_serving(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,12 +113,14 @@ def test_transactions_that_do_not_end_are_named_and_keep_no_node_from_serving(
 
 
 class TestLeaders:
+    @pytest.mark.slow
     def test_a_node_that_is_cut_off_wants_no_requests(self, script: Script) -> None:
         script.part(N1)
         script.run(4.0)
         assert set(failed(script)) == {"leaders_known"}
         assert failed(script, N2) == {}
 
+    @pytest.mark.slow
     def test_nor_if_a_replica_still_names_a_leader_as_learners_do(self, script: Script) -> None:
         script.part(N1)
         script.run(5.0)
@@ -157,6 +162,7 @@ class TestWithoutReplicas:
         assert failed(script, self.N5) == {}
         return script
 
+    @pytest.mark.slow
     def test_a_node_that_nobody_reaches_wants_no_requests_until_they_do(self, joined: Script) -> None:
         cut = joined.cluster.network.cut
         cut |= {(name, self.N5) for name in joined.cluster.processes}
@@ -166,6 +172,7 @@ class TestWithoutReplicas:
         joined.run(1.0)
         assert failed(joined, self.N5) == {}
 
+    @pytest.mark.slow
     def test_it_needs_the_majority_of_some_shard(self, joined: Script) -> None:
         joined.kill(N1)
         joined.run(3.0)
@@ -176,6 +183,7 @@ class TestWithoutReplicas:
 
 
 class TestLogDisk:
+    @pytest.mark.slow
     def test_a_disk_that_hangs_takes_the_node_out_and_is_no_reason_to_restart_it(
         self, script: Script
     ) -> None:
@@ -206,6 +214,7 @@ class TestLogDisk:
         replica.core.commit += 1
         assert "log_disk" in failed(script)
 
+    @pytest.mark.slow
     def test_a_failed_log_is_a_reason_to_restart_the_node(self, script: Script) -> None:
         script.process(N1).node.host.log.is_dead = True
         bad = [check for check in health(script).liveness() if not check.is_ok]
@@ -218,6 +227,7 @@ class TestStopping:
         assert failed(script) == {"running": "this node is stopping"}
         assert all(check.is_ok for check in health(script).liveness())
 
+    @pytest.mark.slow
     def test_a_stopped_node_is_not_alive(self, script: Script) -> None:
         script.process(N1).node.stop()
         assert [check.name for check in health(script).liveness() if not check.is_ok] == ["running"]

@@ -15,7 +15,6 @@ from kvstore.store.engine.memory import MemoryEngine, MemoryEngines
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import META_SHARD, NodeId, ReplicaId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
-from tests.support.shares import few
 
 
 @pytest.fixture
@@ -44,6 +43,7 @@ class TestLife:
         assert set(script.process(N1).node.host.replicas) >= {SHARD}
         assert {each.me for each in script.process(N2).replicas()} == {"n2/1"}
 
+    @pytest.mark.slow
     def test_the_first_leaders_are_spread_evenly_over_the_nodes(self) -> None:
         script = Script(shards=8)
         script.start()
@@ -56,6 +56,7 @@ class TestLife:
         }
         assert sorted(led.values()) == [2, 3, 3]
 
+    @pytest.mark.slow
     def test_a_restart_finds_everything_without_asking_anybody(self, script: Script) -> None:
         written = script.fill(N1, 5)
         script.run(0.5)
@@ -71,6 +72,7 @@ class TestLife:
         script.run(2.0)
         assert script.values(N2, written) == written
 
+    @pytest.mark.slow
     def test_a_stopped_node_acknowledges_nothing(self, script: Script) -> None:
         script.process(N1).node.stop()
         write = script.send(N1, "PUT", "/v1/kv/a", b"1")
@@ -78,6 +80,7 @@ class TestLife:
         assert not write.is_done
         assert script.leader() in (N1, N2, N3)
 
+    @pytest.mark.slow
     def test_a_disk_that_refuses_a_write_at_the_start_ends_the_node_and_quarantines_nothing(
         self, script: Script, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -97,6 +100,7 @@ class TestLife:
         assert not script.damaged()
         assert script.values(N2, written) == written
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("part", ["/data/identity", "/data/wal", "/data/tablets", "/data/tablets/0-"])
     def test_a_node_that_may_not_read_its_files_says_so_in_one_line_and_writes_nothing(
         self, script: Script, part: str
@@ -128,6 +132,7 @@ class TestLife:
         assert isinstance(refusal, DiskFailed)
         assert re.fullmatch(r"data directory /data cannot be used: no space .*: make room", str(refusal))
 
+    @pytest.mark.slow
     def test_a_tablet_that_fails_to_open_among_others_quarantines_none_of_them(
         self, script: Script, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -176,6 +181,7 @@ class TestLife:
 
 
 class TestFirstBoot:
+    @pytest.mark.slow
     def test_replicas_are_in_the_log_before_the_identity_says_member(self) -> None:
         """Otherwise a member whose log lacks the replicas would look like a member that has lost its log."""
         script = Script()
@@ -189,7 +195,8 @@ class TestFirstBoot:
         script.start()
         assert not script.damaged()
 
-    @pytest.mark.parametrize("step", few(range(0, 24, 2), 4))
+    @pytest.mark.slow
+    @pytest.mark.parametrize("step", range(0, 24, 2))
     def test_a_power_cut_anywhere_in_it_costs_only_time(self, step: int) -> None:
         script = Script()
         script.crash_at_step(N2, step)
@@ -202,6 +209,7 @@ class TestFirstBoot:
         assert script.put(N3, "a", "1").status == 201
         assert not script.damaged()
 
+    @pytest.mark.slow
     def test_a_founding_that_was_cut_off_leaves_nothing_to_one_with_another_file(self) -> None:
         """Regression: the interrupted founding's replicas stayed in the log, and led beside the new ones."""
         script = Script(shards=2)
@@ -241,6 +249,7 @@ class TestOrders:
         assert script.leader() == N1
         assert script.replica(N1).core.transfer_target is None
 
+    @pytest.mark.slow
     def test_a_new_leader_brings_its_configured_limits_into_the_shard(self) -> None:
         script = Script(
             edit=lambda config: msgspec.structs.replace(
@@ -274,6 +283,7 @@ class TestOrders:
 
 
 class TestAddresses:
+    @pytest.mark.slow
     def test_a_changed_address_is_learnt_kept_and_passed_on(self, script: Script) -> None:
         moved = peer.NodeAddress(N3, 9, "10.9.9.9:1", "10.9.9.9:2")
         changes: list[str] = []
@@ -309,6 +319,7 @@ class TestAddresses:
         assert node.client_address(NodeId("n9")) is None
 
 
+@pytest.mark.slow
 def test_every_replica_counts_a_change_of_leader_once(script: Script) -> None:
     hosts = [script.process(name).node.host for name in (N1, N2, N3)]
     before = [host.leader_changes for host in hosts]

@@ -27,6 +27,7 @@ def test_node_and_service_name_no_port():
     assert [path for path in files if "kvstore.ports" in path.read_text()] == []
 
 
+@pytest.mark.slow
 def test_the_server_imports_only_the_declarations():
     program = "import sys, kvstore.server.main, kvstore.server.process; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()

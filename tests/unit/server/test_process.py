@@ -49,6 +49,7 @@ def test_a_node_that_stops_says_so_first_and_serves_on_for_a_while(tmp_path: Pat
         assert process.wait(WAIT_S) == 0, "a second signal ends the wait"
 
 
+@pytest.mark.slow
 def test_a_trace_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
     node = Process(tmp_path)
     with node.running(KVSTORE_RAFT_TRACE=str(tmp_path / "absent" / "trace")) as process:

@@ -73,6 +73,7 @@ def scraped(script: Script, name: NodeId) -> dict[tuple[str, str], float]:
     }
 
 
+@pytest.mark.slow
 def test_splits_are_counted_and_leave_no_series_of_the_parents(script: Script) -> None:
     def counts() -> list[float]:
         names = ("kv_shards", "kv_shards_wanted", "kv_shards_splitting", "kv_replication")
@@ -86,6 +87,7 @@ def test_splits_are_counted_and_leave_no_series_of_the_parents(script: Script) -
     assert ("kv_keys", "0") not in scraped(script, N1)
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Script) -> None:
     with holding("advance"):
         seal(script)
@@ -95,6 +97,7 @@ def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Scr
     assert {shard for name, shard in found if name == "kv_keys"} == {"1", "2", "3", "65535"}
 
 
+@pytest.mark.slow
 def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.fill(N1, 20)
     for _ in range(2):
@@ -123,6 +126,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     assert unfed == set()
 
 
+@pytest.mark.slow
 def test_every_write_is_timed_from_proposal_to_commit_and_counted_once(script: Script) -> None:
     names = (N1, N2, N3)
     before = [scraped(script, name)["kv_raft_proposals_committed_total", ""] for name in names]
@@ -134,6 +138,7 @@ def test_every_write_is_timed_from_proposal_to_commit_and_counted_once(script: S
     assert all(each["kv_wal_fsync_duration_seconds_count", ""] >= 20 for each in after)
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_gone_or_leads_no_more_has_no_present_value(script: Script) -> None:
     leader = script.leader(0)
     assert leader is not None
@@ -150,6 +155,7 @@ def test_a_replica_that_is_gone_or_leads_no_more_has_no_present_value(script: Sc
     assert found["kv_raft_proposals_applied_total", ""] >= applied, "a counter never falls"
 
 
+@pytest.mark.slow
 def test_a_loop_that_stood_still_is_reported_to_every_scrape(script: Script) -> None:
     script.process(N1).runtime.paused_until = script.world.now + 1.5
     script.run(2.0)

@@ -14,6 +14,7 @@ from tests.support.etcd_calls import EtcdNode
 from tests.support.users import as_user, secured
 
 
+@pytest.mark.slow
 def test_a_busy_node_finds_the_hot_keys_among_many_with_few_samples_and_bounded_memory() -> None:
     sampler = Activity(lambda: 0.0)
     with patch.object(sampler, "_sample", wraps=sampler._sample) as sample:

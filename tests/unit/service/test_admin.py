@@ -46,6 +46,7 @@ def wait(script: Script, work: Coroutine[Any, Any, object]) -> object:
 
 
 class TestRoutes:
+    @pytest.mark.slow
     def test_every_node_names_leader_replicas_and_range_of_every_shard(self, script: Script) -> None:
         for name in script.cluster.config.node_ids():
             routes = view_of(script, name).routes()
@@ -70,6 +71,7 @@ class TestRoutes:
         script.run(0.5)
         assert view.epoch() > before
 
+    @pytest.mark.slow
     def test_the_epoch_grows_with_the_nodes(self, script: Script) -> None:
         before = view_of(script).epoch()
         assert script.join(NodeId("n5")) == 201
@@ -78,6 +80,7 @@ class TestRoutes:
 
 
 class TestCluster:
+    @pytest.mark.slow
     def test_a_healthy_cluster(self, script: Script) -> None:
         row = wait(script, view_of(script).cluster())
         assert (row.name, row.health, row.shards_without_leader, row.nodes_down) == ("sim", "ok", [], [])  # type: ignore[attr-defined]
@@ -86,6 +89,7 @@ class TestCluster:
         assert identity.cluster_id is not None
         assert row.id == identity.cluster_id.hex()  # type: ignore[attr-defined]
 
+    @pytest.mark.slow
     def test_a_node_down_degrades_it(self, script: Script) -> None:
         script.kill(NodeId("n4"))
         script.run(4.0)
@@ -94,6 +98,7 @@ class TestCluster:
         rows = {each.id: each.up for each in wait(script, view_of(script).nodes())}  # type: ignore[attr-defined]
         assert rows == {"n1": True, "n2": True, "n3": True, "n4": False}
 
+    @pytest.mark.slow
     def test_a_frozen_node_is_down_although_its_connections_last(self, script: Script) -> None:
         script.process(N3).runtime.paused_until = script.world.now + 20.0
         script.run(4.0)
@@ -103,6 +108,7 @@ class TestCluster:
         rows = {each.id: each.up for each in wait(script, view_of(script).nodes())}  # type: ignore[attr-defined]
         assert rows == {"n1": True, "n2": True, "n3": False, "n4": True}
 
+    @pytest.mark.slow
     def test_a_full_disk_degrades_it_and_its_node_says_so(self, script: Script) -> None:
         script.cluster.machines[N2].files.capacity_bytes = 1
         script.run(2.0)
@@ -124,6 +130,7 @@ class TestCluster:
         assert row.feature_level == SUPPORTED  # type: ignore[attr-defined]
         assert row.feature_levels == {"n1": 3, "n2": 3, "n3": 3, "n4": None}  # type: ignore[attr-defined]
 
+    @pytest.mark.slow
     def test_a_shard_without_leader_makes_it_unavailable(self, script: Script) -> None:
         script.kill(N2, N3)
         script.run(4.0)
@@ -170,6 +177,7 @@ def _a_follower(script: Script) -> tuple[NodeId, ShardId]:
 
 
 class TestShards:
+    @pytest.mark.slow
     def test_a_row_reports_what_the_leader_knows(self, script: Script) -> None:
         script.fill(N1, 20)
         script.run(1.0)
@@ -197,6 +205,7 @@ class TestShards:
 
 
 class TestTransfer:
+    @pytest.mark.slow
     def test_it_ends_once_the_chosen_node_leads(self, script: Script) -> None:
         view = view_of(script)
         holders = view.routes().shards[0].replicas
@@ -216,6 +225,7 @@ class TestTransfer:
         with pytest.raises(InvalidArgument, match="no voting replica"):
             wait(script, control_of(script).transfer(SHARD, stranger, 1e9))
 
+    @pytest.mark.slow
     def test_it_gives_up_at_its_deadline(self, script: Script) -> None:
         view = view_of(script)
         holders = view.routes().shards[0].replicas
@@ -226,5 +236,6 @@ class TestTransfer:
             wait(script, transfer)
 
 
+@pytest.mark.slow
 def test_facts_of_the_node(script: Script) -> None:
     assert view_of(script).facts() == {"node": N1, "engine": "memory", "shards": 4, "replication": 3}

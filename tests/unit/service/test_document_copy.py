@@ -77,6 +77,7 @@ def test_without_a_leader_a_copy_is_not_complete(group: HostGroup) -> None:
     assert isinstance(asked.error, NotReady)
 
 
+@pytest.mark.slow
 def test_a_copy_that_hears_nothing_more_is_not_complete_until_it_does(group: HostGroup) -> None:
     documents, _ = copy_at(group, N2)
     ask(group, documents)

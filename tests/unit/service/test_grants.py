@@ -43,6 +43,7 @@ from kvstore.store.txn.ops import Compare
 from kvstore.types import NodeId, ShardId
 from tests.support.api_node import ApiNode, ListStream
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
+from tests.support.shares import few
 from tests.support.users import secured
 
 ANY_USER = "experiment"
@@ -319,7 +320,7 @@ def test_each_step_of_a_redis_batch_needs_its_grant(step: Any, grant: str) -> No
     assert refusal.endswith(b"it needs the grant '%b'\r\n" % grant.encode())
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", few(CASES, 5))
 def test_an_operation_needs_its_grant(name: str) -> None:
     grant, call = CASES[name]
     node = secured(ann=grant, bob=["read other/", "write other/", "lock other", "queue other"])
@@ -375,7 +376,7 @@ def test_a_write_is_validated_however_it_comes(name: str, way: str) -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
-    "op", [Put(KEY, b"", {"prev": True}), Delete(KEY, {"prev": True}), Incr(KEY, 1, None, None)]
+    "op", few([Put(KEY, b"", {"prev": True}), Delete(KEY, {"prev": True}), Incr(KEY, 1, None, None)], 1)
 )
 def test_a_write_that_reveals_the_previous_state_also_needs_read(op: Any, way: str) -> None:
     refusal = called(secured(ann="write app/"), "ann", WAYS[way](op))

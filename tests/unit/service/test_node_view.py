@@ -24,6 +24,7 @@ def seen(script: Script, name: NodeId, target: str) -> Any:
     return json.loads(script.ask(name, "GET", target).body)
 
 
+@pytest.mark.slow
 def test_no_moment_of_a_split_looks_like_a_failure(script: Script) -> None:
     script.run(10.0)
     script.set_cluster(shards=2)

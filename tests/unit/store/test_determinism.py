@@ -13,7 +13,6 @@ from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import ReplicaId
-from tests.support.shares import few
 from tests.support.tablets import MakeTablet, Tablet
 
 LIMITS = StoreLimits(
@@ -211,7 +210,8 @@ def test_pitfall_25_one_log_on_three_stores_with_different_timing_stays_equal(
         assert given[0] == given[1] == given[2], f"answers to entry {index}"
 
 
-@pytest.mark.parametrize("work", few([1, 25], 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("work", [1, 25])
 def test_slices_change_nothing_and_readers_between_them_see_whole_entries(
     make_tablet: MakeTablet, work: int
 ) -> None:

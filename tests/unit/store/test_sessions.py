@@ -115,6 +115,7 @@ def test_a_sequence_that_fell_out_of_the_window_is_not_executed(make_tablet: Mak
     assert counter(tablet) == 9
 
 
+@pytest.mark.slow
 def test_the_window_holds_1024_open_sequences(tablet: Tablet) -> None:
     for sequence in range(1024):
         incr_as(tablet, sequence)

@@ -16,6 +16,7 @@ from kvstore.store.redis.ops import Write
 from kvstore.store.restore.ops import BeginRestore, EndRestore, Restore
 from kvstore.store.slices import BYTES_PER_WORK
 from kvstore.store.txn.ops import GET, VERSION, Decide, Prepare, Txn
+from tests.support.shares import few
 
 NAMES = [b"%03d" % number for number in range(120)]
 KEYS = [PREFIX + name for name in NAMES]
@@ -103,7 +104,7 @@ def test_an_entry_holds_few_of_its_values_at_a_time_and_writes_the_same(make_tab
     assert sliced.pairs() == whole.pairs()
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@pytest.mark.parametrize("name", few(ENTRIES, 5))
 def test_an_entry_with_small_values_pauses_after_a_few_keys(tablet, name):
     tablet.run(Grant(LEASE, 60_000))
     tablet.run(*(commands.put(key, b"1", ttl_ms=1_000, lease=LEASE) for key in KEYS))

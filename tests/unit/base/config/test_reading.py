@@ -90,18 +90,21 @@ def test_a_mistake_is_named_with_file_path_and_what_was_expected(broken: str, me
 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
-    [
-        ("cluster: demo", "cluster: ''", "cluster: expected a name of at most 64 "),
-        ("id: n2", "id: false", "nodes[1].id: expected a string, found False: put it in quotes"),
-        ("id: n2", "id: n/2", "nodes[1].id: expected a name of at most 64 "),
-        ("id: n2, ", "", "nodes[1]: expected 'id', which is missing"),
-        ("zone: b", "zones: b", "nodes[1]: no such setting 'zones': did you mean 'zone'?"),
-        ("weight: 1", "weight: 0", "nodes[0].weight: expected a number > 0.0, found 0"),
-        ("weight: 1", "weight: heavy", "nodes[0].weight: expected a number, found 'heavy'"),
-        ("replication: 3", "replication: three", "replication: expected an integer, found 'three'"),
-        ('"127.0.0.1:7402"', "localhost", 'nodes[1].client: expected "host:port"'),
-        ("7402", "74020", "nodes[1].client: expected a port from 1 to 65535, found 74020"),
-    ],
+    few_rows(
+        [
+            ("cluster: demo", "cluster: ''", "cluster: expected a name of at most 64 "),
+            ("id: n2", "id: false", "nodes[1].id: expected a string, found False: put it in quotes"),
+            ("id: n2", "id: n/2", "nodes[1].id: expected a name of at most 64 "),
+            ("id: n2, ", "", "nodes[1]: expected 'id', which is missing"),
+            ("zone: b", "zones: b", "nodes[1]: no such setting 'zones': did you mean 'zone'?"),
+            ("weight: 1", "weight: 0", "nodes[0].weight: expected a number > 0.0, found 0"),
+            ("weight: 1", "weight: heavy", "nodes[0].weight: expected a number, found 'heavy'"),
+            ("replication: 3", "replication: three", "replication: expected an integer, found 'three'"),
+            ('"127.0.0.1:7402"', "localhost", 'nodes[1].client: expected "host:port"'),
+            ("7402", "74020", "nodes[1].client: expected a port from 1 to 65535, found 74020"),
+        ],
+        4,
+    ),
 )
 def test_a_wrong_value_is_named_with_its_path(old: str, new: str, message: str) -> None:
     assert problem_of(TEXT.replace(old, new)).startswith(f"cluster.yaml: {message}")

@@ -94,6 +94,7 @@ def test_query_that_is_unknown_doubled_or_broken_is_refused(query: str) -> None:
         api.parse_query(query, {"a", "b"})
 
 
+@pytest.mark.slow
 @given(RAW_TEXT)
 def test_query_parsing_raises_nothing_but_invalid_argument(text: str) -> None:
     try:
@@ -220,6 +221,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(PLAIN, max_size=5))
 def test_what_is_sealed_can_be_unsealed(content: list[Any]) -> None:
     sealed = api.seal("cursor", content)

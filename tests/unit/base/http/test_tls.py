@@ -24,6 +24,7 @@ from tests.support.http_socket import (
     status_of,
     until,
 )
+from tests.support.shares import few
 
 
 @pytest.fixture(scope="module")
@@ -148,7 +149,7 @@ async def test_old_versions_are_refused(port: TlsPort, made: Certificates) -> No
             await connect(running.port, context)
 
 
-@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize("version", few([ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], 1))
 @both_loops
 def test_a_peer_that_half_closes_still_gets_the_answer(
     run: Run, port: TlsPort, made: Certificates, version: ssl.TLSVersion
@@ -217,6 +218,7 @@ async def test_a_clients_certificate_is_optional_and_verified(
             await connect(running.port, foreign)
 
 
+@pytest.mark.slow
 async def test_a_new_certificate_counts_for_the_next_connection(made: Certificates) -> None:
     files = made.node("n9")
     certificate = Certificate(files)

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tests.support.live_cluster import LiveCluster, change_before_put, problem
+from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run
 
 BUTTON = b"button: {variants: {old: 0, green: {weight: 1, value: 7}}, target: {age: {ge: 18}}}"
@@ -35,17 +36,23 @@ def test_eval_reports_what_a_user_gets(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("text", "named"),
-    [
-        (b"button: {variants: {true: 1}}", "button.variants: expected names as keys, found True"),
-        (b"button: {variants: {a: 1}, traffic: 7}", "button.traffic must be a share"),
-        (b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}", "e.traffic: fnv1a-mod100 gives"),
-        (b"e: {variants: {a: 1}, target: {user: {lt: 500}}}", "e.target.user.lt must be text"),
-        (b"e:\n variants: {a: 1}\n traffic:\n", "e.traffic: has no value"),
-        (b'e: {"\\e[2J": 1}', "e.\\x1b[2J: no such field"),
-        (b"e: {variants: {a: 1}, traffic: " + b"9" * 400 + b"}", "e.traffic must be a share"),
-        (b"button", "experiments by name"),
-        (b"a b: {variants: {x: 1}}", "a name must have"),
-    ],
+    few_rows(
+        [
+            (b"button: {variants: {true: 1}}", "button.variants: expected names as keys, found True"),
+            (b"button: {variants: {a: 1}, traffic: 7}", "button.traffic must be a share"),
+            (
+                b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}",
+                "e.traffic: fnv1a-mod100 gives",
+            ),
+            (b"e: {variants: {a: 1}, target: {user: {lt: 500}}}", "e.target.user.lt must be text"),
+            (b"e:\n variants: {a: 1}\n traffic:\n", "e.traffic: has no value"),
+            (b'e: {"\\e[2J": 1}', "e.\\x1b[2J: no such field"),
+            (b"e: {variants: {a: 1}, traffic: " + b"9" * 400 + b"}", "e.traffic must be a share"),
+            (b"button", "experiments by name"),
+            (b"a b: {variants: {x: 1}}", "a name must have"),
+        ],
+        5,
+    ),
 )
 def test_a_bad_file_names_what_is_wrong(run: Run, text: bytes, named: str) -> None:
     refused = run("experiment", "apply", "-", stdin=text)
@@ -59,14 +66,17 @@ def evaluated(run: Run, *words: str) -> dict[str, object]:
 
 @pytest.mark.parametrize(
     ("target", "who"),
-    [
-        ("country: {not_in: [NO]}", ("ann", "country=NO")),
-        ("country: {not_in: [se, no]}", ("ann", "country=no")),
-        ("zip: {ne: 01067}", ("ann", "zip=01067")),
-        ("since: {lt: 2027-01-31}", ("ann", "since=2027-02-01")),
-        ("user: {not_in: [101, 007]}", ("101",)),
-        ("user: {not_in: [101, 007]}", ("007",)),
-    ],
+    few_rows(
+        [
+            ("country: {not_in: [NO]}", ("ann", "country=NO")),
+            ("country: {not_in: [se, no]}", ("ann", "country=no")),
+            ("zip: {ne: 01067}", ("ann", "zip=01067")),
+            ("since: {lt: 2027-01-31}", ("ann", "since=2027-02-01")),
+            ("user: {not_in: [101, 007]}", ("101",)),
+            ("user: {not_in: [101, 007]}", ("007",)),
+        ],
+        6,
+    ),
 )
 def test_a_target_means_the_text_that_was_written(run: Run, target: str, who) -> None:
     text = f"e: {{variants: {{a: 1}}, target: {{{target}}}}}"
@@ -85,17 +95,28 @@ def test_names_and_values_of_variants_are_kept_as_written(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("before", "after", "shown"),
-    [
-        ("variants: {a: 1, b: 1}", "variants: {b: 1, a: 1}", "a=1, b=1 → b=1, a=1 (another order)"),
-        ("variants: {a: {weight: 1, value: 1}}", "variants: {a: {weight: 1, value: true}}", "changed"),
-        ("variants: {a: {weight: 1, value: 1}}", "variants: {a: {weight: 1, value: '1'}}", '"value": "1"'),
-        ("variants: {a: 1}, target: {b: {eq: 0}}", "variants: {a: 1}, target: {b: {eq: false}}", "changed"),
-        (
-            "variants: {a: 1}, target: {b: {ge: 1, le: 2}}",
-            "target: {b: {le: 2, ge: 1}}, variants: {a: 1}",
-            "same",
-        ),
-    ],
+    few_rows(
+        [
+            ("variants: {a: 1, b: 1}", "variants: {b: 1, a: 1}", "a=1, b=1 → b=1, a=1 (another order)"),
+            ("variants: {a: {weight: 1, value: 1}}", "variants: {a: {weight: 1, value: true}}", "changed"),
+            (
+                "variants: {a: {weight: 1, value: 1}}",
+                "variants: {a: {weight: 1, value: '1'}}",
+                '"value": "1"',
+            ),
+            (
+                "variants: {a: 1}, target: {b: {eq: 0}}",
+                "variants: {a: 1}, target: {b: {eq: false}}",
+                "changed",
+            ),
+            (
+                "variants: {a: 1}, target: {b: {ge: 1, le: 2}}",
+                "target: {b: {le: 2, ge: 1}}, variants: {a: 1}",
+                "same",
+            ),
+        ],
+        5,
+    ),
 )
 def test_apply_shows_every_difference_that_matters(
     run: Run, cluster: LiveCluster, before: str, after: str, shown: str
@@ -133,6 +154,7 @@ def test_a_doubtful_value_is_applied_with_a_warning(run: Run, condition: str, wa
     assert warning in applied.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["table", "json"])
 def test_text_of_an_experiment_does_not_control_the_terminal(run: Run, form: str) -> None:
     text = rb'e: {variants: {"\e]0;a\a": {weight: 1, value: "\x9b2J"}}, target: {"\e]0;b\a": {ne: "\r"}}}'

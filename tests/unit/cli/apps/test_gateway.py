@@ -55,6 +55,7 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCl
     assert not cluster.keys
 
 
+@pytest.mark.slow
 def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: LiveCluster) -> None:
     records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
     assert run("gateway", "token", "import", "-", stdin=json.dumps(records).encode()).exit_code == 0

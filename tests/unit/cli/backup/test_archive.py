@@ -53,6 +53,7 @@ def write(directory, files):
         (directory / name).write_bytes(content)
 
 
+@pytest.mark.slow
 def test_every_cut_restores_across_full_backups_and_restarts(script, followed):
     script.follow(followed.parent, until=15)
     assert all_restored(followed.parent) == list(range(1, 16))

@@ -28,6 +28,7 @@ def begun(client: Client) -> Position:
     )
 
 
+@pytest.mark.slow
 def test_the_stream_continues_a_backup_and_shows_its_lag(run: Run, cluster: LiveCluster) -> None:
     copy = Copy()
     with closing(Client(*cluster.endpoints)) as client, patch.object(reader, "CUT_S", 0.0):

@@ -17,7 +17,7 @@ from click.testing import Result
 from kvstore.cli.backup import copying
 from kvstore.cli.backup import files as backup_files
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
-from tests.support.shares import few_rows
+from tests.support.shares import few
 from tests.unit.cli.conftest import Run
 
 
@@ -51,6 +51,7 @@ def test_a_backup_holds_everything(run: Run, filled: LiveCluster, tmp_path: Path
     assert rows == {b"k%02d" % number: [b"v", None, None, None] for number in range(40)}
 
 
+@pytest.mark.slow
 def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     filled.fill({b"more%d" % number: b"v" for number in range(2400)})
 
@@ -77,6 +78,7 @@ def test_an_interrupted_backup_goes_on_where_it_stood(run: Run, filled: LiveClus
     assert read_now & set(read) <= {"/v1/backup/meta"}, "what is there is not read again"
 
 
+@pytest.mark.slow
 def test_a_backup_whose_beginning_is_compacted_begins_anew(
     run: Run, filled: LiveCluster, tmp_path: Path
 ) -> None:
@@ -117,6 +119,7 @@ def test_damage_is_named_and_exits_7(run: Run, filled: LiveCluster, tmp_path: Pa
     assert "shard-0: missing" in run("backup", "verify", str(directory)).stderr
 
 
+@pytest.mark.slow
 def test_no_directory_is_written_over(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("x")
     refused = run("backup", "create", str(tmp_path))
@@ -132,6 +135,7 @@ def test_a_directory_without_a_backup_is_named(run: Run, tmp_path: Path) -> None
         assert "holds no backup" in found.stderr
 
 
+@pytest.mark.slow
 def test_a_backup_is_restored_step_by_step(
     run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path
 ) -> None:
@@ -179,6 +183,7 @@ def test_a_damaged_backup_is_not_restored(run: Run, filled: LiveCluster, tmp_pat
     assert restore_steps(filled) == []
 
 
+@pytest.mark.slow
 def test_a_restore_can_be_given_up(run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path) -> None:
     run("backup", "create", str(tmp_path))
     new.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
@@ -192,6 +197,7 @@ def test_a_restore_can_be_given_up(run: Run, filled: LiveCluster, new: LiveClust
     assert run("backup", "restore", str(tmp_path), "--abort").exit_code == 2
 
 
+@pytest.mark.slow
 def test_shards_are_kept_alive_until_they_are_read(
     run: Run, filled: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +221,7 @@ def test_the_owners_of_leases_are_restored(
     assert restore_steps(new)[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
 
 
+@pytest.mark.slow
 def test_a_restore_keeps_its_rate(
     run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -255,6 +262,7 @@ def with_shop(run: Run, tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("filled")
 def test_a_second_restore_fails_if_a_role_is_gone(run: Run, new: LiveCluster, with_shop: Path) -> None:
     assert restore(run, new, with_shop).exit_code == 0
@@ -289,7 +297,9 @@ def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveClust
     assert "stays closed" in refused.stderr
 
 
-@pytest.mark.parametrize("place", ["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "~/b", ""])
+@pytest.mark.parametrize(
+    "place", few(["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "~/b", ""], 2)
+)
 def test_what_is_no_local_directory_does_not_become_one(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
@@ -310,19 +320,17 @@ def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
     assert run("backup", "verify", "s3://bucket/monday").exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "odd"),
-    few_rows(
-        [
-            (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
-            (rb'"sim"', b'"\xff"'),
-            (rb'"created": "[^"]*"', b'"created": "monday"'),
-            (rb"\+00:00", b""),
-            (rb'"shard-0"', b'"../shard-0"'),
-            (rb'(?s)"shards": \[.*\]', b'"shards": []'),
-        ],
-        3,
-    ),
+    [
+        (rb'"release"', b'"deep": ' + b"[" * 100_000 + b"]" * 100_000 + b', "release"'),
+        (rb'"sim"', b'"\xff"'),
+        (rb'"created": "[^"]*"', b'"created": "monday"'),
+        (rb"\+00:00", b""),
+        (rb'"shard-0"', b'"../shard-0"'),
+        (rb'(?s)"shards": \[.*\]', b'"shards": []'),
+    ],
     ids=["deep", "no text", "no time", "no zone", "outside", "no shards"],
 )
 def test_an_odd_manifest_is_named(run: Run, tmp_path: Path, pattern: bytes, odd: bytes) -> None:

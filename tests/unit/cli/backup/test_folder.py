@@ -45,6 +45,7 @@ def test_the_new_backup_stays_although_the_clock_has_gone_back(run: Run, tmp_pat
     assert {create(run, tmp_path, 1)} == backups(tmp_path)
 
 
+@pytest.mark.slow
 def test_only_its_own_backups_and_files_are_deleted(run: Run, tmp_path: Path) -> None:
     run("backup", "create", str(tmp_path / "before-the-upgrade"))
     foreign, noted = dated(run, tmp_path, 2001, cluster_id="another"), dated(run, tmp_path, 2002)
@@ -55,6 +56,7 @@ def test_only_its_own_backups_and_files_are_deleted(run: Run, tmp_path: Path) ->
     assert run("backup", "verify", str(foreign)).exit_code == 0
 
 
+@pytest.mark.slow
 def test_partial_and_damaged_backups_displace_no_complete_one(run: Run, tmp_path: Path) -> None:
     dated(run, tmp_path, 2000, missing=[9])
     whole, damaged = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
@@ -63,6 +65,7 @@ def test_partial_and_damaged_backups_displace_no_complete_one(run: Run, tmp_path
     assert {whole, *partial, create(run, tmp_path, 2)} == backups(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_failed_run_deletes_no_backup_and_leaves_no_files(
     run: Run, filled: LiveCluster, tmp_path: Path
 ) -> None:

@@ -28,6 +28,7 @@ def token(run, cluster, tmp_path):
     return tokens[0]
 
 
+@pytest.mark.slow
 def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, token, tmp_path, monkeypatch):
     restore, step = (
         ("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0]),
@@ -53,6 +54,7 @@ def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, toke
         assert len(list(kv.scan(prefix="_kvstore/queues/d/"))) == 1
 
 
+@pytest.mark.slow
 def test_an_earlier_level_is_refused_before_the_restore_begins(run, new, token, tmp_path, monkeypatch):
     monkeypatch.setattr(restoring.Restorer, "_level", lambda restorer: 2)
     refused = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])

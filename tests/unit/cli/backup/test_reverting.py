@@ -48,6 +48,7 @@ def test_without_yes_it_only_shows_what_it_would_change(run, kv, backup):
         assert line in shown.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "expected"),
     [
@@ -80,6 +81,7 @@ def test_an_interrupted_run_is_finished_by_the_next(run, kv, cluster, backup, mo
     assert counts(revert(run, backup, "--yes")) == {"created": 1, "same": 2, "keep_new": 1}
 
 
+@pytest.mark.slow
 def test_a_full_quota_holds_up_no_other_key_and_deletions_make_room_first(run, kv, backup, monkeypatch):
     monkeypatch.setattr("kvstore.node.meta.access.IN_FORCE_S", 0.06)
     run("quota", "set", "u", "--prefix", "u/", "--keys", "3")
@@ -122,6 +124,7 @@ def test_a_damaged_stream_writes_nothing(run, kv, backup):
     assert (run(*arguments, stdin=stream).exit_code, kv.count(prefix="u/")) == (0, 3)
 
 
+@pytest.mark.slow
 def test_misuse_is_refused(run, backup):
     assert revert(run, backup, prefix="typo/").exit_code == 3
     assert revert(run, backup, "--only-missing", "--delete-new").exit_code == 2

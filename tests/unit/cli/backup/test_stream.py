@@ -28,6 +28,7 @@ def contents(cluster: LiveCluster) -> dict[bytes, tuple[bytes, str | None]]:
     return {key: (item.value, item.content_type) for key, item in cluster.keys.items()}
 
 
+@pytest.mark.slow
 def test_a_stream_is_restored_once(run: Run, filled: LiveCluster, stream: bytes, new: LiveCluster) -> None:
     assert run("backup", "verify", "-", stdin=stream).exit_code == 0
     assert json.loads(run("backup", "inspect", "-", "-o", "json", stdin=stream).stdout)["keys"] == 41
@@ -40,6 +41,7 @@ def test_a_stream_is_restored_once(run: Run, filled: LiveCluster, stream: bytes,
     assert run(*restore, stdin=stream).exit_code == 2
 
 
+@pytest.mark.slow
 def test_a_stream_in_a_file_is_verified_before_anything_is_restored(
     run: Run, stream: bytes, new: LiveCluster, tmp_path: Path
 ) -> None:

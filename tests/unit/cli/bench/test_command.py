@@ -10,6 +10,7 @@ import pytest
 from kvstore.cli.bench.load import KEY_FORMAT
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
+from tests.support.shares import few
 from tests.unit.cli.conftest import Run, cluster_of
 
 QUICK = ("-c", "4", "-n", "60", "--keys", "20", "--keep")
@@ -34,6 +35,7 @@ def test_values_have_the_size_asked_for(run: Run, cluster: LiveCluster) -> None:
     assert {len(stored.value) for stored in cluster.keys.values()} == {100}
 
 
+@pytest.mark.slow
 @cluster_of(3)
 def test_direct_load_goes_to_each_keys_leader(run: Run, cluster: LiveCluster) -> None:
     assert run("bench", "put", *QUICK, "--direct").exit_code == 0
@@ -102,11 +104,14 @@ def test_checks_that_hold_exit_0(run: Run) -> None:
     assert run("bench", "put", *QUICK, *checks).exit_code == 0
 
 
-@pytest.mark.parametrize("check", ["p98<1ms", "p99", "p99<1", "throughput<1ms", "p99=1ms", "p99<1.2.3ms", ""])
+@pytest.mark.parametrize(
+    "check", few(["p98<1ms", "p99", "p99<1", "throughput<1ms", "p99=1ms", "p99<1.2.3ms", ""], 2)
+)
 def test_a_check_that_is_none_is_wrong_usage(run: Run, check: str) -> None:
     assert run("bench", "put", *QUICK, "--check", check).exit_code == 2
 
 
+@pytest.mark.slow
 def test_errors_are_counted_by_kind_and_never_as_latency(run: Run, cluster: LiveCluster) -> None:
     count = iter(range(1000))
     cluster.before = lambda seen: problem(503, "no-leader") if next(count) % 2 else None

@@ -25,6 +25,7 @@ def source_and_target(cluster: LiveCluster, shard: str) -> tuple[str, str]:
     return min(holders), spare
 
 
+@pytest.mark.slow
 @cluster_of(4, replication=3)
 def test_a_move_waits_until_the_new_replica_votes_and_the_old_is_out(run: Run, cluster: LiveCluster) -> None:
     source, target = source_and_target(cluster, "1")

@@ -74,6 +74,7 @@ def test_a_tablet_that_is_gone_for_good_is_given_up(run: Run, data: Path) -> Non
     assert states(run, "lift", str(data))[5] == "stays"
 
 
+@pytest.mark.slow
 def test_the_lost_log_of_a_node_that_joined_after_the_founding_is_given_up(run: Run, tmp_path: Path) -> None:
     held = DataDirectory.open(OsFiles(), str(tmp_path), "c", NodeId("n9"))
     held.save_with(stage=MEMBER, accepted=PROPOSAL)

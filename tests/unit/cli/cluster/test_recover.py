@@ -72,6 +72,7 @@ def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: LiveCluster
     assert "every shard has a majority" in shown.stderr
 
 
+@pytest.mark.slow
 @cluster_of(3)
 def test_a_refusal_exits_7(run: Run, cluster: LiveCluster) -> None:
     refused = run("cluster", "recover", "--dead", "n2", "--yes")

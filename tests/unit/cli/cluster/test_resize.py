@@ -63,6 +63,7 @@ def test_status_and_doctor_name_the_node_that_a_split_waits_for(
     assert (checks["splits"]["state"], "n3" in checks["splits"]["found"]) == ("warning", True)
 
 
+@pytest.mark.slow
 @WITH_THREE_COPIES
 def test_what_cannot_be_is_refused_and_changes_nothing(run: Run, cluster: LiveCluster) -> None:
     for arguments, message in {

@@ -79,6 +79,7 @@ def test_the_command_sees_the_endpoints_and_kvctl(scratch: Path) -> None:
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_installed", [True, False])
 def test_the_command_gets_a_pythonpath_only_if_kvstore_is_not_installed(scratch, monkeypatch, is_installed):
     others = [each for each in sys.path if Path(each).resolve() != ROOT]
@@ -89,6 +90,7 @@ def test_the_command_gets_a_pythonpath_only_if_kvstore_is_not_installed(scratch,
     assert output.read_text().strip() == ("mine" if is_installed else f"{ROOT}:mine")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_extra", [True, False])
 def test_etcd_ports_are_opened_if_their_packages_are_there(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, has_extra: bool
@@ -99,6 +101,7 @@ def test_etcd_ports_are_opened_if_their_packages_are_there(
     assert output.read_text().count("http://127.0.0.1:") == 2 * has_extra
 
 
+@pytest.mark.slow
 def test_a_command_gets_the_url_of_the_redis_port(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDIS_URL", "redis://production")
     output = scratch.parent / "redis-url"
@@ -139,6 +142,7 @@ def test_a_place_without_room_is_named(scratch: Path, monkeypatch: pytest.Monkey
     assert "next: set TMPDIR" in refused.stderr
 
 
+@pytest.mark.slow
 def test_a_node_that_ends_at_once_is_named_with_its_log(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,11 +160,13 @@ def test_nodes_that_never_become_ready_are_given_up(scratch: Path, monkeypatch: 
     assert "not ready after 0.5 s: n1" in failed.stderr
 
 
+@pytest.mark.slow
 def test_a_node_that_ignores_sigterm_is_killed(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_NODE", "stubborn")
     assert run("--nodes", "1", "--exec", "true").exit_code == 0
 
 
+@pytest.mark.slow
 def test_data_is_kept_on_demand(scratch: Path) -> None:
     done = run("--nodes", "1", "--keep", "--exec", "true")
     [directory] = scratch.iterdir()

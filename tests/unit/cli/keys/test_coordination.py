@@ -57,15 +57,16 @@ def test_every_form_of_a_compare_is_understood(run: Run, compare: str, holds: bo
     assert run("txn", "--if", compare, "--then", "incr n").exit_code == (0 if holds else 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "compare", "holds"),
-    few_rows([
+    [
         ("present", "k.value == absent", False), ("absent", "k.value == absent", True),
         ("x", "k.value == file exists", False), ("a.version=2", "k.value == a.version=2", True),
         ("a.version=2", "k.value != a.version=2", False), ("x", "k.value ==x", True),
         ("x", "k.value == x ", True),
         (" x", "k.value ==  x", True), ("=x", "k.value = =x", True), ("<3", "k.value=<3", True),
-    ], 4),
+    ],
 )  # fmt: skip
 def test_the_text_of_a_compare_is_never_taken_for_another(
     run: Run, value: str, compare: str, holds: bool
@@ -119,18 +120,21 @@ def test_a_transaction_that_is_not_understood_is_wrong_usage(
 
 @pytest.mark.parametrize(
     "document",
-    [
-        b"{",
-        b"[]",
-        b'{"iff":[]}',
-        b'{"then":[{"op":"frob","key":"a"}]}',
-        b'{"if":[{"key":"a","size":{"eq":1}}]}',
-        b'{"then":[{"op":"put","key":"a"}]}',
-        b'{"then":[{"op":"put","key":"a","value":80}]}',
-        b'{"then":[{"op":"put","key":"a","value":{"port":80}}]}',
-        b'{"then":[{"op":"put","key":"a","value":"1","vlaue":"2"}]}',
-        b'{"then":[{"op":"get","key":5}]}',
-    ],
+    few(
+        [
+            b"{",
+            b"[]",
+            b'{"iff":[]}',
+            b'{"then":[{"op":"frob","key":"a"}]}',
+            b'{"if":[{"key":"a","size":{"eq":1}}]}',
+            b'{"then":[{"op":"put","key":"a"}]}',
+            b'{"then":[{"op":"put","key":"a","value":80}]}',
+            b'{"then":[{"op":"put","key":"a","value":{"port":80}}]}',
+            b'{"then":[{"op":"put","key":"a","value":"1","vlaue":"2"}]}',
+            b'{"then":[{"op":"get","key":5}]}',
+        ],
+        2,
+    ),
 )
 def test_a_document_that_is_not_understood_is_wrong_usage(
     run: Run, cluster: LiveCluster, document: bytes
@@ -179,6 +183,7 @@ def first_position(run: Run, before: str) -> str:
     ]
 
 
+@pytest.mark.slow
 def test_changes_are_printed_from_a_position_on(run: Run, cluster: LiveCluster) -> None:
     before = changes(cluster)
     seen = run("watch", "--prefix", "w/", "--from", before, "-n", "3", "--prev", "-o", "jsonl")
@@ -241,6 +246,7 @@ def test_a_watch_needs_to_know_what_and_a_form_that_flows(run: Run, cluster: Liv
 # lease
 
 
+@pytest.mark.slow
 def test_a_lease_is_made_shown_renewed_and_ended(run: Run, cluster: LiveCluster) -> None:
     made = run("lease", "grant", "30s", "--id", "mine").stdout.strip()
     assert made == "mine"
@@ -323,6 +329,7 @@ def test_the_holders_of_a_semaphore_are_shown_as_text(run: Run, cluster: LiveClu
     assert shown.splitlines()[2].split()[1] == fence
 
 
+@pytest.mark.slow
 def test_times_to_live_are_set_by_incr_and_changed_by_touch(run: Run) -> None:
     def ttl_ms(key: str) -> int | None:
         return json.loads(run("get", key, "-o", "json").stdout).get("ttl_ms")

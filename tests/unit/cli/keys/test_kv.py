@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.live_cluster import LiveCluster, problem
+from tests.support.shares import few
 from tests.unit.cli.conftest import Run
 
 
@@ -35,7 +36,7 @@ def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: LiveCluster)
 PEM = "-----BEGIN KEY-----\ns3cret\n-----END KEY-----"
 
 
-@pytest.mark.parametrize("value", ["-5", PEM, "---\nport: 80", "-Xmx2g -Xms1g", "--"])
+@pytest.mark.parametrize("value", few(["-5", PEM, "---\nport: 80", "-Xmx2g -Xms1g", "--"], 2))
 def test_a_value_may_begin_with_a_dash(run: Run, cluster: LiveCluster, value: str) -> None:
     typed = ["--", value] if value == "--" else [value]
     assert run("put", "a", *typed).exit_code == 0
@@ -118,7 +119,10 @@ def test_a_prefix_delete_from_a_script_needs_yes(run: Run, cluster: LiveCluster)
 
 @pytest.mark.parametrize(
     "arguments",
-    [("del",), ("del", "a", "--prefix", "b"), ("del", "--prefix", "p", "--prev"), ("put", "a"), ("get",)],
+    few(
+        [("del",), ("del", "a", "--prefix", "b"), ("del", "--prefix", "p", "--prev"), ("put", "a"), ("get",)],
+        2,
+    ),
 )
 def test_calls_that_make_no_sense_are_wrong_usage(run: Run, arguments: tuple[str, ...]) -> None:
     assert run(*arguments).exit_code == 2
@@ -133,6 +137,7 @@ def test_lists_are_tables_of_shortened_values(run: Run) -> None:
     assert lines[2].endswith(r"two\nlines\xff")
 
 
+@pytest.mark.slow
 def test_lists_have_forms_for_programs(run: Run) -> None:
     for name in ("user/2", "user/1", "other"):
         run("put", name, name.upper())
@@ -154,6 +159,7 @@ def test_an_empty_list_is_an_empty_table(run: Run) -> None:
     assert run("ls", "-o", "jsonl").stdout == ""
 
 
+@pytest.mark.slow
 def test_counters_print_their_value(run: Run) -> None:
     assert run("incr", "n").stdout == "1\n"
     assert run("incr", "n", "--by", "-3", "-o", "jsonl").stdout == '{"value": -2, "revision": 2}\n'

@@ -29,6 +29,7 @@ def files_in(archive: bytes) -> dict[str, bytes]:
         return {each.name.partition("/")[2]: tar.extractfile(each).read() for each in tar}
 
 
+@pytest.mark.slow
 @cluster_of(3)
 def test_it_describes_the_nodes_that_answer_and_holds_no_secret(
     run: Run, cluster: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -242,6 +242,7 @@ def script_metrics(cluster: LiveCluster, text: str) -> None:
     cluster.before = lambda seen: Answer(200, raw=text.encode()) if seen.target == "/metrics" else None
 
 
+@pytest.mark.slow
 @cluster_of(3)
 def test_doctor_prints_a_line_for_each_check(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
@@ -255,6 +256,7 @@ def test_doctor_prints_a_line_for_each_check(
     assert run("doctor").exit_code == 0, "a warning is no failure"
 
 
+@pytest.mark.slow
 def test_doctor_exits_7_if_a_check_fails(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +275,7 @@ def test_doctor_without_any_node_lists_the_endpoints_it_tried(run: Run, cluster:
     assert cluster.endpoints[0] in done.stderr
 
 
+@pytest.mark.slow
 def test_doctor_knows_the_age_of_the_newest_backup(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -315,6 +318,7 @@ def test_doctor_looks_at_the_meta_shard(
     assert "kvctl shard rebuild meta n3" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["gone", "cut", "foreign", "future"])
 def test_doctor_fails_a_backup_that_would_not_bring_this_store_back(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str

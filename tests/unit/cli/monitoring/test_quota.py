@@ -11,6 +11,7 @@ import pytest
 from kvstore.store.quotas import use
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run
 
 
@@ -20,6 +21,7 @@ def _no_wait():
         yield
 
 
+@pytest.mark.slow
 def test_usage_shows_the_largest_prefixes_as_text(run: Run, cluster: LiveCluster) -> None:
     cluster.fill({b"logs/a/%d" % each: b"v" * 92 for each in range(10)} | {b"\x1b/1": b"v", b"top": b""})
     with patch.object(use, "PAGE_RECORDS_MAX", 2):
@@ -65,22 +67,26 @@ def test_usage_has_a_row_for_each_queue(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "problem"),
-    [
-        ("q --prefix a", "--bytes, --keys or both"),
-        ("q --prefix a --redis 1 --keys 1", "give one of"),
-        ("q --prefix a --bytes much", "expected a size"),
-        ("q --prefix _ --keys 1", "must not overlap the reserved"),
-        ("q --prefix= --keys 1", "must not be empty, because"),
-        ("q --queue= --keys 1", "must not be empty"),
-        ("q --prefix a --keys -1", "expected a number"),
-        ("a/b --prefix a --keys 1", "a quota's name"),
-    ],
+    few_rows(
+        [
+            ("q --prefix a", "--bytes, --keys or both"),
+            ("q --prefix a --redis 1 --keys 1", "give one of"),
+            ("q --prefix a --bytes much", "expected a size"),
+            ("q --prefix _ --keys 1", "must not overlap the reserved"),
+            ("q --prefix= --keys 1", "must not be empty, because"),
+            ("q --queue= --keys 1", "must not be empty"),
+            ("q --prefix a --keys -1", "expected a number"),
+            ("a/b --prefix a --keys 1", "a quota's name"),
+        ],
+        8,
+    ),
 )
 def test_a_bad_quota_is_refused(run: Run, arguments: str, problem: str) -> None:
     done = run("quota", "set", *arguments.split())
     assert (done.exit_code != 0, problem in done.stderr) == (True, True), done.stderr
 
 
+@pytest.mark.slow
 def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_path: Path) -> None:
     run("put", "logs/1", "v")
     run("quota", "set", "logs", "--prefix", "logs/", "--keys", "0")
@@ -92,6 +98,7 @@ def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_p
         assert (row["name"], row["max_keys"], list(other.keys)) == ("logs", 0, [b"logs/1"])
 
 
+@pytest.mark.slow
 def test_a_backup_with_quotas_is_refused_below_their_level_before_it_begins(run: Run, tmp_path: Path) -> None:
     run("put", "logs/1", "v")
     run("quota", "set", "logs", "--prefix", "logs/", "--keys", "1")

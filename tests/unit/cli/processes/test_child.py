@@ -82,6 +82,7 @@ sys.exit(run_while_held(["sh", "-c", sys.argv[1]], {}, Lost(), 0.1, "x"))
 """
 
 
+@pytest.mark.slow
 def test_all_of_it_ends_even_if_we_are_killed(work: Work) -> None:
     command = [sys.executable, "-c", HOLD, f"{work.script}; echo more"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as ours:
@@ -135,6 +136,7 @@ class Terminal:
         return self._shell.wait(60)
 
 
+@pytest.mark.slow
 def test_a_command_may_read_from_the_terminal() -> None:
     terminal = Terminal("echo ready; read word; echo heard $word; exit 5")
     terminal.until(b"ready")
@@ -153,6 +155,7 @@ def test_ctrl_c_interrupts_the_command_whether_it_has_the_terminal_or_not(first:
     assert terminal.wait() == 130
 
 
+@pytest.mark.slow
 def test_ctrl_z_stops_all_of_it_until_the_shell_goes_on(work: Work) -> None:
     terminal = Terminal(work.script)
     process = work.process()

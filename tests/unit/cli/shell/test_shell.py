@@ -17,6 +17,7 @@ from kvstore.cli.main import cli
 from kvstore.cli.shell.command import words_of
 from kvstore.cli.shell.suggestions import last_word, suggestions
 from tests.support.live_cluster import LiveCluster
+from tests.support.shares import few_rows
 from tests.unit.cli.conftest import Run
 
 
@@ -33,7 +34,10 @@ def test_a_script_runs_line_by_line(run: Run, cluster: LiveCluster, encoding: st
 
 @pytest.mark.parametrize(
     ("line", "code"),
-    [("get none", 3), ("put k 'v", 2), ("put k > file", 2), ("put k -", 2), ("import", 2), ("shell", 2)],
+    few_rows(
+        [("get none", 3), ("put k 'v", 2), ("put k > file", 2), ("put k -", 2), ("import", 2), ("shell", 2)],
+        3,
+    ),
 )
 def test_a_script_ends_at_its_first_failure(run: Run, cluster: LiveCluster, line: str, code: int) -> None:
     done = run("shell", stdin=f"put a 1\n{line}\nput b 2\n".encode())

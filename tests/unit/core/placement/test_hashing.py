@@ -43,6 +43,7 @@ def test_tokens_never_change_between_versions() -> None:
     assert token_of(b"x{user/123456}") == 0xCA9D6998C45E2DED
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=64), st.integers(0, 12))
 def test_shard_is_the_one_whose_range_holds_the_token(key: bytes, bits: int) -> None:
     shard_map = ShardMap(1 << bits)

@@ -30,6 +30,7 @@ def test_a_node_leads_its_share_rounded_up_or_down(
     assert all(leaders[shard] in nodes for shard, nodes in holders.items())
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(HOLDERS)
 def test_leaders_that_are_spread_stay(holders: dict[ShardId, list[NodeId]]) -> None:

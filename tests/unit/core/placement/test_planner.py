@@ -237,6 +237,7 @@ def test_replication_can_grow_without_moving_what_is_there() -> None:
     assert kept == ALL_SHARDS
 
 
+@pytest.mark.slow
 def test_a_founding_of_release_0_1_0_is_placed_as_it_was() -> None:
     # Clusters of many shapes, with hosts, zones and weights that do not divide evenly.
     digest = hashlib.sha256()

@@ -25,6 +25,7 @@ def test_majority_is_more_than_half(count: int, needed: int) -> None:
     assert majority(count) == needed
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=9))
 @settings(max_examples=150, deadline=None)
 def test_agreed_is_the_highest_number_that_a_majority_has_reached(values: list[int]) -> None:

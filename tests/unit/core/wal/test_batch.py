@@ -33,6 +33,7 @@ def test_batch_is_read_back_with_its_records_in_order() -> None:
     assert [row[4] for row in found.rows] == [1, 2, 3]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 900), min_size=1, max_size=5))
 def test_batch_takes_whole_sectors_and_as_many_as_announced(counts: list[int]) -> None:

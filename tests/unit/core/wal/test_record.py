@@ -72,6 +72,7 @@ def test_record_of_an_unknown_type_is_refused_and_names_the_release_that_may_hav
         decode(200, 1, 1, 0, 0, b"")
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.integers(1, 10), st.binary(max_size=30))
 def test_payload_that_makes_no_sense_is_corrupt_and_nothing_else(kind: int, payload: bytes) -> None:

@@ -124,6 +124,7 @@ def test_a_frame_above_the_bound_is_refused_on_both_sides() -> None:
         decode(bytes(FRAME_BYTES_MAX + 1))
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_with_a_good_checksum_never_do_more_than_be_refused(body: bytes) -> None:

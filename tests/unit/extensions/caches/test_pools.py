@@ -226,6 +226,7 @@ def test_all_caches_together_get_no_more_than_the_setting(group: CachingGroup) -
     assert caches.free_bytes(beside="a") == half - 1
 
 
+@pytest.mark.slow
 def test_what_no_term_can_reach_makes_room(group: CachingGroup) -> None:
     for number in range(50):
         group.put(N1, b"v", key=b"k%d" % number)

@@ -322,6 +322,7 @@ def test_peek_knows_the_rate_of_its_own_that_a_subject_has(node: ApiNode) -> Non
     assert [[each["limit"] for each in content["limits"]] for content in shown] == [[3], [5], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["peek", "reset"])
 def test_a_subject_that_a_policy_does_not_count_is_refused(node: ApiNode, route: str) -> None:
     """Otherwise the answer would always be that the subject has spent nothing."""
@@ -495,6 +496,7 @@ def test_a_long_endpoint_is_matched_off_the_loop_and_a_longer_one_fails_alone(no
     assert [each.get("allowed", each.get("code")) for each in results] == ["too-large", True]
 
 
+@pytest.mark.slow
 def test_many_counters_are_evaluated_in_parts_and_a_failed_shard_fails_only_its_checks(node: ApiNode) -> None:
     for number in range(12):
         policy(node, f"p{number}")

@@ -56,6 +56,7 @@ async def plain_sockets(route="", early=b""):
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", [0, 15])
 async def test_messages_subprotocol_and_close_code_pass_unchanged(compress):
     async with chat(environment={"KVGATEWAY_PASSPORT_KEYS": "k:" + "s" * 16}) as (service, running, connect):

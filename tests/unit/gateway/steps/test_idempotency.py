@@ -16,6 +16,7 @@ from kvstore.gateway.tokens import parse_record
 from tests.support.gateway import OK, backend, gateway
 from tests.support.http_socket import problem_of, status_of
 from tests.support.live_cluster import LiveCluster, problem
+from tests.support.shares import few
 
 SECRETS = ("kvg_0123456789abcdef", "kvg_fedcba9876543210")
 CREATED = b"HTTP/1.1 201 Created\r\nContent-Length: 5\r\nX-Place: 7\r\n\r\nfirst"
@@ -131,6 +132,7 @@ async def broken_off(reader, writer):
     writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answers",
     [silent, broken_off, b"HTTP/1.1 200 OK\r\nContent-Length: 262145\r\n\r\n" + b"x" * 262_145],
@@ -144,6 +146,7 @@ async def test_what_cannot_be_replayed_is_not_done_again(cluster, answers):
         assert len(running.behind.requests) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [b"429 Too Many Requests", b"503 Service Unavailable"])
 async def test_what_was_not_done_may_be_sent_again(cluster, status):
     refusal = b"HTTP/1.1 %b\r\nContent-Length: 0\r\n\r\n" % status
@@ -184,6 +187,7 @@ async def test_without_the_store_nothing_is_done(cluster):
         assert not running.behind.requests
 
 
+@pytest.mark.slow
 async def test_each_caller_has_a_bound(cluster, monkeypatch):
     monkeypatch.setattr(idempotent_answers, "DAY_BYTES_MAX", idempotent_answers.RECORD_BYTES + 50)
     async with keeping(cluster, CREATED) as running:
@@ -212,7 +216,7 @@ class Anybody:
         return Principal("ann", "jwt")
 
 
-@pytest.mark.parametrize("key", ["", "a b", "x" * 256, "a\r\nIdempotency-Key: b"])
+@pytest.mark.parametrize("key", few(["", "a b", "x" * 256, "a\r\nIdempotency-Key: b"], 1))
 async def test_a_key_is_one_word(cluster, key):
     async with keeping(cluster) as running:
         assert await code_of(running, key=key) == (400, "invalid-argument")
@@ -259,6 +263,7 @@ async def test_equal_subjects_of_two_issuers_share_no_answer(cluster):
                 await settled(running)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("route", "count"), [("host: '*.example'", 2), ("preserve_host: true", 2), ("", 1)])
 async def test_a_route_that_tells_hosts_apart_keeps_their_keys_apart(cluster, route, count):
     async with keeping(cluster, CREATED, route=route) as running:

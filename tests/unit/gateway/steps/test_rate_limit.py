@@ -150,6 +150,7 @@ async def test_a_user_is_named_with_the_issuer_only_if_there_are_several(cluster
     assert statuses == [200, 429, 200, 200, 200, 200]
 
 
+@pytest.mark.slow
 async def test_policies_that_are_closed_in_an_outage_refuse(cluster):
     cluster.put_policy("all", {"by": "all", "rate": "100/hour", "on_outage": "closed"})
     async with limited(cluster, "none") as running:

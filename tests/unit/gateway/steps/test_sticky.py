@@ -35,6 +35,7 @@ async def test_a_cookie_keeps_a_caller_at_its_url_through_any_gateway():
         assert len((await ask(one, f"Cookie: {cookie}0\r\n"))[1]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["header:X-Room", "query:room", "ip"])
 async def test_a_hash_moves_only_the_callers_of_a_url_that_fails(by):
     async def chosen(running):

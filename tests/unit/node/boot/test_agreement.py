@@ -578,6 +578,7 @@ class AnyRelease(Seeds):
         super().start(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(3))
 def test_no_schedule_of_releases_makes_a_cluster_that_a_seed_cannot_follow(block: int) -> None:
     founded = set()

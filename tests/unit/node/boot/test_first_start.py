@@ -59,6 +59,7 @@ def test_the_first_start_writes_all_down_before_it_goes_on_and_later_ones_need_n
     assert member.hosts == 2
 
 
+@pytest.mark.slow
 def test_a_shorter_timeout_waits_until_the_longer_promise_is_over() -> None:
     member = Member()
     member.start("timeouts: {election_ms_min: 1500}")

@@ -85,6 +85,7 @@ def test_a_revoke_that_nobody_follows_up_is_finished_by_the_leader() -> None:
     group.run_until(lambda: _count(group) == 0 and _is_acknowledged(group), 3.0)
 
 
+@pytest.mark.slow
 def test_a_new_leader_of_home_goes_on_and_a_lost_shard_holds_up_only_itself() -> None:
     group = HostGroup(nodes=4, shards=SHARDS)
     home = 0

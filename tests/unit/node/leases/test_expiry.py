@@ -40,6 +40,7 @@ def test_a_key_goes_within_a_few_ticks_on_all_replicas_and_wakes_a_quiet_shard()
     assert [_count(node) for node in group.nodes.values()] == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_nothing_is_proposed_while_nothing_is_due() -> None:
     group = _led()
     _fill(group, 3, 60_000)
@@ -48,6 +49,7 @@ def test_nothing_is_proposed_while_nothing_is_due() -> None:
     assert group[N1].replica().machine.applied == applied
 
 
+@pytest.mark.slow
 def test_no_look_again_when_everything_left_is_due_later() -> None:
     group = _led()
     _fill(group, 2, 1_000)
@@ -142,6 +144,7 @@ def test_a_halted_shard_does_not_stop_the_others() -> None:
     assert _count(group[N1], 1) == 0
 
 
+@pytest.mark.slow
 def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> None:
     group = _led()
     node = group[N1]

@@ -53,6 +53,7 @@ def test_every_node_learns_of_a_change_at_once(script: Script) -> None:
     ] * 4
 
 
+@pytest.mark.slow
 def test_a_node_that_was_cut_off_learns_what_it_has_missed(script: Script) -> None:
     name = without_meta(script)
     script.part(name)
@@ -73,6 +74,7 @@ def test_a_node_that_starts_alone_knows_what_it_knew(script: Script) -> None:
     assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
+@pytest.mark.slow
 def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     name = without_meta(script)
     desired = set_placement(script, "n1", "n2", "n4")
@@ -86,6 +88,7 @@ def test_a_damaged_copy_is_left_out_and_made_again(script: Script) -> None:
     assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
+@pytest.mark.slow
 def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "KEYS_MAX", 2)
     name = without_meta(script)
@@ -97,6 +100,7 @@ def test_a_node_reads_all_pages_of_the_meta_shard(script: Script, monkeypatch: p
     assert map_of(script, name).desired_placements == {SHARD: desired}
 
 
+@pytest.mark.slow
 def test_a_desired_placement_that_is_not_in_a_new_scan_is_forgotten(script: Script) -> None:
     """The node has missed the deletion, and the history that contains it has been compacted."""
     node = script.process(without_meta(script)).node

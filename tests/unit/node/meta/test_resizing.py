@@ -11,6 +11,7 @@ from kvstore.errors import InvalidArgument, KvError, NodeRefused, Unsupported
 from kvstore.types import META_SHARD
 from tests.sim.stages.resizing import begin, progress, result_of
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.shares import few_rows
 
 
 def change(script: Script, **numbers: Any) -> None:
@@ -24,20 +25,27 @@ def unchanged() -> Script:
 
 @pytest.mark.parametrize(
     ("numbers", "error", "message"),
-    [
-        ({}, InvalidArgument, "nothing to change"),
-        ({"shards": 0}, InvalidArgument, "power of two from 1 to 4096, or auto, found 0"),
-        ({"shards": 6}, InvalidArgument, "power of two"),
-        ({"shards": 8192}, InvalidArgument, "power of two"),
-        ({"shards": 1}, InvalidArgument, "expected at least 2, found 1"),
-        ({"replication": 2}, InvalidArgument, "odd number from 1 to 9, found 2"),
-        ({"replication": -1}, InvalidArgument, "odd number"),
-        ({"replication": 11}, InvalidArgument, "odd number"),
-        ({"replication": 1}, InvalidArgument, "--force"),
-        ({"replication": 5, "force": True}, NodeRefused, r"needs 5 members, and there are 3 \(n1, n2, n3\)"),
-        ({"shards": 4, "replication": 5}, NodeRefused, "needs 5 members"),
-        ({"shards": 3, "replication": 1, "force": True}, InvalidArgument, "power of two"),
-    ],
+    few_rows(
+        [
+            ({}, InvalidArgument, "nothing to change"),
+            ({"shards": 0}, InvalidArgument, "power of two from 1 to 4096, or auto, found 0"),
+            ({"shards": 6}, InvalidArgument, "power of two"),
+            ({"shards": 8192}, InvalidArgument, "power of two"),
+            ({"shards": 1}, InvalidArgument, "expected at least 2, found 1"),
+            ({"replication": 2}, InvalidArgument, "odd number from 1 to 9, found 2"),
+            ({"replication": -1}, InvalidArgument, "odd number"),
+            ({"replication": 11}, InvalidArgument, "odd number"),
+            ({"replication": 1}, InvalidArgument, "--force"),
+            (
+                {"replication": 5, "force": True},
+                NodeRefused,
+                r"needs 5 members, and there are 3 \(n1, n2, n3\)",
+            ),
+            ({"shards": 4, "replication": 5}, NodeRefused, "needs 5 members"),
+            ({"shards": 3, "replication": 1, "force": True}, InvalidArgument, "power of two"),
+        ],
+        3,
+    ),
 )
 def test_a_refused_change_records_nothing(
     unchanged: Script, numbers: dict[str, Any], error: type[KvError], message: str
@@ -49,6 +57,7 @@ def test_a_refused_change_records_nothing(
     assert (cluster_map.splits, cluster_map.settings.replication) == (Splits(), 3)
 
 
+@pytest.mark.slow
 def test_an_accepted_change_shows_in_the_progress_at_once() -> None:
     script = begin(shards=2)
     assert progress(script).is_done
@@ -59,6 +68,7 @@ def test_an_accepted_change_shows_in_the_progress_at_once() -> None:
     assert not found.is_done
 
 
+@pytest.mark.slow
 def test_the_replication_is_not_lowered_while_a_voter_is_down_even_by_force() -> None:
     script = begin()
     script.lead(N2, 0, META_SHARD)
@@ -67,6 +77,7 @@ def test_the_replication_is_not_lowered_while_a_voter_is_down_even_by_force() ->
         change(script, replication=1, force=True)
 
 
+@pytest.mark.slow
 def test_the_replication_cannot_change_without_automatic_moves() -> None:
     script = begin(moves_max=0)
     change(script, replication=3)

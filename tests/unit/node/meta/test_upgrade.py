@@ -66,6 +66,7 @@ def test_a_new_cluster_begins_at_its_release_and_has_a_record_of_every_node() ->
     assert upgrade(script) == (200, {"feature_level": 3})
 
 
+@pytest.mark.slow
 def test_a_record_is_written_only_when_it_changes() -> None:
     script = Script()
     script.start()
@@ -77,6 +78,7 @@ def test_a_record_is_written_only_when_it_changes() -> None:
     assert script.replica(N1, META_SHARD).machine.revision == before
 
 
+@pytest.mark.slow
 def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Script) -> None:
     upgrade_node(old, N2)
     upgrade_node(old, N3)
@@ -89,6 +91,7 @@ def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Scr
     assert [each.node.directory.identity.version for each in old.cluster.processes.values()] == [1] * 4
 
 
+@pytest.mark.slow
 def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
@@ -102,6 +105,7 @@ def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Scrip
     assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["_etcd/mine", "_redis/mine"])
 def test_the_prefixes_of_level_2_hold_ordinary_keys_until_it_is_reached(key: str) -> None:
     script = Script()
@@ -144,6 +148,7 @@ def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
     assert (status, problem["unreachable"]) == (409, ["n4"])
 
 
+@pytest.mark.slow
 def test_the_level_reaches_every_node_and_its_disk(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
@@ -184,6 +189,7 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
     assert old.process(N1).node.directory.identity.level == 1
 
 
+@pytest.mark.slow
 def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_being_raised(
     old: Script,
 ) -> None:
@@ -209,6 +215,7 @@ def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_bei
     assert upgrade(old)[0] == 200
 
 
+@pytest.mark.slow
 def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
@@ -220,6 +227,7 @@ def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(
     assert levels(old) == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
     script = Script()
     for machine in script.cluster.machines.values():

@@ -84,6 +84,7 @@ def test_a_node_that_is_away_is_waited_for() -> None:
     assert moving.configuration().learners == ("n4/1",)
 
 
+@pytest.mark.slow
 def test_a_node_brings_few_shards_on_their_way_at_a_time() -> None:
     moving = Moving(shards=4, is_hosted=False)
     moving.desired = (N2, N3, N4)

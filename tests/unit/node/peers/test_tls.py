@@ -31,6 +31,7 @@ def is_encrypted(node: Node, peer: NodeId) -> bool:
     return ws is not None and ws.get_extra_info("ssl_object") is not None
 
 
+@pytest.mark.slow
 async def test_frames_of_any_size_go_both_ways(made: Certificates) -> None:
     a, b = speaking(N1, made.node("n1")), speaking(N2, made.node("n2"))
     async with running(a, b):
@@ -64,6 +65,7 @@ async def test_a_certificate_of_another_authority_is_refused_on_both_sides(
     assert all("its certificate is refused: " in each for each in messages)
 
 
+@pytest.mark.slow
 async def test_another_nodes_certificate_is_refused_on_both_sides(
     made: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -73,6 +75,7 @@ async def test_another_nodes_certificate_is_refused_on_both_sides(
     assert expected in messages[1]
 
 
+@pytest.mark.slow
 async def test_a_clients_certificate_is_refused(made: Certificates, caplog: pytest.LogCaptureFixture) -> None:
     a, b = speaking(N1, made.node("n1")), speaking(N2, made.node("n2"))
     client = made.client("ann")
@@ -84,6 +87,7 @@ async def test_a_clients_certificate_is_refused(made: Certificates, caplog: pyte
     assert "that of the client 'ann'" in messages[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("begins", "days", "reason"), [(-9, 5, "has expired"), (2, 9, "is not yet valid")])
 async def test_a_certificate_out_of_its_dates_is_refused_on_both_sides(
     made: Certificates, caplog: pytest.LogCaptureFixture, begins: int, days: int, reason: str
@@ -102,6 +106,7 @@ async def test_plain_is_refused_where_it_is_not_allowed(
     assert "node n2 speaks plain, and this node only TLS" in messages[1]
 
 
+@pytest.mark.slow
 async def test_while_switching_over_plain_and_tls_nodes_find_each_other(made: Certificates) -> None:
     a, b = speaking(N1, made.node("n1"), takes_plain=True), Node(N2)
     async with running(a, b):

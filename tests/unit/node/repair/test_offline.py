@@ -254,6 +254,7 @@ def lift(script: Script, name: NodeId) -> None:
         offline.lift(machine.files, held, findings)
 
 
+@pytest.mark.slow
 def test_a_cluster_that_has_quarantined_every_replica_serves_again(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -270,6 +271,7 @@ def test_a_cluster_that_has_quarantined_every_replica_serves_again(
     assert script.values(N2, written) == written
 
 
+@pytest.mark.slow
 def test_a_leader_that_had_forgotten_the_replica_counts_it_again(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from kvstore.store import RocksEngines, commands
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 from kvstore.store.txn.ops import Prepare
+from tests.support.shares import few
 
 KEYS = [b"k%d" % number for number in range(40)]
 
@@ -25,7 +26,7 @@ def entry(index: int, *ops: object) -> Entry:
     return Entry(index, 1, NORMAL, commands.payload(5, [commands.encode(None, ops)]))
 
 
-@pytest.mark.parametrize("shard", [3, 6])
+@pytest.mark.parametrize("shard", few([3, 6], 1))
 def test_a_grandchild_gets_its_keys_of_tablet_and_log_and_no_prepared_transaction(
     tmp_path: Path, shard: int
 ) -> None:

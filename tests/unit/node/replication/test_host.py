@@ -270,6 +270,7 @@ class TestPass:
             read = group.read(N2, b"a").wait()
             assert read.value.value == b"%d" % number
 
+    @pytest.mark.slow
     def test_a_follower_in_a_stream_of_writes_stays_fresh(self, group: HostGroup) -> None:
         ages = []
         for _ in range(300):

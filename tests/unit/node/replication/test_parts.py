@@ -30,6 +30,7 @@ def places(parts: list[Part]) -> dict[int, tuple[int, int]]:
     }
 
 
+@pytest.mark.slow
 @given(st.sampled_from([1, 2, 4]), st.integers(0, 12), st.integers(0, 12), st.lists(st.sampled_from(KEYS)))
 def test_an_op_has_one_index_whichever_map_cuts_it(
     founding: int, sealed: int, more: int, keys: list[bytes]

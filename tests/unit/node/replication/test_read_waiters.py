@@ -23,6 +23,7 @@ from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
+from tests.support.shares import few_rows
 
 N4 = NodeId("n4")
 
@@ -176,15 +177,18 @@ class TestSkippers:
 
     @pytest.mark.parametrize(
         ("ops", "key"),
-        [
-            ([commands.put(b"a", b"2")], b"a"),
-            ([commands.incr(b"a")], b"a"),
-            ([commands.delete_range(b"a", b"b")], b"a"),
-            ([Txn([], [commands.delete(b"a")], [])], b"a"),
-            ([Revoke(b"lease", 1), Ended([(b"lease", 1, REVOKED)], 10)], b"a"),
-            ([Enter(b"_locks/x", b"c" * 16, 1, 5000, 0, 9000, b"")], b"_locks/x"),
-            ([EtcdTxn(tree.Put(b"x", b"1"))], PREFIX + b"x"),
-        ],
+        few_rows(
+            [
+                ([commands.put(b"a", b"2")], b"a"),
+                ([commands.incr(b"a")], b"a"),
+                ([commands.delete_range(b"a", b"b")], b"a"),
+                ([Txn([], [commands.delete(b"a")], [])], b"a"),
+                ([Revoke(b"lease", 1), Ended([(b"lease", 1, REVOKED)], 10)], b"a"),
+                ([Enter(b"_locks/x", b"c" * 16, 1, 5000, 0, 9000, b"")], b"_locks/x"),
+                ([EtcdTxn(tree.Put(b"x", b"1"))], PREFIX + b"x"),
+            ],
+            4,
+        ),
     )
     def test_every_kind_of_wanted_change_ends_the_poll(
         self, group: HostGroup, ops: list[commands.Op], key: bytes

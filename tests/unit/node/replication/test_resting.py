@@ -4,6 +4,7 @@ import pytest
 
 from kvstore.store import commands
 from tests.support.host_group import N1, N2, N3, HostGroup
+from tests.support.shares import few
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def test_the_promise_of_a_resting_follower_ends_when_it_would_have(group: HostGr
     assert not core.hears_leader
 
 
-@pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
+@pytest.mark.parametrize("consistency", few(["linearizable", "lease", "stale"], 1))
 def test_a_read_gets_the_present_shard_clock(group: HostGroup, consistency: str) -> None:
     for _ in range(8):
         group.run(0.67)

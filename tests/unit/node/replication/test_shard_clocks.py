@@ -29,6 +29,7 @@ def _logged(node: HostedNode) -> list[ClockRecord]:
     return [record for batch in node.log.batches for record in batch if isinstance(record, ClockRecord)]
 
 
+@pytest.mark.slow
 def test_all_replicas_run_one_clock_within_what_a_message_takes() -> None:
     group = _with_a_deadline()
     for _ in range(5):
@@ -140,6 +141,7 @@ def test_votes_carry_the_clock_as_it_is_and_not_as_it_was_applied() -> None:
     assert true_ms <= _clock(group[N2]) <= true_ms + passed_ms
 
 
+@pytest.mark.slow
 def test_one_record_for_all_clocks_with_deadlines_is_logged_by_every_node() -> None:
     group = HostGroup(shards=4)
     group.lead(N1, 0, 1, 2, 3)
@@ -153,6 +155,7 @@ def test_one_record_for_all_clocks_with_deadlines_is_logged_by_every_node() -> N
         assert 0 <= _clock(group[N1], 2) - records[-1].clocks[1][1] <= 1000 * LOG_EVERY_S + 50
 
 
+@pytest.mark.slow
 def test_without_deadlines_nothing_is_logged() -> None:
     group = HostGroup()
     group.lead(N1)

@@ -16,6 +16,7 @@ from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from tests.support.shares import few
 
 REPLICA_3 = ReplicaId("n3/1")
 
@@ -78,6 +79,7 @@ def wait_for_install(script: Script, name: NodeId = N3) -> None:
 
 
 class TestMaking:
+    @pytest.mark.slow
     def test_a_peer_that_lags_too_far_gets_one_checkpoint_and_catches_up(self, script: Script) -> None:
         made = count_checkpoints(script)
         lag(script)
@@ -114,6 +116,7 @@ class TestMaking:
         script.run(0.2)
         assert len(made) == 2, "the log was cut above the first one"
 
+    @pytest.mark.slow
     def test_a_request_for_what_was_dropped_makes_it_anew(self, script: Script) -> None:
         made = count_checkpoints(script)
         request = SnapshotManifestRequest(SHARD, LogIndex(3), Term(1))
@@ -160,6 +163,7 @@ class TestMaking:
         assert not script.exits
         assert snapshots(script).pins() == {}
 
+    @pytest.mark.slow
     def test_a_checkpoint_that_fails_otherwise_ends_the_node(self, script: Script) -> None:
         _fail_checkpoint(script, Fatal("dead disk"))
         snapshots(script)._provide(script.replica(N1), REPLICA_3)
@@ -201,6 +205,7 @@ class TestInstalling:
         assert tablets(script, N3) == [script.replica(N3).directory]
         script.check()
 
+    @pytest.mark.slow
     def test_an_installed_tablet_is_found_by_the_next_start(self, script: Script) -> None:
         lag(script)
         script.mend()
@@ -216,11 +221,14 @@ class TestInstalling:
 
     @pytest.mark.parametrize(
         "change",
-        [
-            lambda meta: meta._replace_index(1),
-            lambda meta: meta._replace_term(1),
-            lambda meta: meta._replace_members(),
-        ],
+        few(
+            [
+                lambda meta: meta._replace_index(1),
+                lambda meta: meta._replace_term(1),
+                lambda meta: meta._replace_members(),
+            ],
+            1,
+        ),
         ids=["index", "term", "members"],
     )
     def test_pitfall_17_a_tablet_that_is_not_what_was_promised_is_thrown_away(
@@ -236,6 +244,7 @@ class TestInstalling:
         assert not files.exists(directory)
         assert snapshots(script, N3).installed == 0
 
+    @pytest.mark.slow
     def test_a_tablet_that_does_not_open_is_thrown_away(self, script: Script) -> None:
         directory = "/data/tablets/0-1-other"
         meta = script.replica(N3).machine.checkpoint(directory)
@@ -245,6 +254,7 @@ class TestInstalling:
         assert tablets(script, N3) == [script.replica(N3).directory]
         assert not script.exits
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("failure", [DiskFull("no space"), DiskFailed("Too many open files")])
     def test_so_is_one_that_can_not_be_opened_now_and_the_replica_goes_on(
         self, script: Script, monkeypatch: pytest.MonkeyPatch, failure: Exception
@@ -278,6 +288,7 @@ class TestInstalling:
         script.run(0.2)
         assert not script.cluster.machines[N3].files.exists(directory)
 
+    @pytest.mark.slow
     def test_an_offer_that_the_core_does_not_want_starts_no_transfer(self, script: Script) -> None:
         core = script.replica(N3).core
         meta = SnapshotMeta(core.commit, core.term, core.configuration)
@@ -301,6 +312,7 @@ class _Changed:
         return SnapshotMeta(self.meta.index, self.meta.term, Configuration(voters=(REPLICA_3,)))
 
 
+@pytest.mark.slow
 def test_machines_of_tablets_that_go_are_closed(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     closed: list[Machine] = []
     close = Machine.close

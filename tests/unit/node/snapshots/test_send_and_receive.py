@@ -183,6 +183,7 @@ def test_a_checkpoint_arrives_byte_for_byte_with_its_meta(transfer: Transfer) ->
     assert transfer.receiver.progress(SHARD) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
 def test_either_end_yields_to_its_callers(tmp_path: Path, busy: NodeId) -> None:
     transfer, contents = Transfer(tmp_path, busy=busy), contents_of(1, 100_000)

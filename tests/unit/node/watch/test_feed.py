@@ -15,7 +15,6 @@ from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import changes
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
-from tests.support.shares import few
 from tests.unit.node.watch.watching import EVERYTHING, Reader, Watching, put, put_all
 
 N4 = NodeId("n4")
@@ -287,7 +286,8 @@ class TestFromAfar:
         assert [line["type"] for line in reader.lines] == ["start", "compacted", "end"]
 
 
-@pytest.mark.parametrize("seed", few(range(6), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
     """Many readers, some slow and some reconnecting, while keys change and leaders move."""
     rng = Random(seed)

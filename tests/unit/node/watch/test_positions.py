@@ -27,6 +27,7 @@ def read(text, shard_map, wanted):
     return locate(unseal(text), shard_map, wanted)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(ats, min_size=4, max_size=4))
 def test_a_position_over_all_shards_is_read_as_it_was_written(stands: list[int]) -> None:

@@ -5,6 +5,7 @@ import pytest
 from kvstore.node.features import Features
 from kvstore.ports.etcd.api.status import Status
 from tests.support.etcd_calls import EtcdNode
+from tests.support.shares import few_rows
 from tests.support.users import add_user, as_user, set_mode, settled, token_of
 
 FAILED = (3, "etcdserver: authentication failed, invalid user ID or password")
@@ -74,19 +75,22 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 
 @pytest.mark.parametrize(
     ("method", "fields", "enough", "too_little"),
-    [
-        ("Range", {"key": b"app/1"}, [READ], [WRITE, "read", "read _etcd/", "etcd-read app/2"]),
-        ("Range", {"key": b"app/", "range_end": b"app0"}, [READ], ["etcd-read app/1"]),
-        ("Range", {"key": b"app/", "range_end": b"app1"}, ["etcd-read app"], [READ]),
-        ("Range", ALL, ["etcd-read"], [READ]),
-        ("Put", {"key": b"app/1"}, [WRITE], [READ, "write", "etcd-write b"]),
-        ("Put", {"key": b"app/1", "prev_kv": True}, [READ, WRITE], [WRITE]),
-        ("DeleteRange", ALL, ["etcd-write"], [WRITE, "etcd-read"]),
-        ("Txn", {"compare": [{"key": b"app/1"}]}, [READ], [WRITE]),
-        ("Txn", {"failure": [{"request_put": {"key": b"app/1"}}]}, [WRITE], [READ]),
-        ("Compact", {"revision": 1}, ["etcd-write"], [WRITE]),
-        ("Defragment", {}, ["admin"], ["etcd-read", "etcd-write"]),
-    ],
+    few_rows(
+        [
+            ("Range", {"key": b"app/1"}, [READ], [WRITE, "read", "read _etcd/", "etcd-read app/2"]),
+            ("Range", {"key": b"app/", "range_end": b"app0"}, [READ], ["etcd-read app/1"]),
+            ("Range", {"key": b"app/", "range_end": b"app1"}, ["etcd-read app"], [READ]),
+            ("Range", ALL, ["etcd-read"], [READ]),
+            ("Put", {"key": b"app/1"}, [WRITE], [READ, "write", "etcd-write b"]),
+            ("Put", {"key": b"app/1", "prev_kv": True}, [READ, WRITE], [WRITE]),
+            ("DeleteRange", ALL, ["etcd-write"], [WRITE, "etcd-read"]),
+            ("Txn", {"compare": [{"key": b"app/1"}]}, [READ], [WRITE]),
+            ("Txn", {"failure": [{"request_put": {"key": b"app/1"}}]}, [WRITE], [READ]),
+            ("Compact", {"revision": 1}, ["etcd-write"], [WRITE]),
+            ("Defragment", {}, ["admin"], ["etcd-read", "etcd-write"]),
+        ],
+        3,
+    ),
 )
 def test_a_call_needs_its_grants(method, fields, enough, too_little):
     node = secured(ann=enough, bob=too_little)

@@ -18,7 +18,7 @@ from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
-from tests.support.shares import few
+from tests.support.shares import few, few_rows
 
 LIMITS = http2.Limits(header_bytes_max=32_768, header_s=10, body_s=30, write_s=30, write_bytes_min=65_536)
 PUT = pb.PutRequest(key=b"a", value=b"1")
@@ -96,21 +96,24 @@ def test_calls_are_answered_however_their_bytes_arrive(node):
 
 @pytest.mark.parametrize(
     ("sent", "code", "text"),
-    [
-        (unary(1, "/etcdserverpb.KV/RangeStream", GET), 12, "RangeStream is not supported: use Range"),
-        (unary(1, "/etcdserverpb.Auth/UserAdd", GET), 12, "UserAdd is not supported: use `kvctl user`"),
-        (unary(1, "/other/é%", GET), 12, "/other/%C3%83%C2%A9%25 is not supported"),
-        (unary(1, "Put", PUT, content_type="application/json"), 3, "expected a POST of application/grpc"),
-        (unary(1, "Put", PUT, grpc_timeout="5 s"), 3, "grpc-timeout: expected up to 8 digits"),
-        (unary(1, "Put", pb.PutRequest()), 3, "etcdserver: key is not provided"),
-        (headers(1, "Put") + data(1, b"\1\0\0\0\0"), 12, "compression is not supported"),
-        (headers(1, "Put") + data(1, b"\0\0\x18\0\1"), 3, "etcdserver: request is too large"),
-        (headers(1, "Put") + data(1, b"\0\0\0\0\1\xff", ends=True), 13, "error unmarshalling"),
-        (headers(1, "Put") + data(1, prefixed(PUT) * 2), 13, "exactly one whole message"),
-        (headers(1, "Put") + data(1, prefixed(PUT)[:-1], ends=True), 13, "exactly one whole message"),
-        (headers(1, "LeaseKeepAlive") + data(1, b"\0\0", ends=True), 13, "ends inside a message"),
-        (headers(1, "LeaseKeepAlive") + data(1, b"\0\xff\0\0\0"), 3, "request is too large"),
-    ],
+    few_rows(
+        [
+            (unary(1, "/etcdserverpb.KV/RangeStream", GET), 12, "RangeStream is not supported: use Range"),
+            (unary(1, "/etcdserverpb.Auth/UserAdd", GET), 12, "UserAdd is not supported: use `kvctl user`"),
+            (unary(1, "/other/é%", GET), 12, "/other/%C3%83%C2%A9%25 is not supported"),
+            (unary(1, "Put", PUT, content_type="application/json"), 3, "expected a POST of application/grpc"),
+            (unary(1, "Put", PUT, grpc_timeout="5 s"), 3, "grpc-timeout: expected up to 8 digits"),
+            (unary(1, "Put", pb.PutRequest()), 3, "etcdserver: key is not provided"),
+            (headers(1, "Put") + data(1, b"\1\0\0\0\0"), 12, "compression is not supported"),
+            (headers(1, "Put") + data(1, b"\0\0\x18\0\1"), 3, "etcdserver: request is too large"),
+            (headers(1, "Put") + data(1, b"\0\0\0\0\1\xff", ends=True), 13, "error unmarshalling"),
+            (headers(1, "Put") + data(1, prefixed(PUT) * 2), 13, "exactly one whole message"),
+            (headers(1, "Put") + data(1, prefixed(PUT)[:-1], ends=True), 13, "exactly one whole message"),
+            (headers(1, "LeaseKeepAlive") + data(1, b"\0\0", ends=True), 13, "ends inside a message"),
+            (headers(1, "LeaseKeepAlive") + data(1, b"\0\xff\0\0\0"), 3, "request is too large"),
+        ],
+        3,
+    ),
     ids=lambda each: each if isinstance(each, str) else "",
 )
 def test_a_bad_call_fails_alone_and_writes_nothing(node, sent, code, text):
@@ -200,6 +203,7 @@ def test_an_idle_connection_stays_and_its_pings_are_answered(node, little_credit
     assert (len(peer.of_kind(wire.PING)), peer.is_closed) == (400, False)
 
 
+@pytest.mark.slow
 def test_calls_pay_for_the_frames_around_them(node, little_credit):
     peer = Peer(node)
     for stream in range(1, 400, 2):
@@ -454,6 +458,7 @@ def test_open_streams_count_as_memory(node):
     assert (modest.is_closed, greedy.is_closed, modest.held.total) == (False, True, http2.STREAM_BYTES)
 
 
+@pytest.mark.slow
 def test_lasting_streams_leave_room_for_other_calls(node, monkeypatch, little_credit):
     monkeypatch.setattr(http2, "STREAMS_MAX", 8)
     peer = Peer(node)

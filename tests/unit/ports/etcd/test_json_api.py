@@ -22,6 +22,7 @@ from kvstore.ports.etcd.transport.json_api import JsonApi
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
 from tests.support.api_node import Reply
 from tests.support.etcd_calls import EtcdNode
+from tests.support.shares import few_rows
 from tests.support.users import add_user, set_mode, token_of
 
 
@@ -67,24 +68,27 @@ def test_a_large_answer_is_encoded_in_small_pieces_over_several_turns():
 
 @pytest.mark.parametrize(
     ("path", "body", "http", "code", "text"),
-    [
-        ("kv/put", b"", 400, 3, "etcdserver: key is not provided"),
-        ("kv/put", b"{", 400, 3, "not JSON"),
-        ("kv/put", b"\xff", 400, 3, "not JSON"),
-        ("kv/put", b"[]", 400, 3, "expected a JSON object"),
-        ("kv/put", b"{}{}", 400, 3, "takes one JSON object"),
-        ("kv/put", {"key": "a"}, 400, 3, "key: expected base64, found 'a'"),
-        ("kv/put", {"lease": 1 << 63}, 400, 3, "lease: expected an integer (int64)"),
-        ("kv/put", {"prev_kv": "yes"}, 400, 3, "prev_kv: expected true or false"),
-        ("kv/range", {"sort_order": "UP"}, 400, 3, "expected one of NONE, ASCEND, DESCEND"),
-        ("kv/txn", {"compare": [{"version": 1, "lease": 2}]}, 400, 3, "only one of version and lease"),
-        ("kv/txn", b'{"success":[{"request_txn":' * 60 + b"{}" + b"}]}" * 60, 400, 3, "nested more than"),
-        ("kv/txn", {"compare": [{}] * 10_001}, 400, 3, "more than 20000 values"),
-        ("kv/put", {"key": b64encode(bytes(3000)).decode()}, 400, 3, "etcdserver: request is too large"),
-        ("kv/range", {"key": "YQ==", "revision": 9}, 400, 11, "is a future revision"),
-        ("maintenance/snapshot", b"", 501, 12, "use `kvctl backup create`"),
-        ("nothing", b"", 404, 5, "has no POST /v3/nothing"),
-    ],
+    few_rows(
+        [
+            ("kv/put", b"", 400, 3, "etcdserver: key is not provided"),
+            ("kv/put", b"{", 400, 3, "not JSON"),
+            ("kv/put", b"\xff", 400, 3, "not JSON"),
+            ("kv/put", b"[]", 400, 3, "expected a JSON object"),
+            ("kv/put", b"{}{}", 400, 3, "takes one JSON object"),
+            ("kv/put", {"key": "a"}, 400, 3, "key: expected base64, found 'a'"),
+            ("kv/put", {"lease": 1 << 63}, 400, 3, "lease: expected an integer (int64)"),
+            ("kv/put", {"prev_kv": "yes"}, 400, 3, "prev_kv: expected true or false"),
+            ("kv/range", {"sort_order": "UP"}, 400, 3, "expected one of NONE, ASCEND, DESCEND"),
+            ("kv/txn", {"compare": [{"version": 1, "lease": 2}]}, 400, 3, "only one of version and lease"),
+            ("kv/txn", b'{"success":[{"request_txn":' * 60 + b"{}" + b"}]}" * 60, 400, 3, "nested more than"),
+            ("kv/txn", {"compare": [{}] * 10_001}, 400, 3, "more than 20000 values"),
+            ("kv/put", {"key": b64encode(bytes(3000)).decode()}, 400, 3, "etcdserver: request is too large"),
+            ("kv/range", {"key": "YQ==", "revision": 9}, 400, 11, "is a future revision"),
+            ("maintenance/snapshot", b"", 501, 12, "use `kvctl backup create`"),
+            ("nothing", b"", 404, 5, "has no POST /v3/nothing"),
+        ],
+        3,
+    ),
     ids=lambda each: each if isinstance(each, str) else "",
 )
 def test_errors_say_what_is_wrong(path, body, http, code, text):
@@ -275,6 +279,7 @@ def random_document(rng, kind):
     return document
 
 
+@pytest.mark.slow
 def test_no_document_makes_a_method_fail_by_a_bug(caplog):
     node, rng, statuses = EtcdNode(), Random(1), set()
     for method in [each for each in METHODS.values() if each.json_paths] * 25:

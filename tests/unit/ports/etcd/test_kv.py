@@ -16,6 +16,7 @@ from kvstore.ports.etcd.service import ranges, reading
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import pages, tree
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
+from tests.support.shares import few_rows
 from tests.support.users import add_user, set_mode, token_of
 
 ALL = {"key": b"k", "range_end": b"l"}
@@ -256,21 +257,24 @@ def test_only_a_request_with_a_put_needs_disk_space():
 
 @pytest.mark.parametrize(
     ("name", "fields", "is_allowed"),
-    [
-        ("Range", {"key": b"r/", "range_end": b"r0"}, True),
-        ("Range", {"key": b"r/", "range_end": b"\0"}, False),
-        ("Range", {"key": b"w/a"}, False),
-        ("Put", {"key": b"w/a"}, True),
-        ("Put", {"key": b"w/a", "prev_kv": True}, False),
-        ("Put", {"key": b"r/a"}, False),
-        ("DeleteRange", {"key": b"w/", "range_end": b"w0"}, True),
-        ("DeleteRange", {"key": b"w/", "range_end": b"x"}, False),
-        ("DeleteRange", {"key": b"w/a", "prev_kv": True}, False),
-        ("Txn", {"compare": [{"key": b"r/a"}], "success": [put(b"w/a")]}, True),
-        ("Txn", {"success": [{"request_txn": {"compare": [{"key": b"w/a"}]}}]}, False),
-        ("Txn", {"failure": [{"request_txn": {"failure": [put(b"r/a")]}}]}, False),
-        ("Compact", {"revision": 1}, False),
-    ],
+    few_rows(
+        [
+            ("Range", {"key": b"r/", "range_end": b"r0"}, True),
+            ("Range", {"key": b"r/", "range_end": b"\0"}, False),
+            ("Range", {"key": b"w/a"}, False),
+            ("Put", {"key": b"w/a"}, True),
+            ("Put", {"key": b"w/a", "prev_kv": True}, False),
+            ("Put", {"key": b"r/a"}, False),
+            ("DeleteRange", {"key": b"w/", "range_end": b"w0"}, True),
+            ("DeleteRange", {"key": b"w/", "range_end": b"x"}, False),
+            ("DeleteRange", {"key": b"w/a", "prev_kv": True}, False),
+            ("Txn", {"compare": [{"key": b"r/a"}], "success": [put(b"w/a")]}, True),
+            ("Txn", {"success": [{"request_txn": {"compare": [{"key": b"w/a"}]}}]}, False),
+            ("Txn", {"failure": [{"request_txn": {"failure": [put(b"r/a")]}}]}, False),
+            ("Compact", {"revision": 1}, False),
+        ],
+        3,
+    ),
 )
 def test_every_part_of_a_request_needs_its_grant(name, fields, is_allowed):
     node = EtcdNode()

@@ -132,6 +132,7 @@ def test_a_waiter_and_an_observer_end_when_their_grant_goes():
     assert node.call("Range", key=b"l/", range_end=b"l0", token=token_of("root")).count == 1
 
 
+@pytest.mark.slow
 def test_a_crowd_that_comes_and_leaves_at_once_reads_each_key_a_few_times(node, monkeypatch):
     leases = range(100, 200)
     for number in leases:

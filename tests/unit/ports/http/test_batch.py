@@ -148,6 +148,7 @@ def test_empty_batch_has_no_results(node: ApiNode) -> None:
     assert batch(node) == []
 
 
+@pytest.mark.slow
 def test_batch_of_one_shard_names_it(node: ApiNode) -> None:
     reply = node.ask_json("POST", "/v1/batch", {"ops": [put("{t}a"), put("{t}b")]})
     assert reply.headers["KV-Shard"] == str(node.router.shard_of(b"{t}"))

@@ -12,6 +12,7 @@ from kvstore.gateway.call import Principal
 from kvstore.gateway.steps.identity_headers import proxy_state
 from kvstore.ports.http import console
 from tests.support.api_node import ApiNode
+from tests.support.shares import few_rows
 from tests.support.users import as_user, secured, set_mode
 
 FILES = sorted(Path(console.__file__).with_name("ui").iterdir())
@@ -67,14 +68,17 @@ def test_a_script_is_not_asked_for_a_password() -> None:
 
 @pytest.mark.parametrize(
     ("origin", "host", "site", "status"),
-    [
-        ("https://kv.example", "10.0.0.1:7401", "same-origin", 200),  # a proxy has replaced Host
-        ("https://kv.example", "kv.example", "same-origin", 200),
-        ("https://other.kv.example", "kv.example", "same-site", 403),
-        ("http://kv.example", "kv.example", "cross-site", 403),  # the same name without TLS
-        ("http://10.0.0.1:8000", "10.0.0.1:7401", None, 403),
-        ("null", "10.0.0.1:7401", None, 403),
-    ],
+    few_rows(
+        [
+            ("https://kv.example", "10.0.0.1:7401", "same-origin", 200),  # a proxy has replaced Host
+            ("https://kv.example", "kv.example", "same-origin", 200),
+            ("https://other.kv.example", "kv.example", "same-site", 403),
+            ("http://kv.example", "kv.example", "cross-site", 403),  # the same name without TLS
+            ("http://10.0.0.1:8000", "10.0.0.1:7401", None, 403),
+            ("null", "10.0.0.1:7401", None, 403),
+        ],
+        6,
+    ),
 )
 def test_only_a_page_of_the_same_origin_may_post(
     origin: str, host: str, site: str | None, status: int

@@ -43,6 +43,7 @@ def test_a_list_has_all_pages(kinds, monkeypatch):
     assert node.ask("GET", route, accept="application/msgpack").content == listed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("accept", "decode"), [("json", json.loads), ("msgpack", msgpack.unpackb)])
 def test_a_long_list_is_sent_in_pieces(accept, decode):
     node = ApiNode()

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.ports.http.routes import PUBLIC
 from tests.support.api_node import ApiNode, Reply
+from tests.support.shares import few
 from tests.support.users import add_user, as_user, secured, settled
 
 ANY_USER = "nothing but a name"
@@ -180,7 +181,7 @@ def test_every_route_has_a_row() -> None:
     assert set(ROWS) == set(METHODS)
 
 
-@pytest.mark.parametrize("name", ROWS)
+@pytest.mark.parametrize("name", few(ROWS, 4))
 def test_a_route_takes_its_grant_and_no_other(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     row = ROWS[name]
     # This node has no replica on which a Redis command could run.
@@ -225,7 +226,7 @@ INSIDE: dict[str, tuple[dict[str, Any], list[str]]] = {
 }
 
 
-@pytest.mark.parametrize("name", INSIDE)
+@pytest.mark.parametrize("name", few(INSIDE, 3))
 def test_each_operation_of_a_batch_is_authorized_alone(name: str) -> None:
     op, grants = INSIDE[name]
     node = secured(rich=grants, near=[each.replace("app/", "apq/") for each in grants])
@@ -245,7 +246,7 @@ def test_each_operation_of_a_batch_is_authorized_alone(name: str) -> None:
     assert results[0]["status"] == 403
 
 
-@pytest.mark.parametrize("branch", ["then", "else"])
+@pytest.mark.parametrize("branch", few(["then", "else"], 1))
 @pytest.mark.parametrize("name", [name for name in INSIDE if "if" not in name and "past" not in name])
 def test_a_transaction_is_authorized_as_a_whole_with_both_branches(name: str, branch: str) -> None:
     op, grants = INSIDE[name]

@@ -11,6 +11,7 @@ from kvstore.base.config.settings import Tls, TlsFiles
 from kvstore.errors import NoLeader, OutcomeUnknown, Overloaded, ReadTimeout
 from kvstore.types import NodeId
 from tests.support.api_node import ApiNode
+from tests.support.shares import few
 
 
 @pytest.fixture
@@ -268,23 +269,26 @@ def test_incr_of_what_is_no_number_is_409(node: ApiNode) -> None:
 
 @pytest.mark.parametrize(
     "body",
-    [
-        b"{",
-        b"[]",
-        b"nul",
-        b'{"by":"1"}',
-        b'{"by":1.5}',
-        b'{"by":true}',
-        b'{"by":NaN}',
-        b'{"by":null}',
-        b'{"more":1}',
-        b'{"by":' + b"9" * 5000 + b"}",
-        b'{"by":9223372036854775808}',
-        b'{"min":2,"max":1}',
-        b'{"by":1}{',
-        b"\xff\xfe",
-        b"[" * 100_000,
-    ],
+    few(
+        [
+            b"{",
+            b"[]",
+            b"nul",
+            b'{"by":"1"}',
+            b'{"by":1.5}',
+            b'{"by":true}',
+            b'{"by":NaN}',
+            b'{"by":null}',
+            b'{"more":1}',
+            b'{"by":' + b"9" * 5000 + b"}",
+            b'{"by":9223372036854775808}',
+            b'{"min":2,"max":1}',
+            b'{"by":1}{',
+            b"\xff\xfe",
+            b"[" * 100_000,
+        ],
+        5,
+    ),
 )
 def test_malformed_incr_is_400(node: ApiNode, body: bytes) -> None:
     node.problem(node.ask("POST", "/v1/kv/a?op=incr", body), 400, "invalid-argument")
@@ -328,22 +332,25 @@ def test_parameter_given_twice_is_refused(node: ApiNode) -> None:
 
 @pytest.mark.parametrize(
     "query",
-    [
-        "revision=x",
-        "revision=-1",
-        "revision=",
-        "revision=1_0",
-        "revision=%D9%A1",
-        "revision=" + "9" * 5000,
-        "revision=%FF",
-        "consistency=strong",
-        "consistency=",
-        "max_staleness=1s",
-        "consistency=stale&max_staleness=soon",
-        "redirect=perhaps",
-        "revision=%zz",
-        "%zz=1",
-    ],
+    few(
+        [
+            "revision=x",
+            "revision=-1",
+            "revision=",
+            "revision=1_0",
+            "revision=%D9%A1",
+            "revision=" + "9" * 5000,
+            "revision=%FF",
+            "consistency=strong",
+            "consistency=",
+            "max_staleness=1s",
+            "consistency=stale&max_staleness=soon",
+            "redirect=perhaps",
+            "revision=%zz",
+            "%zz=1",
+        ],
+        6,
+    ),
 )
 def test_parameter_with_a_bad_value_is_400(node: ApiNode, query: str) -> None:
     node.problem(node.ask("GET", f"/v1/kv/a?{query}"), 400, "invalid-argument")

@@ -8,6 +8,7 @@ from kvstore.base.encoding import api
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
 from tests.support.api_node import ApiNode, Reply
+from tests.support.shares import few
 from tests.unit.ports.http.lease_calls import grant, keep
 
 IDS = [f"w{number:02}" for number in range(30)]
@@ -31,7 +32,7 @@ def with_leases(founding: int) -> ApiNode:
     return node
 
 
-@pytest.mark.parametrize("founding", [1, 2])
+@pytest.mark.parametrize("founding", few([1, 2], 1))
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_lease_lists_and_deletes_keys_from_before_and_after_splits(founding: int, is_known: bool) -> None:
     node = with_leases(founding)
@@ -93,7 +94,7 @@ def test_a_keepalive_that_the_parent_may_have_applied_is_not_reported_as_refused
 
 
 @pytest.mark.parametrize("founding", [1, 4])
-@pytest.mark.parametrize("limit", [1, 4, 7])
+@pytest.mark.parametrize("limit", few([1, 4, 7], 1))
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_listing_has_each_lease_once_while_shards_split(founding: int, limit: int, is_known: bool) -> None:
     node = with_leases(founding)

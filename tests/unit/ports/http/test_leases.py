@@ -14,6 +14,7 @@ from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from tests.support.api_node import ApiNode, Reply
+from tests.support.shares import few
 from tests.unit.ports.http.lease_calls import grant, keep
 
 
@@ -196,7 +197,7 @@ def test_a_lease_shows_what_is_left_and_its_keys_on_all_shards(node: ApiNode) ->
     node.problem(node.ask("GET", "/v1/leases/none"), 404, "lease-not-found")
 
 
-@pytest.mark.parametrize("limit", range(1, 13))
+@pytest.mark.parametrize("limit", few(range(1, 13), 4))
 def test_leases_are_listed_page_by_page(node: ApiNode, limit: int) -> None:
     ids = {f"lease-{number}" for number in range(11)}
     for lease in ids:

@@ -369,6 +369,7 @@ def test_a_candidate_needs_a_value(node: ApiNode) -> None:
     node.problem(node.ask_json("POST", "/v1/elections/x", {"ttl": "10s"}), 400, "invalid-argument")
 
 
+@pytest.mark.slow
 def test_values_that_are_not_text_go_through_both_formats(node: ApiNode) -> None:
     election = "/v1/elections/bytes"
     taken(node.ask_msgpack("POST", election, {"value": b"\xff\x00", "ttl": 10}))

@@ -16,7 +16,7 @@ from kvstore.reserved import prefix_end
 from kvstore.service import ranges, scans
 from kvstore.service.scans import Cursor, KeyRange
 from tests.support.api_node import ApiNode
-from tests.support.shares import few_rows
+from tests.support.shares import few, few_rows
 from tests.unit.ports.http.watch_calls import keys_of
 
 
@@ -55,7 +55,7 @@ def test_scan_merges_the_shards_in_key_order() -> None:
     }
 
 
-@pytest.mark.parametrize("limit", [1, 7, 50, 99, 100, 101])
+@pytest.mark.parametrize("limit", few([1, 7, 50, 99, 100, 101], 1))
 @pytest.mark.parametrize("order", ["asc", "desc"])
 def test_pages_by_cursor_are_the_whole_scan(limit: int, order: str) -> None:
     node = filled()
@@ -276,6 +276,7 @@ def test_scan_fails_as_a_whole_when_a_shard_does() -> None:
 # --- streams -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_stream_has_a_line_per_item_and_an_end() -> None:
     node = filled(1200)
     reply = node.ask("GET", "/v1/kv", accept="application/x-ndjson")
@@ -322,6 +323,7 @@ def test_pitfall_46_stream_that_breaks_cannot_be_taken_for_complete() -> None:
     assert reply.stream.is_ended
 
 
+@pytest.mark.slow
 def test_stream_waits_for_its_reader_and_stops_without_one() -> None:
     node = filled(1200)
     node.router.held = []
@@ -431,6 +433,7 @@ def test_prefix_holds_exactly_the_keys_before_its_end(prefix: bytes, key: bytes)
     assert is_inside == key.startswith(prefix)
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=20),
     st.none() | st.binary(min_size=21, max_size=21),
@@ -447,6 +450,7 @@ def test_cursor_survives_its_journey(
     assert Cursor.unsealed(cursor.sealed()) == cursor
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
     st.dictionaries(st.binary(min_size=1, max_size=3), st.binary(max_size=3), max_size=40),

@@ -49,18 +49,21 @@ def test_a_store_is_filled_and_then_opened() -> None:
 
 @pytest.mark.parametrize(
     ("method", "target", "body"),
-    [
-        ("GET", "/v1/kv/plain", None),
-        ("GET", "/v1/kv/plain?consistency=stale", None),
-        ("PUT", "/v1/kv/plain", None),
-        ("DELETE", "/v1/kv/plain", None),
-        ("GET", "/v1/kv", None),
-        ("GET", "/v1/kv?count_only=1", None),
-        ("POST", "/v1/txn", {"then": [{"op": "get", "key": "plain"}]}),
-        ("POST", "/v1/txn", {"then": [{"op": "put", "key": key, "value": ""} for key in "abcdef"]}),
-        ("POST", "/v1/locks/jobs", {"ttl": "10s"}),
-        ("POST", "/v1/leases", {"ttl": "10s"}),
-    ],
+    few_rows(
+        [
+            ("GET", "/v1/kv/plain", None),
+            ("GET", "/v1/kv/plain?consistency=stale", None),
+            ("PUT", "/v1/kv/plain", None),
+            ("DELETE", "/v1/kv/plain", None),
+            ("GET", "/v1/kv", None),
+            ("GET", "/v1/kv?count_only=1", None),
+            ("POST", "/v1/txn", {"then": [{"op": "get", "key": "plain"}]}),
+            ("POST", "/v1/txn", {"then": [{"op": "put", "key": key, "value": ""} for key in "abcdef"]}),
+            ("POST", "/v1/locks/jobs", {"ttl": "10s"}),
+            ("POST", "/v1/leases", {"ttl": "10s"}),
+        ],
+        4,
+    ),
 )
 def test_nobody_else_is_served_meanwhile(method: str, target: str, body: Any) -> None:
     node = ApiNode()

@@ -17,6 +17,7 @@ from kvstore.rules.access.tokens import hash_of, id_of
 from kvstore.store import commands
 from kvstore.types import META_SHARD
 from tests.support.api_node import ApiNode, Reply
+from tests.support.shares import few
 from tests.support.users import add_user, as_user, secured, set_mode, settled, token_of
 
 
@@ -233,7 +234,7 @@ def mixed_store(*grants: str) -> ApiNode:
 VISIBLE = ["A", "_c", "_d", "_g", "_mine", "a", "z"]
 
 
-@pytest.mark.parametrize("limit", [1, 2, 100])
+@pytest.mark.parametrize("limit", few([1, 2, 100], 1))
 @pytest.mark.parametrize("order", ["asc", "desc"])
 def test_a_scan_leaves_out_what_the_cluster_keeps(limit: int, order: str) -> None:
     node = mixed_store("read")

@@ -31,6 +31,7 @@ def test_a_watch_begins_with_its_position(node: ApiNode) -> None:
     assert line["type"] == "start"
 
 
+@pytest.mark.slow
 def test_puts_and_deletes_of_the_whole_store_are_delivered_as_they_happen(node: ApiNode) -> None:
     node.put("before")
     reply = watch(node)

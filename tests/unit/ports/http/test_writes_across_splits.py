@@ -164,7 +164,7 @@ def delete_all(node: ApiNode, **headers: str) -> Reply:
     return node.ask("DELETE", "/v1/kv?prefix=k&confirm=*", **headers)
 
 
-@pytest.mark.parametrize("keys_max", [2, 100])
+@pytest.mark.parametrize("keys_max", few([2, 100], 1))
 @pytest.mark.parametrize("headers", [SESSION, {}], ids=["session", "none"])
 @pytest.mark.parametrize("writes_before", range(4))
 def test_a_range_delete_counts_each_key_once_wherever_the_seal_falls(

@@ -86,6 +86,7 @@ def test_the_too_heavy_is_not_kept_and_replaces_what_was_there():
     assert (entries.weight, entries.evictions) == (6, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
 def test_weights_and_ends_add_up_whatever_happens(policy):
     rng, clock = random.Random(5), Clock()

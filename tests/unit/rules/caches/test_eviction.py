@@ -9,7 +9,6 @@ import pytest
 
 from kvstore.rules.caches.entries import POLICIES, Entries
 from kvstore.rules.caches.lfu import USES_MAX
-from tests.support.shares import few_rows
 
 
 def entries(policy, capacity=3):
@@ -20,9 +19,8 @@ def kept(found, keys):
     return "".join(key for key in keys if key in found._entries)
 
 
-@pytest.mark.parametrize(
-    ("policy", "theirs"), few_rows([("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)], 2)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("policy", "theirs"), [("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)])
 @pytest.mark.parametrize("heaviest", [1, 30])
 def test_the_same_as_cachetools(policy, theirs, heaviest):
     rng = random.Random(7)

@@ -46,6 +46,7 @@ def chi2(counts, expected):
     return sum((count - expected) ** 2 / expected for count in counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["button", "exp1", "exp2", "a"])
 def test_buckets_are_even(name):
     bucket = HASHES["fnv1a"](name)

@@ -40,6 +40,7 @@ def test_what_is_switched_off_gives_everybody_the_off_variant(document, expected
     }
 
 
+@pytest.mark.slow
 def test_the_new_fields_move_no_other_user():
     grown = SPLIT | FLAG | {"force": {"new": ["ann"]}, "target": [{"a": {"eq": 1}}, {"a": {"ne": 1}}]}
     assert [assign(grown, user) for user in USERS] == [assign(SPLIT, user) for user in USERS]

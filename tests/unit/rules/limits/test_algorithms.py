@@ -103,6 +103,7 @@ def test_a_log_goes_on_for_years():
     assert end_ms(state) == START_MS + (399 + 31) * day_ms
 
 
+@pytest.mark.slow
 @quick
 @given(limits([Algorithm.LEAKY_BUCKET]), requests)
 def test_a_leaky_bucket_lets_no_more_than_its_rate_set_out_in_a_period(limit, arrivals):

@@ -98,6 +98,7 @@ def test_what_is_held_is_spent_within_its_life():
     assert allowance.left == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     st.sampled_from([Algorithm.SLIDING_LOG, Algorithm.TOKEN_BUCKET]),

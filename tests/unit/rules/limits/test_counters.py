@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.rules.limits.counters import Counters
 from kvstore.rules.limits.limit import BUCKETS, Algorithm, Limit
+from tests.support.shares import few
 
 
 class Clock:
@@ -47,7 +48,7 @@ def test_each_name_is_counted_apart(clock, algorithm):
     assert counters.charge("ann", limit, 3).allowed
 
 
-@pytest.mark.parametrize("algorithm", list(Algorithm))
+@pytest.mark.parametrize("algorithm", few(list(Algorithm), 1))
 def test_names_that_came_once_are_gone_three_periods_later(clock, algorithm):
     counters, limit = counters_of(clock, 1 << 30), limit_of(algorithm)
     for number in range(2000):
@@ -60,7 +61,7 @@ def test_names_that_came_once_are_gone_three_periods_later(clock, algorithm):
     assert counters.bytes_reserved == 0
 
 
-@pytest.mark.parametrize("algorithm", list(Algorithm))
+@pytest.mark.parametrize("algorithm", few(list(Algorithm), 1))
 def test_made_up_names_push_out_nobody_above_half_of_the_limit(clock, algorithm):
     counters, limit = counters_of(clock, 30_000), limit_of(algorithm)
     for _ in range(6):

@@ -159,6 +159,7 @@ def test_names_that_come_once_leave_nothing(tablet: Tablet) -> None:
     assert record_count(tablet) == 0
 
 
+@pytest.mark.slow
 def test_made_up_names_take_only_the_room_there_is_and_lock_nobody_out(tablet: Tablet) -> None:
     room = 20_000
     assert admitted(tablet, charge("ann", cost=2, room=room))
@@ -188,6 +189,7 @@ def test_takes_in_advance_no_more_than_the_share(tablet: Tablet) -> None:
     assert tablet.run(charge("ann", limit=limit))[0][4] == 1000 - sum(granted) - 1
 
 
+@pytest.mark.slow
 def test_replicas_agree_whatever_comes(make_tablet: MakeTablet) -> None:
     rng = random.Random(5)
     tablets = [make_tablet("memory"), make_tablet("rocks")]

@@ -36,6 +36,7 @@ def test_a_new_tablet_holds_nothing(engine: Engine) -> None:
     assert list(engine.scan(b"", b"\xff")) == []
 
 
+@pytest.mark.slow
 def test_a_write_in_steps_shows_nothing_before_its_last_step(engine: Engine) -> None:
     fill(engine, "ab")
     many = {b"k%d" % number: b"%d" % number for number in range(20_000)}

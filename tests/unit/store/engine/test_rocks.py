@@ -18,6 +18,7 @@ from kvstore.store import RocksEngines
 from kvstore.store.engine import rocks
 from kvstore.store.engine.rocks import _translated
 from tests.support.other_user import as_other_user, open_place
+from tests.support.shares import few
 
 
 @pytest.fixture
@@ -120,7 +121,7 @@ def tablet(engines: RocksEngines) -> Iterator[Path]:
         yield place / "t"
 
 
-@pytest.mark.parametrize("name", [".", "CURRENT", "MANIFEST-*", "*.sst", "LOCK"])
+@pytest.mark.parametrize("name", few([".", "CURRENT", "MANIFEST-*", "*.sst", "LOCK"], 2))
 def test_a_file_that_this_user_may_not_read_is_no_damage(
     engines: RocksEngines, tablet: Path, name: str
 ) -> None:
@@ -267,6 +268,7 @@ def test_a_rewrite_goes_in_pieces_and_drops_the_deleted_records(engines, tmp_pat
     assert _table_bytes(tmp_path / "t") < 40_000
 
 
+@pytest.mark.slow
 def test_a_checkpoint_beside_flushes_and_compactions_is_whole_without_the_bindings(engines, tmp_path):
     engine, is_over = engines.open(str(tmp_path / "t")), threading.Event()
     names = [b"%03d" % number for number in range(50)]

@@ -61,6 +61,7 @@ def test_the_fast_path_of_a_put_does_what_a_txn_does(make_tablet):
     assert fast.pairs() == general.pairs()
 
 
+@pytest.mark.slow
 def test_random_trees_give_the_same_state_however_entries_are_batched(make_tablet):
     one_by_one, at_once, requests = make_tablet("rocks"), make_tablet(), Requests(7)
     ops = [OPEN, *(Grant(lease_id(number), 9_000) for number in LEASES[1:])]

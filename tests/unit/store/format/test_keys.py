@@ -24,6 +24,7 @@ def test_the_range_of_a_keys_marks_holds_them_and_no_others(key: bytes, other: b
     assert is_inside == (key == other)
 
 
+@pytest.mark.slow
 @given(key=KEY, revision=REVISION)
 def test_a_version_marker_holds_its_key_and_revision(key: bytes, revision: int) -> None:
     assert keys.marker_parts(keys.marker(key, revision)) == (key, revision)

@@ -16,6 +16,7 @@ from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import history
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.write_batch import WriteBatch
+from tests.support.shares import few
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
 KEYS = [b"a", b"a\x00", b"b", b"bb", b"c"]
@@ -107,6 +108,7 @@ def test_pitfall_24_what_is_kept_is_whole_and_what_is_not_is_refused(
         compare(tablet, model)
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_notified(seed: int) -> None:
@@ -152,7 +154,7 @@ def _report_too_little_compacted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Compaction, "step", step)
 
 
-@pytest.mark.parametrize("remove", [_refuse_nothing, _report_too_little_compacted])
+@pytest.mark.parametrize("remove", few([_refuse_nothing, _report_too_little_compacted], 1))
 def test_pitfall_24_is_caught_without_its_guard(
     make_tablet: MakeTablet, monkeypatch: pytest.MonkeyPatch, remove: Callable[[pytest.MonkeyPatch], None]
 ) -> None:

@@ -10,6 +10,7 @@ from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.globs import matcher
 from kvstore.ports.redis.engine.outcomes import Unfinished, finish
 from kvstore.ports.redis.engine.replies import OK, Error, Map, TooLarge
+from tests.support.shares import few
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.engine.sweeps import sweep
 
@@ -101,6 +102,7 @@ def test_a_collection_that_ends_leaves_no_record_behind(redis, create, end):
     assert list(redis.records.rows) == [layout.LAST_ID]
 
 
+@pytest.mark.slow
 def test_flushdb_leaves_the_rest_to_the_sweep_but_not_inside_a_multi(redis):
     pairs = [word for number in range(2500) for word in (number, "v")]
     redis("mset", *pairs)
@@ -201,7 +203,7 @@ def test_a_pop_whose_reply_is_refused_takes_nothing():
 
 
 @pytest.mark.parametrize(
-    "words", ["smembers s", "hgetall h", f"srandmember s {-(2**62)}", f"hrandfield h {-(2**60)}"]
+    "words", few(["smembers s", "hgetall h", f"srandmember s {-(2**62)}", f"hrandfield h {-(2**60)}"], 2)
 )
 def test_a_reply_that_cannot_fit_is_refused_before_it_is_read(words):
     redis = MemoryRedis(reply_bytes_max=10_000)
@@ -260,7 +262,7 @@ def test_a_page_does_not_end_inside_a_hash(redis, monkeypatch):
     assert redis("scan", cursor, "count", 1) == [b"0", [b"b1"]]
 
 
-@pytest.mark.parametrize("pick", ["srandmember s", "hrandfield h", "randomkey", "spop s"])
+@pytest.mark.parametrize("pick", few(["srandmember s", "hrandfield h", "randomkey", "spop s"], 2))
 def test_random_picks_are_even(redis, pick):
     names = as_words(["s", "h", "a", "b"])
     redis("mset", "a", 0, "b", 0)

@@ -5,7 +5,6 @@ import pytest
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.service.sweeps import SLICE_KEYS_MAX
-from tests.support.shares import few
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.engine.sweeps import SCAN_AHEAD, sweep
 
@@ -67,26 +66,24 @@ def full():
     return paced
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
-    few(
-        [
-            *["keys *", "keys none", "dbsize", "randomkey", "scan 0 count 9999", "mget ...", "exists ..."],
-            *[
-                "hgetall h",
-                "hmget h ...",
-                "hscan h 0 count 9999",
-                "hrandfield h 9999",
-                "hrandfield h -4000 withvalues",
-            ],
-            *["smembers s", "smismember s ...", "sscan s 0 count 9999 match none", "srandmember s 9999"],
-            *["sunion s t", "sinter s t", "sdiff s t", "sunion s ...:", "sinterstore u s t", "msetnx ...:"],
-            *["sintercard 2 s t", "zintercard 2 s t", "zinter 2 s t", "zunion 2 s t", "zdiffstore u 1 s"],
-            *["sort s by * get h*->a store u", "sort_ro s by no limit 1 -1", "copy s u replace"],
-            *["copy h u replace", "bitop or u ...", "pfadd sketch ..."],
+    [
+        *["keys *", "keys none", "dbsize", "randomkey", "scan 0 count 9999", "mget ...", "exists ..."],
+        *[
+            "hgetall h",
+            "hmget h ...",
+            "hscan h 0 count 9999",
+            "hrandfield h 9999",
+            "hrandfield h -4000 withvalues",
         ],
-        2,
-    ),
+        *["smembers s", "smismember s ...", "sscan s 0 count 9999 match none", "srandmember s 9999"],
+        *["sunion s t", "sinter s t", "sdiff s t", "sunion s ...:", "sinterstore u s t", "msetnx ...:"],
+        *["sintercard 2 s t", "zintercard 2 s t", "zinter 2 s t", "zunion 2 s t", "zdiffstore u 1 s"],
+        *["sort s by * get h*->a store u", "sort_ro s by no limit 1 -1", "copy s u replace"],
+        *["copy h u replace", "bitop or u ...", "pfadd sketch ..."],
+    ],
 )
 def test_a_long_command_pauses(full, words):
     *head, last = words.split()
@@ -105,6 +102,7 @@ def test_removals_and_a_long_multi_pause():
     assert list(paced.records.rows) == [layout.LAST_ID]
 
 
+@pytest.mark.slow
 def test_a_set_is_popped_until_empty_without_meeting_a_removed_record():
     paced = Paced()
     paced.fill(["sadd", "s"], SIZE)

@@ -130,6 +130,7 @@ async def test_a_script_is_killed_at_its_time_limit_while_the_loop_turns(leader_
     await until(lambda: not Path(f"/proc/{pid}").exists())
 
 
+@pytest.mark.slow
 async def test_the_scripts_of_a_multi_have_one_time_limit(leader_with):
     leader = leader_with(script_ms_max=100)
     script = as_words(["EVAL", "redis.call('SET', 'a', 1) for i = 1, 1e6 do end", 0])
@@ -188,6 +189,7 @@ async def test_an_idle_child_ends(leader_with, monkeypatch):
     await until(lambda: not leader.started[0].is_alive)
 
 
+@pytest.mark.slow
 async def test_the_child_inherits_no_files_and_no_environment(leader_with, monkeypatch, tmp_path):
     monkeypatch.setenv("KVSTORE_TOKEN", "secret")
     leader = leader_with()
@@ -198,6 +200,7 @@ async def test_the_child_inherits_no_files_and_no_environment(leader_with, monke
     assert b"secret" not in environment_of(leader.pid)
 
 
+@pytest.mark.slow
 async def test_log_lines_are_quoted_and_bounded(leader_with, caplog):
     with caplog.at_level(logging.WARNING):
         await leader_with().eval("for i = 1, 500 do redis.log(redis.LOG_WARNING, 'a\\n', i) end")

@@ -237,6 +237,7 @@ def test_a_long_reply_is_encoded_in_slices(node, client, monkeypatch):
     assert len(turns) >= 10
 
 
+@pytest.mark.slow
 def test_the_pieces_of_a_long_command_are_not_all_parsed_in_one_turn(node, client):
     node.runtime.tick_s = 0.002
     command = packed(["DEL", *range(40_000)])
