@@ -26,7 +26,7 @@ def quota_has_no_steps() -> Iterator[None]:
     13,
     "a full quota refuses the retry of a committed transaction",
     shown_by=f"{STAGED}test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota",
-    sign="504 == 200|507 == 200",
+    sign="the retry got 50[47]",
 )
 def quota_refuses_a_replay() -> Iterator[None]:
     with patch.object(gate, "_repeats_a_vote", lambda *_: False):

@@ -217,5 +217,6 @@ def test_the_checker_accepts_a_crowd_that_loses_its_leader() -> None:
         client.is_stopped = True
     script.run(8.0)
     acked = [each for client in clients for each in client.own.operations if each.kind == "ack_job"]
-    assert not clients[0].check()
+    problems = clients[0].check()
+    assert not problems, problems
     assert sum(bool(each.result) for each in acked) > 10

@@ -87,7 +87,8 @@ def test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota(
     assert _ask(script, *request, **{"Idempotency-Key": "t"})[0] == 200
     script.ask(N1, "DELETE", f"/v1/kv/{keys[0]}")
     script.fill(N1, 1, "app/other")
-    assert _ask(script, *request, **{"Idempotency-Key": "t"})[0] == 200
+    status = _ask(script, *request, **{"Idempotency-Key": "t"})[0]
+    assert status == 200, f"the retry got {status}"
 
 
 def test_a_redis_database_is_held_exactly_and_can_be_emptied() -> None:
