@@ -14,7 +14,8 @@ import pytest
 
 from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import FAKES, Coverage
-from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
+from tests.sim.runs.aim import Aim
+from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S, Scenario
 
 ROOT = Path(__file__).parents[3]
 
@@ -34,6 +35,9 @@ CORPUS = {
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
 RARE = (82, 84, 89, 607, 833)
 """Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
+RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk full": "disk_full"}
+"""States that few seeds reach, each with the fault that leads to it. A change of the product may turn all
+`SEEDS` away from one. Then runs with only that fault reach it."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (3,)
 """The seeds of the default suite. They run again with `-m slow`."""
@@ -66,6 +70,14 @@ def test_seed_holds(seed: int, coverage: Coverage) -> None:
 def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
     if coverage.seeds < len(SEEDS):
         pytest.skip("needs the seeds before it")
+    for state, fault in RARE_STATES.items():
+        for seed in range(1, 21):
+            if coverage.states[state]:
+                break
+            aim = Aim(faults=(fault,), clients=("registers",))
+            outcome = Scenario(seed, fault_s=aim.fault_s, aim=aim).run()
+            coverage.add(outcome)
+            assert not outcome.failures, (seed, aim)
     assert coverage.never() == [], "faults and states that no seed came to"
     assert coverage.acknowledged > 0.5 * coverage.operations
 
