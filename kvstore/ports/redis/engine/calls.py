@@ -30,6 +30,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
         command = lookup(words)
         if command.handler is None:
             raise CommandError(f"ERR '{command.name}' belongs to the connection, and is not allowed here")
+        if command.level:
+            database.check_level(command.level, f"'{command.name}'")
         if database.is_standby and "write" in command.flags:
             raise CommandError(READ_ONLY)
         result = command.handler(database, words[command.name_words :])

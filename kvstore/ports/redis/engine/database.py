@@ -1,6 +1,7 @@
 """Gives commands typed keys and collections on top of raw records, and enforces their size limits."""
 
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -39,6 +40,8 @@ class Limits(Struct, frozen=True):
     key_bytes_max: int = 1024
     reply_bytes_max: int = 8 << 20
     write_bytes_max: int = 8 << 20
+    feature_level: int = sys.maxsize
+    """The cluster's feature level, which limits the shapes of records that may be written."""
 
 
 class Collection(Struct):
@@ -235,6 +238,14 @@ class Database:
             return ()
         self.work = 0
         return (PAUSE,)
+
+    def check_level(self, level: int, what: str) -> None:
+        """Refuses `what` while nodes may run a release that would mishandle its records."""
+        if self.limits.feature_level < level:
+            raise CommandError(
+                f"ERR {what} needs feature level {level}, and the cluster has {self.limits.feature_level}: "
+                "once all nodes are upgraded, run `kvctl cluster upgrade`"
+            )
 
     def count_reply(self, size_bytes: int, count: int = 1) -> None:
         """Adds `count` strings totalling `size_bytes` to the reply's size, to refuse a large one early."""

@@ -46,6 +46,8 @@ class Command(Struct, frozen=True):
     """None for commands such as AUTH, which the connection answers itself."""
     family: str
     name_words: int
+    level: int = 0
+    """The feature level that the command needs, because earlier releases would mishandle its records."""
 
     def keys(self, words: Arguments) -> Arguments:
         if callable(self.key_positions):
@@ -58,18 +60,25 @@ COMMANDS: Final[dict[bytes, Command]] = {}
 _CONTAINERS: Final[set[bytes]] = set()
 
 
-def command(name: str, arity: int, flags: str, keys: KeyPositions = ONE_KEY) -> Callable[[H], H]:
+def command(
+    name: str, arity: int, flags: str, keys: KeyPositions = ONE_KEY, level: int = 0
+) -> Callable[[H], H]:
     """Registers the decorated function as a command. `flags` are keys of `FLAGS`, separated by spaces."""
 
     def register(handler: H) -> H:
-        declare(name, arity, flags, keys, handler)
+        declare(name, arity, flags, keys, handler, level)
         return handler
 
     return register
 
 
 def declare(
-    name: str, arity: int, flags: str, keys: KeyPositions = NO_KEYS, handler: Handler | None = None
+    name: str,
+    arity: int,
+    flags: str,
+    keys: KeyPositions = NO_KEYS,
+    handler: Handler | None = None,
+    level: int = 0,
 ) -> None:
     assert name.encode() not in COMMANDS, name
     assert set(flags.split()) <= FLAGS.keys(), name
@@ -78,7 +87,7 @@ def declare(
         _CONTAINERS.add(container.encode())
     family = handler.__module__.split(".commands.")[-1].split(".")[0] if handler else "connection"
     COMMANDS[name.encode()] = Command(
-        name, arity, frozenset(flags.split()), keys, handler, family, 1 + bool(subcommand)
+        name, arity, frozenset(flags.split()), keys, handler, family, 1 + bool(subcommand), level
     )
 
 

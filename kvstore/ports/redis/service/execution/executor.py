@@ -77,7 +77,10 @@ class Executor:
         self._is_flushing: dict[int, bool] = {}
         settings = backend.config.redis
         self._limits = Limits(
-            backend.limits.key_bytes_max, settings.reply_bytes_max, settings.write_bytes_max
+            backend.limits.key_bytes_max,
+            settings.reply_bytes_max,
+            settings.write_bytes_max,
+            backend.view.feature_level(),
         )
         self._work = self._freed_work = 0
         self._database_number = 0
