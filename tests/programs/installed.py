@@ -4,6 +4,8 @@ python -m tests.programs.installed      builds what `pytest -m slow` needs
 """
 
 import fcntl
+import os
+import re
 import shutil
 import subprocess
 import sys
@@ -17,6 +19,10 @@ PATRONI = "4.1.5"
 KUBERNETES = "1.34.3"
 SYSTEM_PYTHON = "/usr/bin/python3"
 """PostgreSQL does not run as root, and another user may be unable to read the Python of the tests."""
+NPM_OPTIONS = ["--no-package-lock", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]
+POM = """<project><modelVersion>4.0.0</modelVersion><groupId>tests</groupId><artifactId>programs</artifactId>
+<version>0</version><dependencies>{}</dependencies></project>"""
+DEPENDENCY = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
 
 
 def recipes():
@@ -57,6 +63,49 @@ def redis_py(version):
             _run(sys.executable, "-m", "pip", "download", "--quiet", *only_source, cwd=place)
             _run("tar", "--strip-components=1", "-xf", f"redis-{version}.tar.gz", cwd=place)
     return place
+
+
+def npm(*packages):
+    """The value of NODE_PATH with which `require` finds packages such as `bull@4.16.5`."""
+    with _place(_name_of(packages)) as place:
+        _run_once(place, "npm", "install", "--prefix", place, *NPM_OPTIONS, *packages)
+    return place / "node_modules"
+
+
+def maven(*artifacts):
+    """The class path of artifacts such as `org.redisson:redisson:3.52.0`, and of what they depend on."""
+    dependencies = "".join(DEPENDENCY.format(*each.split(":")) for each in artifacts)
+    with _place(_name_of(artifacts)) as place:
+        (place / "pom.xml").write_text(POM.format(dependencies))
+        _run_once(place, "mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=jars")
+    return place / "jars/*"
+
+
+def go(package):
+    """The program that `go install` makes of `path@version`."""
+    with _place(_name_of([package])) as place:
+        _run_once(place, "go", "install", package, GOBIN=str(place / "bin"))
+    [program] = (place / "bin").iterdir()
+    return program
+
+
+def pypi(*requirements):
+    """The value of PYTHONPATH with which the Python of the tests finds packages such as `rq==2.6.0`."""
+    with _place(f"{_name_of(requirements)}-{sys.implementation.cache_tag}") as place:
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--upgrade"]
+        _run_once(place, *pip, "--target", place / "packages", *requirements)
+    return place / "packages"
+
+
+def _name_of(packages):
+    return re.sub(r"[^\w.]+", "-", " ".join(packages)).strip("-")
+
+
+def _run_once(place, *command, **variables):
+    """An installation that was interrupted is repeated."""
+    if not (place / "complete").exists():
+        _run(*command, cwd=place, env=os.environ | variables)
+        (place / "complete").touch()
 
 
 @contextmanager
