@@ -112,7 +112,9 @@ ports.etcd.transport.http2: FLUSH_BYTES_MAX HEADER_TABLE_BYTES_MAX
 ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
 ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
 ports.redis.engine.commands.keys: _DROPPED_KEYS_MAX
-ports.redis.engine.commands.streams: _SEQUENCE_MAX _ID_MAX _ID_TEXT_BYTES_MAX
+ports.redis.engine.stream: _SEQUENCE_MAX ID_MAX _ID_TEXT_BYTES_MAX
+ports.redis.engine.consumer_groups: PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMERS_MAX
+ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX
 ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
 ports.redis.engine.cursors: _SEGMENTS_MAX _SMALL_SIZE_MAX
 ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX

@@ -519,7 +519,11 @@ GROUPS = {
             "ports.redis.engine.requests:BULK_BYTES_MAX",
             "the connection is closed",
         ),
-        ("a field of a hash, a member of a set", "ports.redis.engine.database:MEMBER_BYTES_MAX", REFUSED),
+        (
+            "a field of a hash, a member of a set, the name of a consumer or its group",
+            "ports.redis.engine.database:MEMBER_BYTES_MAX",
+            REFUSED,
+        ),
         ("a pattern", "ports.redis.engine.globs:PATTERN_BYTES_MAX", REFUSED),
         ("an inline command", "ports.redis.engine.requests:LINE_BYTES_MAX", "the connection is closed"),
         (

@@ -21,7 +21,7 @@ import re
 from contextlib import closing
 from functools import partial
 from hashlib import sha1
-from itertools import count, cycle, islice
+from itertools import chain, count, cycle, islice
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
 from kvstore.base.config.settings import MIB
@@ -92,6 +92,13 @@ KEEPING = f"""
     zrangestore NEW KEY 0 -1 | zrandmember KEY MANY; zrandmember KEY -MANY withscores
 
     xadd KEY * f LARGEST; xadd KEY * NEW+x* | xrange KEY - + | xrevrange KEY + - | xread streams KEY 0
+    xgroup|create KEY NEW_MEMBER 0 | xgroup|setid KEY g 0 | xgroup|createconsumer KEY g NEW_MEMBER
+    xgroup|setid KEY g 0; xreadgroup group g c streams KEY >; xreadgroup group g c streams KEY 0
+    xclaim KEY g c 0 ITEMS force justid; xclaim KEY g d 0 ITEMS | xautoclaim KEY g e 0 0 count MANY
+    xpending KEY g; xpending KEY g - + MANY | xinfo|stream KEY; xinfo|stream KEY full count 0
+    xinfo|groups KEY | xinfo|consumers KEY g | xsetid KEY 9999999999999
+    xclaim KEY g c 0 ITEMS force justid; xack KEY g ITEMS
+    xclaim KEY g c 0 ITEMS force justid; xgroup|delconsumer KEY g c
 
     ping LARGEST | echo LARGEST | publish channel LARGEST | hello 2 setname x | auth LARGEST | select 0
     client|setname LABEL | client|setinfo lib-name LABEL | config|get ** | info everything keyspace
@@ -102,6 +109,7 @@ KEEPING = f"""
 USING_UP = """
     mset KEYS_AND_X | del KEYS | unlink KEYS | flushdb | flushall | hset KEY ITEMS_AND_X | hdel KEY ITEMS
     ltrim KEY 1 0 | lrem KEY 0 VALUE | srem KEY ITEMS | xtrim KEY maxlen 0 | xdel KEY ITEMS
+    xgroup|destroy KEY g
     zremrangebyrank KEY 0 -1 | zremrangebyscore KEY -inf +inf | zremrangebylex KEY - +
 """
 """After each of these, the family's data is stored again."""
@@ -150,7 +158,8 @@ class Redis:
             names = [name + VALUE for name in names[:8]]
         elif family == "streams":
             names = [b"1-%d" % number for number in range(values)]
-            commands = ([b"xadd", key, name, b"f", VALUE] for name in names)
+            entries = ([b"xadd", key, name, b"f", VALUE] for name in names)
+            commands = chain([[b"xgroup", b"create", key, b"g", b"0", b"mkstream"]], entries)
         else:
             start = {"strings": [b"set"], "hashes": [b"hset", key], "lists": [b"rpush", key]}[family]
             commands = ([*start, *[name] * (family != "lists"), VALUE] for name in names)

@@ -2,6 +2,7 @@
 
 from tests.integration.redis_comparison import (
     bitmaps,
+    consumer_groups,
     hashes,
     hyperloglog,
     keys,
@@ -16,6 +17,7 @@ from tests.integration.redis_comparison import (
 
 __all__ = [
     "bitmaps",
+    "consumer_groups",
     "hashes",
     "hyperloglog",
     "keys",

@@ -24,6 +24,8 @@ _READERS = {
     b"none": ["exists"],
 }
 _NOT_IN_MULTI = (b"flushall", b"script flush")
+_ONLY_WE_WATCH = {b"xsetid", b"setid", b"destroy"}
+"""Redis' WATCH does not notice these."""
 _SHOWN_COMMANDS_MAX = 15
 
 
@@ -104,6 +106,8 @@ class Run:
             return []
         between = self._command()
         keys = [word for word in between[-1].words if word in ALL_KEYS and draw.chance(0.8)]
+        if not _ONLY_WE_WATCH.isdisjoint(word.lower() for word in between[-1].words):
+            return []
         last = draw.maybe(draw.one(b"UNWATCH", b"EXEC", b"DISCARD", b"WATCH", b"NONSENSE"), probability=0.2)
         return [Sent([b"WATCH", draw.key(), *keys]), *between, *(Sent([word]) for word in last)]
 

@@ -7,7 +7,7 @@ _LAST = 2**64 - 1
 _ODD_IDS = ["0", "0-0", "0-*", "", "-", "+", "1-", "-1", "1-2-3", " 7", "+3-+1", "07", "(", "1-**", 2**64]
 
 
-def _id(draw, *others):
+def entry_id(draw, *others):
     if draw.chance(0.08):
         return draw.one(*_ODD_IDS)
     ms = draw.randint(0, 60)
@@ -15,7 +15,7 @@ def _id(draw, *others):
 
 
 def _trim(draw):
-    threshold = draw.one(["MAXLEN", draw.integer(-1, 12)], ["minid", _id(draw)])
+    threshold = draw.one(["MAXLEN", draw.integer(-1, 12)], ["minid", entry_id(draw)])
     if draw.chance(0.2):
         return ["MAXLEN", "~", 1000, *draw.maybe("LIMIT", draw.integer(-1))]
     extra = draw.options(["LIMIT", draw.randint(0, 1)], ["MAXLEN", 3], probability=0.05)
@@ -33,7 +33,7 @@ def _without_stale_error(reply):
 @generates("xadd", weight=8, normal=_without_stale_error)
 def xadd(draw, name):
     ms = draw.one(draw.randint(0, 60), 60, 61)
-    id_ = _id(draw, *[f"{ms}-*"] * 6) if draw.chance(0.995) else f"{_LAST}-{_LAST}"
+    id_ = entry_id(draw, *[f"{ms}-*"] * 6) if draw.chance(0.995) else f"{_LAST}-{_LAST}"
     options = draw.options(["NOMKSTREAM"], _trim(draw), probability=0.15)
     return [draw.key("stream"), *options, id_, *draw.some(lambda: [draw.member(), draw.value()], 2)]
 
@@ -45,7 +45,10 @@ def xtrim(draw, name):
 
 @generates("xdel")
 def xdel(draw, name):
-    return [draw.key("stream"), *draw.some(lambda: _id(draw, f"{draw.one(60, 61)}-{draw.randint(0, 9)}"))]
+    return [
+        draw.key("stream"),
+        *draw.some(lambda: entry_id(draw, f"{draw.one(60, 61)}-{draw.randint(0, 9)}")),
+    ]
 
 
 @generates("xlen")
@@ -55,8 +58,8 @@ def xlen(draw, name):
 
 @generates("xrange", "xrevrange", weight=2)
 def xrange(draw, name):
-    low = f"{draw.one('', '', '(')}{_id(draw, '-', '-', '61-2')}"
-    high = f"{draw.one('', '', '(')}{_id(draw, '+', '+', 60, '61-5', f'{_LAST}-{_LAST}')}"
+    low = f"{draw.one('', '', '(')}{entry_id(draw, '-', '-', '61-2')}"
+    high = f"{draw.one('', '', '(')}{entry_id(draw, '+', '+', 60, '61-5', f'{_LAST}-{_LAST}')}"
     bounds = [low, high] if name == "xrange" else [high, low]
     return [draw.key("stream"), *bounds, *draw.maybe("COUNT", draw.integer(-1, 4))]
 
@@ -68,5 +71,5 @@ def xread(draw, name):
     options += draw.options(
         ["BLOCK", draw.one(1, 1, -1, "x")], ["NOACK"], ["GROUP", "a", "b"], probability=0.04
     )
-    ids = [_id(draw, "$", "61-1", ">" if draw.chance(0.1) else 0) for _ in keys]
+    ids = [entry_id(draw, "$", "61-1", ">" if draw.chance(0.1) else 0) for _ in keys]
     return [*options, "STREAMS", *keys, *ids, *draw.maybe(0, probability=0.03)]

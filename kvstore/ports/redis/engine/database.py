@@ -81,6 +81,8 @@ class Database:
         self.is_atomic = False
         """True while a MULTI or a script is running."""
         self.is_in_script = False
+        self.is_woken = False
+        """True while a command that was blocked runs again."""
         self.has_run_script = False
         """True once the current MULTI has run a script."""
         self.is_standby = False
@@ -185,11 +187,9 @@ class Database:
         value = _HEADER.pack(header.kind, header.id, header.size, header.removed, header.first, header.last)
         self.store(header.name, value + header.extra, header.deadline_ms)
 
-    def check_member(self, member: bytes) -> None:
+    def check_member(self, member: bytes, what: str = "field or member") -> None:
         if len(member) > MEMBER_BYTES_MAX:
-            raise TooLarge(
-                f"ERR the field or member has {len(member)} bytes, and the limit is {MEMBER_BYTES_MAX}"
-            )
+            raise TooLarge(f"ERR the {what} has {len(member)} bytes, and the limit is {MEMBER_BYTES_MAX}")
 
     # Records
 

@@ -28,6 +28,8 @@ class Blocked(Struct, frozen=True):
     """The reply inside a MULTI or a script, where commands do not block."""
     command: Sequence[bytes] | None = None
     """If set, retries run this command instead of the original one."""
+    group: bytes | None = None
+    """The consumer group that the command reads for. Such a command is also run again when a key goes."""
 
 
 class Unfinished(Struct, frozen=True):

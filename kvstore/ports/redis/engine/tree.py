@@ -54,6 +54,8 @@ class _Top(Struct, array_like=True, gc=False):
     root: Page
     last_number: int = 0
     garbage: list[int] = []
+    note: bytes = b""
+    """Left out if it is empty. It needs feature level 3, because earlier releases would drop it."""
 
 
 class _Place(Enum):
@@ -72,10 +74,14 @@ _decode_top: Final = msgpack.Decoder(_Top).decode
 class Tree:
     """A tree, open for one command. Positions count from 0. Call `save` to write the changes."""
 
-    def __init__(self, database: Database, header: Collection) -> None:
+    def __init__(self, database: Database, header: Collection, is_nested: bool = False) -> None:
+        """A nested tree is no key: `save` updates its header, and the caller stores that."""
+        self._is_nested = is_nested
         self.database = database
         self.header = header
         self._top = _decode_top(header.extra) if header.extra else _Top(Page())
+        self.note = self._top.note
+        """A few bytes that the kind of collection keeps with the root."""
         self._key_bytes = _KEY_BYTES[header.kind]
         self._pages: dict[int, Page] = {}
         self._stored: dict[int, bytes] = {}
@@ -251,7 +257,7 @@ class Tree:
 
     def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
         """Writes the changes, and deletes some unlinked pages, calling `release` for each item in them."""
-        database, header, garbage = self.database, self.header, self._top.garbage
+        database, header, top, garbage = self.database, self.header, self._top, self._top.garbage
         while garbage and database.freed_work < FREED_WORK_MAX:
             work_before = database.work
             page = self._unlink(garbage.pop())
@@ -267,8 +273,10 @@ class Tree:
         for number, page in self._changed.items():
             self._write(number, page)
             yield from database.pace()
-        header.extra = _encode(self._top)
-        database.save(header)
+        fields = top.root, top.last_number, garbage
+        header.extra = _encode((*fields, self.note) if self.note else fields)
+        if not self._is_nested:
+            database.save(header)
 
     def _write(self, number: int, page: Page) -> None:
         if (encoded := _encode(page)) != self._stored.get(number):

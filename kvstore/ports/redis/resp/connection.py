@@ -17,6 +17,7 @@ import msgspec
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.turns import Slices
 from kvstore.node.meta.access import Credentials
+from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
@@ -418,4 +419,4 @@ class Connection:
 def _would_wait(command: Command, words: list[bytes]) -> bool:
     if "blocking" not in command.flags:
         return False
-    return words[0].lower() != b"xread" or any(word.lower() == b"block" for word in words[1:5])
+    return command.family != "streams" or has_block_option(words)

@@ -65,7 +65,7 @@ declare("pubsub|channels", -2, "noscript pubsub")
 declare("pubsub|numsub", -2, "noscript pubsub")
 declare("pubsub|numpat", 2, "noscript pubsub")
 
-WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script")
+WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script", "xgroup", "xinfo")
 """These commands have a HELP subcommand, to which the error for an unknown subcommand refers."""
 for _name in WITH_HELP:
     declare(f"{_name}|help", 2, "noscript")

@@ -41,7 +41,9 @@ WAITED_KEYS_MAX: Final = 10_000
 """A blocking command may wait for this many keys. The leader indexes them without yielding."""
 
 _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {COMMAND_BYTES_MAX} bytes"
-_MOVES: Final = frozenset(b"lmove blmove rpoplpush brpoplpush smove rename renamenx".split())
+_MOVES: Final = frozenset(
+    b"lmove blmove rpoplpush brpoplpush smove rename renamenx xreadgroup xclaim xautoclaim".split()
+)
 """These commands move data that is already stored, which quotas treat more leniently than new data."""
 
 T = TypeVar("T")
@@ -174,11 +176,13 @@ class Executor:
             return replies or stop.reason
         return replies or NotRun.NO_ROOM
 
-    def run_blocking(self, pipeline: Pipeline) -> Work[Replies | Blocked]:
+    def run_blocking(self, pipeline: Pipeline, is_woken: bool = False) -> Work[Replies | Blocked]:
         """Runs a pipeline of one blocking command. Returns `Blocked` if the command must wait."""
         self._pipeline_mark = self.overlay.mark()
         try:
-            reply = yield from self._run_command(self._open(pipeline), pipeline.commands[0])
+            database = self._open(pipeline)
+            database.is_woken = is_woken
+            reply = yield from self._run_command(database, pipeline.commands[0])
         except Stopped as stop:
             return stop.reason
         if isinstance(reply, Blocked) and (count := len(reply.keys)) > WAITED_KEYS_MAX:

@@ -1,4 +1,4 @@
-"""Confirms that a blocked client is still connected, before an element is popped for it.
+"""Confirms that a blocked client is still connected, before it is given an element or a stream's entries.
 
 A node that is frozen or cut off keeps its links for seconds, and cannot report that a client has gone. So the
 leader answers the blocked request with `Waiting`, which makes the origin resend it at once. The group commit
@@ -49,7 +49,7 @@ class Confirmations:
     def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
         """Returns whether the blocked request may be served now. `later` are the key's next waiters."""
         origin = pending.request.origin
-        if self._must_ask(pending) and not wait.is_skipped:
+        if self._must_ask(pending):
             is_awaited = origin not in self._silent
             for each in (pending, *islice(later, self._ahead_count if is_awaited else 0)):
                 if self._must_ask(each) and each.calls:
@@ -76,7 +76,7 @@ class Confirmations:
 
     def _must_ask(self, pending: PendingRequest) -> bool:
         """Whether the origin must confirm the client first. That is not needed for a request that has only
-        just arrived, or for a read of a stream, which removes nothing."""
+        just arrived, or for XREAD, which removes nothing."""
         wait, request = pending.wait, pending.request
         if wait is None or request.ends_early or request.origin == self._me or pending.is_in_commit:
             return False

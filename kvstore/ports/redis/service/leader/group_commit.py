@@ -182,32 +182,43 @@ class GroupCommit:
 
     def _serve_waiters_of(self, key: bytes) -> Work[bool]:
         """Tries the key's blocked commands in order. Returns False if the group commit filled up first."""
-        pending, seen = None, 0
-        while (record := self._overlay.snapshot.get(key)) and (
-            pending := self._waiters.next_after(key, pending)
+        waiters, pending, seen = self._waiters, None, 0
+        drained: set[bytes | None] = set()
+        while ((record := self._overlay.snapshot.get(key)) or key in waiters.group_readers) and (
+            pending := waiters.next_after(key, pending)
         ):
             wait = pending.wait
             assert wait is not None
-            if pending not in self.answers and wait.kind in (None, record[0][0]) and self._is_wanted(pending):
+            is_woken = wait.kind in (None, record and record[0][0]) and wait.group not in drained
+            if is_woken and pending not in self.answers and self._is_wanted(pending) and not wait.is_skipped:
                 if len(self.requests) >= REQUESTS_MAX or self.executor.has_no_bytes_left:
                     return False
-                later = self._waiters.all_after(key, pending)
-                if (yield from self._confirmations.confirm(pending, wait, later)):
-                    yield from self._serve(pending, wait)
+                # If one reader of a consumer group finds nothing, the others need not look.
+                if not (yield from self._serve(key, pending, wait)) and wait.group is not None:
+                    drained.add(wait.group)
             if (seen := seen + 1) % _WAITERS_PER_TURN == 0:
                 yield PAUSE
         return True
 
-    def _serve(self, pending: PendingRequest, wait: Wait) -> Work[None]:
+    def _serve(self, key: bytes, pending: PendingRequest, wait: Wait) -> Work[bool]:
+        """Runs a blocked command again, and returns False if it finds nothing. What it finds is given back
+        unless its client is still connected."""
         mark = self._overlay.mark()
         if not self._replay(pending):
             pipeline = replace(pending.request.pipelines[0], commands=[wait.command])
             overrun, self.executor.overrun = self.executor.overrun, partial(self._overrun, None)
-            outcome = yield from self.executor.run_blocking(pipeline)
+            outcome = yield from self.executor.run_blocking(pipeline, is_woken=True)
             self.executor.overrun = overrun
+            if isinstance(outcome, NotRun):
+                self._waiters.postponed[key] = None
             if isinstance(outcome, Blocked | NotRun):
-                return
+                return False
+            later = self._waiters.all_after(key, pending)
+            if not (yield from self._confirmations.confirm(pending, wait, later)):
+                self._overlay.undo(mark)
+                return True
             self._finish(pending, [outcome], mark)
             self._waiters.note_written(self._overlay.keys_written(mark))
         if not pending.is_in_commit:
             self._take(pending)
+        return True

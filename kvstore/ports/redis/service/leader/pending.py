@@ -79,7 +79,9 @@ class Wait:
             dict.fromkeys(prefix_of(pipeline.database) + layout.key_of(name) for name in blocked.keys)
         )
         self.byte_count = 2 * request.byte_count + _PLACE_BYTES * len(self.keys)
-        self.kind = _AWAITED_KINDS.get(lookup(command).family)
+        self.group = blocked.group
+        self.kind = _AWAITED_KINDS.get(lookup(command).family) if blocked.group is None else None
+        """The type of key that wakes the command, or None if every write and deletion does."""
         self.until = request.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else math.inf
         if request.ends_early:
             self.until = request.began_s
@@ -97,10 +99,14 @@ class Waiters:
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, SortedKeyList] = {}
+        self.group_readers: dict[bytes, int] = {}
+        """For each key, how many of its waiters read for a consumer group. They fail if the key goes."""
         self.count = 0
         self._byte_count = 0
         self.ready: dict[bytes, None] = {}
         """An ordered set of the keys that were written, and whose waiters have not all been tried since."""
+        self.postponed: dict[bytes, None] = {}
+        """The keys with a waiter that could not run just then. They become ready on the next tick."""
 
     @property
     def is_full(self) -> bool:
@@ -114,6 +120,8 @@ class Waiters:
             if key not in self.by_key:
                 self.by_key[key] = SortedKeyList(key=attrgetter("order"))
             self.by_key[key].add(pending)
+            if wait.group is not None:
+                self.group_readers[key] = self.group_readers.get(key, 0) + 1
 
     def remove(self, pending: PendingRequest) -> None:
         wait, pending.wait = pending.wait, None
@@ -125,6 +133,8 @@ class Waiters:
             self.by_key[key].remove(pending)
             if not self.by_key[key]:
                 del self.by_key[key]
+            if wait.group is not None and (others := self.group_readers.pop(key) - 1):
+                self.group_readers[key] = others
 
     def note_written(self, keys: Iterable[bytes]) -> None:
         self.ready.update((key, None) for key in keys if key in self.by_key)

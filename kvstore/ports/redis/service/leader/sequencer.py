@@ -39,6 +39,7 @@ from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import Cancel, Ran, Request, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store import commands
+from kvstore.store.format.keys import HEAD
 from kvstore.store.kv.queries import Revision
 from kvstore.store.redis.ops import Write
 
@@ -51,6 +52,7 @@ TIMER_SLACK_S: Final = 0.001
 """The event loop may fire a timer this much too early."""
 RESEND_WITHIN_S: Final = 2.0
 """After the answer `Waiting`, a blocked command is dropped unless its origin resends it within this time."""
+_CHECKED_KEYS_MAX: Final = 20
 
 
 class Sequencer:
@@ -70,6 +72,7 @@ class Sequencer:
         self._queue: deque[PendingRequest] = deque()
         self._queue_bytes = 0
         self._waiters = Waiters()
+        self._unchecked_keys: list[bytes] = []
         self._confirmations = Confirmations(self._runtime, backend.view.me, self._answer_waiting)
         self._commit: GroupCommit | None = None
         self._is_proposed = False
@@ -360,10 +363,26 @@ class Sequencer:
         if self._replica.machine.is_closed:
             # A restore writes keys without waking blocked commands, so `_work` must fail those.
             self._start()
+        self._wake_without_write()
         now = self._runtime.now()
         for pending in (*self._queue, *(self._commit.requests if self._commit else ())):
             pending.has_caller(now)
         self._runtime.call_later(TICK_S, self._tick)
+
+    def _wake_without_write(self) -> None:
+        """Tries postponed waiters again, and those that read for a consumer group whose key is gone. Expiry
+        and the sweep of a flush delete keys without a command, so each tick looks at a few."""
+        waiters = self._waiters
+        woken, waiters.postponed = list(waiters.postponed), {}
+        unchecked = self._unchecked_keys = self._unchecked_keys or list(waiters.group_readers)
+        keys = [unchecked.pop() for _ in range(min(len(unchecked), _CHECKED_KEYS_MAX))]
+        try:
+            woken += (key for key in keys if self._replica.machine.head(HEAD + key) is None)
+        except Fatal as error:
+            self._replica.read_failed(error)
+        if woken:
+            waiters.note_written(woken)
+            self._start()
 
     def _end(self) -> None:
         self._has_ended = True

@@ -377,7 +377,7 @@ def _mode_of(command: CommandOrMulti) -> Mode:
     if isinstance(command, Multi):
         only_reads = all(_mode_of(each) is Mode.READS for each in command.distinct)
         return Mode.READS if only_reads and not command.watches else Mode.WRITES
-    spec = COMMANDS.get(command[0].lower())
+    spec = COMMANDS.get(command[0].lower()) or COMMANDS.get(b"|".join(command[:2]).lower())
     if spec is None:
         return Mode.WRITES
     flags = spec.flags

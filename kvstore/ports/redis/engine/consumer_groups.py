@@ -1,0 +1,372 @@
+"""Stores a stream's consumer groups, their consumers and their pending entries.
+
+Each *part* below is one record with the root of a tree. A part's id extends that of its owner, so one marker
+makes the sweep delete a stream, a group or a consumer with everything in it.
+
+    stream id, G            the names of the groups, each with its number
+    stream id, g, number    a group, with its pending entries by id
+    group id, C             the names of the group's consumers, each with its number
+    group id, c, number     a consumer, with the ids of its pending entries
+
+Numbers have 6 bytes and are never used twice. Times are in milliseconds of the shard clock.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct, msgpack
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.arguments import INTEGER_MAX
+from kvstore.ports.redis.engine.database import Collection, Database
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.stream import ID_BYTES, ID_MAX, IdTree, Stream, id_of
+
+PURGED_MAX: Final = 200
+"""Each write of a group removes at most this many entries that deleted consumers have left in its tree."""
+_PURGING_BYTES_MAX: Final = 256 << 10
+"""A MULTI or script that has written this much purges no more, so that purging never makes it too large."""
+_OPEN_CONSUMERS_MAX: Final = 256
+_PAGE_ENTRIES: Final = 500
+_NUMBER_BYTES: Final = 6
+_END_OF_NAME: Final = b"\0\0"
+
+
+class _Record(Struct, array_like=True, gc=False):
+    size: int = 0
+    top: bytes = b""
+
+
+class _NamesRecord(_Record):
+    last_number: int = 0
+
+
+class _GroupRecord(_Record):
+    last_id: bytes = b""
+    read_count: int | None = None
+    """Redis' `entries-read`: how many entries were ever added up to `last_id`, if that is known."""
+    pending_count: int = 0
+    leaving: list[int] = []
+    """Deleted consumers whose entries are still in the tree. Those entries are no longer pending."""
+
+
+class _ConsumerRecord(_Record):
+    name: bytes = b""
+    seen_ms: int = 0
+
+
+class Pending(Struct, frozen=True, gc=False):
+    """An entry that was delivered and not yet acknowledged."""
+
+    id: int
+    consumer: int
+    delivered_ms: int
+    delivery_count: int
+
+    def item(self) -> bytes:
+        rest = self.consumer, self.delivered_ms, min(self.delivery_count, INTEGER_MAX)
+        return self.id.to_bytes(ID_BYTES) + _encode(rest)
+
+
+R = TypeVar("R", bound=_Record)
+_encode: Final = msgpack.Encoder().encode
+_decode_pending: Final = msgpack.Decoder(tuple[int, int, int]).decode
+
+
+def _pending_of(item: bytes) -> Pending:
+    return Pending(id_of(item), *_decode_pending(item[ID_BYTES:]))
+
+
+class _Part(Generic[R]):
+    def __init__(self, database: Database, id_: bytes, shape: type[R]) -> None:
+        self.database = database
+        self.id = id_
+        self._stored = database.get(layout.MEMBERS + id_)
+        record = self.record = shape() if self._stored is None else msgpack.decode(self._stored, type=shape)
+        header = Collection(b"", Kind.STREAM, id_, size=record.size, extra=record.top)
+        self.tree = IdTree(database, header, is_nested=True)
+
+    def save(self) -> Work[None]:
+        yield from self.tree.save()
+        self.record.size, self.record.top = self.tree.size, self.tree.header.extra
+        if (encoded := _encode(self.record)) != self._stored:
+            self.database.put(layout.MEMBERS + self.id, encoded)
+            self._stored = encoded
+
+    def drop(self) -> None:
+        """Deletes the record, and leaves the pages and the parts within to the sweep."""
+        self.database.delete(layout.MEMBERS + self.id)
+        self.database.put(layout.DROPPED + self.id, b"")
+
+
+class _Names(_Part[_NamesRecord]):
+    """Maps names to numbers, in the order of the names."""
+
+    def __init__(self, database: Database, id_: bytes) -> None:
+        super().__init__(database, id_, _NamesRecord)
+
+    def number_of(self, name: bytes) -> int | None:
+        position = self.tree.find(_sortable(name))
+        return None if position is None else int.from_bytes(self.tree.item(position)[-_NUMBER_BYTES:])
+
+    def __iter__(self) -> Iterator[tuple[bytes, int]]:
+        for _, items in self.tree.runs(0, self.tree.size):
+            for item in items:
+                name = item[: -len(_END_OF_NAME) - _NUMBER_BYTES].replace(b"\0\1", b"\0")
+                yield name, int.from_bytes(item[-_NUMBER_BYTES:])
+
+    def add(self, name: bytes) -> Work[int]:
+        self.database.check_member(name, "name")
+        self.record.last_number += 1
+        position = self.tree.rank(key := _sortable(name))
+        self.tree.replace(position, position, [key + self.record.last_number.to_bytes(_NUMBER_BYTES)])
+        yield from self.save()
+        return self.record.last_number
+
+    def remove(self, name: bytes) -> Work[None]:
+        position = self.tree.rank(_sortable(name))
+        self.tree.replace(position, position + 1)
+        yield from self.save()
+
+
+def _sortable(name: bytes) -> bytes:
+    """Encodes a name so that it keeps its order, and is not a prefix of another."""
+    return name.replace(b"\0", b"\0\1") + _END_OF_NAME
+
+
+class Groups:
+    """The groups of one stream, in the order of their names."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._names = _Names(stream.database, stream.header.id + b"G")
+
+    def __len__(self) -> int:
+        return self._names.tree.size
+
+    def __iter__(self) -> Iterator[tuple[bytes, "Group"]]:
+        return ((name, Group(self._stream, number)) for name, number in self._names)
+
+    def find(self, name: bytes) -> "Group | None":
+        number = self._names.number_of(name)
+        return None if number is None else Group(self._stream, number)
+
+    def create(self, name: bytes) -> Work["Group"]:
+        return Group(self._stream, (yield from self._names.add(name)))
+
+    def destroy(self, name: bytes, group: "Group") -> Work[None]:
+        group.drop()
+        yield from self._names.remove(name)
+
+
+Consumer = _Part[_ConsumerRecord]
+
+
+class Group(_Part[_GroupRecord]):
+    """One group, open for one command. Consumers are passed by number. Call `save` after changing it, and
+    `pace` in loops."""
+
+    def __init__(self, stream: Stream, number: int) -> None:
+        super().__init__(
+            stream.database, stream.header.id + b"g" + number.to_bytes(_NUMBER_BYTES), _GroupRecord
+        )
+        self.stream = stream
+        self._open: dict[int, Consumer] = {}
+        self._changed: dict[int, Consumer] = {}
+
+    # The position in the stream
+
+    @property
+    def last_id(self) -> int:
+        return int.from_bytes(self.record.last_id)
+
+    @last_id.setter
+    def last_id(self, id_: int) -> None:
+        self.record.last_id = id_.to_bytes(ID_BYTES)
+
+    def advance(self, ids: Sequence[int]) -> None:
+        """Moves past the stream's next entries, which have these ids."""
+        stream, count, gap = self.stream, self.record.read_count, self.stream.last_gap()
+        if count is not None and gap < ids[0]:
+            count += len(ids)
+        elif (count := stream.added_up_to(ids[0])) is not None and gap < 0:
+            count += len(ids) - 1
+        else:
+            count = stream.added_up_to(ids[-1])
+        self.last_id, self.record.read_count = ids[-1], count and min(count, INTEGER_MAX)
+
+    def lag(self) -> int | None:
+        """Returns how many entries were added after the last delivered one, if that can be told."""
+        stream, count = self.stream, self.record.read_count
+        if not stream.added_count or count is None or self.last_id <= stream.last_gap():
+            count = stream.added_up_to(self.last_id)
+        return None if count is None else stream.added_count - count
+
+    # Consumers
+
+    def names(self) -> _Names:
+        return _Names(self.database, self.id + b"C")
+
+    def consumer(self, number: int) -> Consumer:
+        if number not in self._open:
+            id_ = self.id + b"c" + number.to_bytes(_NUMBER_BYTES)
+            self._open[number] = _Part(self.database, id_, _ConsumerRecord)
+            self.database.work += 2
+        return self._open[number]
+
+    def _changing(self, number: int) -> Consumer:
+        consumer = self._changed[number] = self.consumer(number)
+        return consumer
+
+    def see(self, name: bytes) -> Work[int]:
+        """Notes that a consumer is active now, and creates it if needed. Returns its number."""
+        names = self.names()
+        number = names.number_of(name) or (yield from names.add(name))
+        record = self._changing(number).record
+        record.name, record.seen_ms = name, self.database.records.now_ms
+        return number
+
+    def delete_consumer(self, name: bytes, number: int) -> Work[int]:
+        """Returns how many entries were pending for it. They stay in the tree until they are purged."""
+        count = self.consumer(number).tree.size
+        yield from self.names().remove(name)
+        self.record.pending_count -= count
+        if count:
+            self.record.leaving.append(number)
+        else:
+            self.consumer(number).drop()
+        return count
+
+    # Pending entries
+
+    def pending(self, id_: int) -> Pending | None:
+        position = self.tree.position_of(id_)
+        found = None if position is None else _pending_of(self.tree.item(position))
+        return None if found is None or found.consumer in self.record.leaving else found
+
+    def pending_page(
+        self, low: int, high: int = ID_MAX, count_max: int = 1, consumer: int | None = None
+    ) -> Work[list[Pending]]:
+        """Returns the first pending entries of a range, of all consumers or of one. It may return fewer than
+        `count_max`, so only an empty list means that there are no more."""
+        count_max = min(count_max, _PAGE_ENTRIES)
+        if consumer is None and not self.record.leaving:
+            page = [_pending_of(item) for item in _items(self.tree, low, high, count_max)]
+            yield from self.pace(len(page) // 4)
+            return page
+        # The group's tree may hold any number of entries that are no longer pending, so ask the consumers.
+        ids: list[bytes] = []
+        for number in (each for _, each in self.names()) if consumer is None else (consumer,):
+            ids = sorted([*ids, *_items(self.consumer(number).tree, low, high, count_max)])[:count_max]
+            yield from self.pace(len(ids) // 32)
+        page = []
+        for id_ in ids:
+            page.append(_pending_of(self.tree.item(self.tree.rank(id_))))
+            yield from self.pace(2)
+        return page
+
+    def set_pending(self, new: Pending) -> None:
+        """Makes an entry pending, or replaces what is known of it."""
+        old = self.pending(new.id)
+        if old is None:
+            self.record.pending_count += 1
+        elif old.consumer != new.consumer:
+            _remove(self._changing(old.consumer).tree, new.id)
+        if old is None or old.consumer != new.consumer:
+            _put(self._changing(new.consumer).tree, new.id.to_bytes(ID_BYTES))
+        _put(self.tree, new.item())
+
+    def add_delivered(self, ids: Sequence[int], consumer: int) -> Work[None]:
+        """Makes entries pending that a consumer has just read as new."""
+        delivered = (Pending(id_, consumer, self.database.records.now_ms, 1) for id_ in ids)
+        if self.tree.count_below(ids[0]) < self.tree.size:
+            # The group was set back, or an entry was claimed before it was read.
+            for each in delivered:
+                self.set_pending(each)
+                yield from self.pace()
+            return
+        own = self._changing(consumer).tree
+        own.replace(own.size, own.size, [id_.to_bytes(ID_BYTES) for id_ in ids])
+        self.tree.replace(self.tree.size, self.tree.size, [each.item() for each in delivered])
+        self.record.pending_count += len(ids)
+        yield from self.pace(len(ids) // 4)
+
+    def remove_pending(self, old: Pending) -> None:
+        _remove(self.tree, old.id)
+        _remove(self._changing(old.consumer).tree, old.id)
+        self.record.pending_count -= 1
+
+    # Writing
+
+    def pace(self, work: int = 1) -> Work[None]:
+        """Like `Database.pace`, and limits how many consumers are held in memory."""
+        if len(self._open) > _OPEN_CONSUMERS_MAX:
+            yield from self._close_consumers()
+        yield from self.database.pace(work)
+
+    def save(self) -> Work[None]:
+        if self.record.leaving and self.database.written_bytes < _PURGING_BYTES_MAX:
+            yield from self._purge()
+        yield from self._close_consumers()
+        yield from super().save()
+
+    def _close_consumers(self) -> Work[None]:
+        for consumer in self._changed.values():
+            yield from consumer.save()
+            yield from self.database.pace(1)
+        self._open, self._changed = {}, {}
+
+    def _purge(self) -> Work[None]:
+        """Removes some entries of deleted consumers, and then those consumers' own records."""
+        leaving, left = self.record.leaving, PURGED_MAX
+        while leaving and left > 0:
+            consumer = self._changing(number := leaving[-1])
+            ids = _items(consumer.tree, 0, ID_MAX, left)
+            for id_ in ids:
+                position = self.tree.find(id_)
+                # The entry may have been delivered again since, and even acknowledged.
+                if position is not None and _pending_of(self.tree.item(position)).consumer == number:
+                    self.tree.replace(position, position + 1)
+                yield from self.database.pace(2)
+            consumer.tree.replace(0, len(ids))
+            if not consumer.tree.size:
+                self._changed.pop(leaving.pop()).drop()
+            left -= len(ids) + 1
+
+
+class PendingWalk:
+    """Goes through at most `count_max` pending entries of a range, of all consumers or of one, and pauses.
+    The caller may change or remove the entry that it got last."""
+
+    def __init__(
+        self, group: Group, low: int, high: int, count_max: int, consumer: int | None = None
+    ) -> None:
+        self._group, self._consumer = group, consumer
+        self._low, self._high, self._left = low, high, count_max
+        self._page: list[Pending] = []
+
+    def next(self) -> Work[Pending | None]:
+        if not self._page and self._left > 0:
+            page = yield from self._group.pending_page(self._low, self._high, self._left, self._consumer)
+            self._page = page[::-1]
+            self._left -= len(page)
+        if not self._page:
+            return None
+        self._low = self._page[-1].id + 1
+        yield from self._group.pace(2)
+        return self._page.pop()
+
+
+def _items(tree: IdTree, low: int, high: int, count_max: int) -> list[bytes]:
+    return [item for _, run in tree.runs(*tree.span(low, high, count_max)) for item in run]
+
+
+def _put(tree: IdTree, item: bytes) -> None:
+    start, stop = tree.span(id_of(item), id_of(item), 1)
+    tree.replace(start, stop, [item])
+
+
+def _remove(tree: IdTree, id_: int) -> None:
+    position = tree.count_below(id_)
+    tree.replace(position, position + 1)
