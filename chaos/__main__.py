@@ -166,7 +166,7 @@ def _moments(options: argparse.Namespace) -> int:
 def _misuse_of_port(options: argparse.Namespace) -> str | None:
     port, workload = options.port, options.workload
     if port == "http":
-        return "the workload queue needs --port redis" if workload == "queue" else None
+        return f"the workload {workload} needs --port redis" if workload in ("queue", "group") else None
     if workload not in (possible := {"etcd": etcd_caller, "redis": redis_caller}[port].WORKLOADS):
         return f"--port {port} cannot run {workload}; use --workload {' or '.join(possible)}"
     if "compose" in options.target:

@@ -8,7 +8,7 @@ from chaos.exchange import Lost, NotSent
 from chaos.history import Operation, Outcome
 from chaos.redis_requests import WAYS, Calls, Command, calls_of, outcome_of
 
-WORKLOADS = ("register", "counter", "queue")
+WORKLOADS = ("register", "counter", "queue", "group")
 """The workloads that need only the operations below."""
 
 
@@ -50,7 +50,7 @@ class RedisCaller(Caller):
                 # The connection may still watch a key.
                 self._connected(node).close()
                 self._node, error = self.choose_node(), failure.error
-                if failure.outcome == "unknown" and kind not in ("get", "lists"):
+                if failure.outcome == "unknown" and kind not in ("get", "lists", "group"):
                     return self._complete(operation, End(None, "unknown", error, node), None)
             await asyncio.sleep(self.rng.uniform(*BACKOFF_S))
         return self._complete(operation, End(None, "refused", error, self._node), None)

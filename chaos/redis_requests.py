@@ -3,6 +3,7 @@
 from collections.abc import Generator
 from typing import Any, Literal, get_args
 
+from chaos.checkers import consumer_groups
 from chaos.history import Outcome
 
 STORED_PREFIX = "_redis/{db0}/"
@@ -19,6 +20,9 @@ Way = Literal["alone", "multi", "watch", "script"]
 WAYS: tuple[Way, ...] = get_args(Way)
 
 _SCRIPT = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+_CREATE_GROUP = """if redis.call('EXISTS', KEYS[1]) == 0 then
+    redis.call('XGROUP', 'CREATE', KEYS[1], 'g', 0, 'MKSTREAM')
+end"""
 
 
 def outcome_of(error: str) -> Outcome | None:
@@ -29,8 +33,7 @@ def outcome_of(error: str) -> Outcome | None:
 
 
 def calls_of(kind: str, key: str, argument: Any, way: Way = "alone") -> Calls:
-    """The calls that perform an operation (`history.py`, `checkers/queues.py`). Only the last one changes
-    anything."""
+    """The calls that perform an operation (`history.py`, `checkers/`). Only the last one changes anything."""
     if kind == "get":
         value = yield from _call(way, "GET", key)
         return "ok", None if value is None else {"value": value}
@@ -49,8 +52,34 @@ def calls_of(kind: str, key: str, argument: Any, way: Way = "alone") -> Calls:
         return "ok", (yield from _call(way, "RPUSH", key, argument))
     if kind == "take":
         return "ok", (yield [("BLMOVE", key, f"{key}-taken", "LEFT", "RIGHT", str(BLOCK_S))])
+    if kind in consumer_groups.KINDS:
+        return "ok", (yield from _group_call(kind, key, argument, way))
     assert kind == "lists", kind
     return "ok", (yield _multi(("LRANGE", f"{key}-taken", "0", "-1"), ("LRANGE", key, "0", "-1")))
+
+
+def _group_call(kind: str, key: str, argument: Any, way: Way) -> Generator[list[Command], Any, Any]:
+    if kind == "create":
+        return (yield [("EVAL", _CREATE_GROUP, "1", key)])
+    if kind == "add":
+        return (yield from _call(way, "XADD", key, "*", "value", argument))
+    if kind == "ack":
+        return (yield from _call(way, "XACK", key, "g", argument))
+    if kind == "claim":
+        return (yield from _call(way, "XAUTOCLAIM", key, "g", argument, "50", "0", "COUNT", "2", "JUSTID"))[1]
+    if kind == "deliver":
+        options = "COUNT", str(consumer_groups.DELIVERED_MAX), "BLOCK", str(int(BLOCK_S * 1000))
+        read = "XREADGROUP", "GROUP", "g", argument, *options, "STREAMS", key, ">"
+        found = (yield _multi(read))[0] if way == "multi" else (yield [read])
+        return [id_ for id_, _ in found[0][1]] if found else []
+    # A stream and its group are created together, and never deleted.
+    if not (yield [("EXISTS", key)]):
+        return [{}, "0-0", []]
+    entries, [group], pending = yield _multi(
+        ("XRANGE", key, "-", "+"), ("XINFO", "GROUPS", key), ("XPENDING", key, "g", "-", "+", "1000000")
+    )
+    last_id = group[group.index("last-delivered-id") + 1]
+    return [{id_: fields[1] for id_, fields in entries}, last_id, [row[0] for row in pending]]
 
 
 def _call(way: Way, name: str, key: str, *arguments: str) -> Generator[list[Command], Any, Any]:

@@ -23,6 +23,7 @@ from tests.sim.clients.redis_clients import (
     RegisterClient,
     ScriptClient,
 )
+from tests.sim.clients.redis_groups import GroupClient
 from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
 
 
@@ -77,6 +78,8 @@ class ThroughRedis(Scenario):
             crowd = [Subscriber(self.cluster, n, published, stage.rng_of(f"redis/{n}")) for n in (40, 41, 42)]
             crowd[0].crowd = crowd
             callers += crowd
+        if has("groups", 0.3):
+            self._final_readers.append(add(GroupClient, History(), 0, 0, 0)[0])
         return [*callers, *probers(stage)] if self.aim.has_clients("probers") else callers
 
     def _check_outcome(self) -> None:

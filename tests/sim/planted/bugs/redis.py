@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvstore import errors
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.commands import scripts
+from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.replies import Error
 from kvstore.ports.redis.service import routing
@@ -28,6 +29,7 @@ from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 TESTS = "tests/sim/runs/test_through_redis.py::"
+GROUP_TESTS = "tests/sim/stories/redis/test_consumer_groups.py::"
 
 
 @planted(
@@ -226,4 +228,32 @@ def redis_subscription_begins_late() -> Iterator[None]:
         return [revision + 3 for revision in await present(subscriptions, context)]
 
     with patch.object(Subscriptions, "present", late):
+        yield
+
+
+@planted(
+    0,
+    "XREADGROUP is served like XREAD, without asking whether its client is there",
+    shown_by=GROUP_TESTS + "test_a_reader_that_has_left_a_frozen_node_gets_no_entry",
+    sign="^wrong",
+)
+def redis_frozen_reader_gets_entries() -> Iterator[None]:
+    must_ask = Confirmations._must_ask
+
+    def unless_for_a_group(confirmations, pending):
+        return must_ask(confirmations, pending) and pending.wait.group is None
+
+    with patch.object(Confirmations, "_must_ask", unless_for_a_group):
+        yield
+
+
+@planted(
+    0,
+    "a group moves only past the first entry of a delivery",
+    aim=Aim("redis", faults=(), clients=("groups",), nodes=3, fault_s=2),
+    sign="delivered as new",
+)
+def redis_group_stays_behind() -> Iterator[None]:
+    advance = Group.advance
+    with patch.object(Group, "advance", lambda group, ids: advance(group, ids[:1])):
         yield
