@@ -38,6 +38,8 @@ def fill(client):
             pipeline.zadd(f"zset{twin}", {number: number / 7 for number in MEMBERS})
             for number in range(3):
                 pipeline.xadd(f"stream{twin}", {"number": number})
+            pipeline.xgroup_create(f"stream{twin}", "workers", 0)
+            pipeline.xreadgroup("workers", "first", {f"stream{twin}": ">"}, count=2)
         for kind in ("string", "hash", "set", "list", "zset", "stream"):
             pipeline.expire(f"{kind}-timed", HOUR_S)
         pipeline.execute()
@@ -50,7 +52,11 @@ def content_of(client):
         b"set": client.smembers,
         b"list": lambda key: client.lrange(key, 0, -1),
         b"zset": lambda key: client.zrange(key, 0, -1, withscores=True),
-        b"stream": client.xrange,
+        b"stream": lambda key: (
+            client.xrange(key),
+            client.xinfo_groups(key),
+            client.xpending(key, "workers"),
+        ),
     }
     return {
         key: (readers[client.type(key)](key), HOUR_S / 2 < client.ttl(key) <= HOUR_S)
@@ -71,6 +77,8 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
             assert subscriber.get_message(timeout=WAIT_S)["type"] == "subscribe"
             popped = threads.submit(first.blpop, "jobs")
             read = threads.submit(first.xread, {"events": "0"}, block=0)
+            first.xgroup_create("orders", "workers", mkstream=True)
+            delivered = threads.submit(first.xreadgroup, "workers", "first", {"orders": ">"}, block=0)
             with first.pipeline() as watching:
                 watching.watch("balance")
                 splitting, published = threads.submit(nodes.split), 0
@@ -88,6 +96,8 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
             first.pipeline().rpush("jobs", "a", "b").xadd("events", {"n": 1}, "5-1").execute()
             assert (popped.result(WAIT_S)[1], first.lrange("jobs", 0, -1)) == (b"a", [b"b"])
             assert "5-1" in str(read.result(WAIT_S))
+            first.xadd("orders", {"n": 1}, "6-1")
+            assert "6-1" in str(delivered.result(WAIT_S))
             finished = app.tasks["add"].delay(2, 3)
             assert finished.get(WAIT_S) == 5
         assert content_of(fifth) == before
@@ -102,6 +112,9 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
             "still matches it" in kvctl(nodes.cluster, "backup", "restore", str(tmp_path / "backup")).stderr
         )
         assert fifth.evalsha(sha, 0) == len(MEMBERS)
+        # An idle time that came out negative in the new shard would keep the entry from being claimed.
+        assert first.xclaim("orders", "workers", "second", 1, ["6-1"], justid=True) == [b"6-1"]
+        assert first.xack("orders", "workers", "6-1") == 1
         # A new collection must not get the id of a restored one.
         fifth.hset("new", "field", 1)
         assert fifth.hgetall("new") == {b"field": b"1"}

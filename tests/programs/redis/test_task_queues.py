@@ -1,16 +1,20 @@
-"""Celery, with the store as its broker and its backend, and RQ."""
+"""Celery, with the store as its broker and its backend; RQ; and the streams of taskiq and FastStream."""
 
+import os
+import sys
 import time
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import redis
 from celery import chord
 from rq import Queue, Retry, Worker
 
+from tests.programs import installed
 from tests.programs.redis import tasks
 from tests.programs.redis.servers import url_of
-from tests.programs.running import WAIT_S, eventually
+from tests.programs.running import WAIT_S, Program, eventually
 
 TASKS = 1000
 KILLS = 5
@@ -70,6 +74,26 @@ def test_rq_loses_no_job_through_five_kills(empty_nodes, tmp_path):
     with tasks.rq_worker(address, tmp_path, "--worker-class", "rq.SimpleWorker") as connection:
         queue = Queue(connection=connection)
         enqueue_through_kills(empty_nodes, address, lambda *given: queue.enqueue(tasks.record, *given))
+
+
+@pytest.mark.programs
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", ["taskiq", "faststream"])
+def test_a_consumer_group_loses_no_job_through_five_kills(empty_nodes, tmp_path, name):
+    address = empty_nodes.follower()
+    packages = installed.pypi("taskiq==0.13.0", "taskiq-redis==1.2.4", "faststream[redis]==0.7.8")
+    command = [sys.executable, "-P", Path(__file__).with_name("stream_workers.py"), name, url_of(address)]
+    with Program(command, tmp_path / "worker.log", env=os.environ | {"PYTHONPATH": str(packages)}) as worker:
+
+        def enqueue(_, number):
+            print(number, file=worker.process.stdin, flush=True)
+            assert worker.lines(1) == ["enqueued"]
+
+        enqueue_through_kills(empty_nodes, address, enqueue)
+        with redis.from_url(url_of(address)) as client:
+            eventually(lambda: client.xpending("jobs", "workers")["pending"] == 0)
+            [group] = client.xinfo_groups("jobs")
+            assert (group["entries-read"], group["lag"]) == (TASKS, 0)
 
 
 def enqueue_through_kills(nodes, address, enqueue):
