@@ -19,6 +19,7 @@ PATRONI = "4.1.5"
 KUBERNETES = "1.34.3"
 SYSTEM_PYTHON = "/usr/bin/python3"
 """PostgreSQL does not run as root, and another user may be unable to read the Python of the tests."""
+DEBIAN_KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"
 NPM_OPTIONS = ["--no-package-lock", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error"]
 POM = """<project><modelVersion>4.0.0</modelVersion><groupId>tests</groupId><artifactId>programs</artifactId>
 <version>0</version><dependencies>{}</dependencies></project>"""
@@ -63,6 +64,25 @@ def redis_py(version):
             _run(sys.executable, "-m", "pip", "download", "--quiet", *only_source, cwd=place)
             _run("tar", "--strip-components=1", "-xf", f"redis-{version}.tar.gz", cwd=place)
     return place
+
+
+def sidekiq():
+    """The directory with the gems of Sidekiq 7, unpacked from the packages of Debian 13. Needs Ruby."""
+    packages = ["ruby-sidekiq", "ruby-redis-client", "ruby-connection-pool", "ruby-concurrent"]
+    with _place("sidekiq-trixie") as place:
+        if not (place / "complete").exists():
+            targets = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
+            mirror = subprocess.check_output(targets, text=True).split()[0]
+            (place / "sources.list").write_text(f"deb [signed-by={DEBIAN_KEYS}] {mirror} trixie main\n")
+            (place / "lists/partial").mkdir(parents=True, exist_ok=True)
+            own = [f"Etc::sourcelist={place}/sources.list", "Etc::sourceparts=-", f"Cache={place}"]
+            apt = ["apt-get", "-qq", *(f"-oDir::{each}" for each in (*own, f"State::lists={place}/lists"))]
+            _run(*apt, "update")
+            _run(*apt, "download", *packages, cwd=place)
+            for package in place.glob("*.deb"):
+                _run("dpkg", "--extract", package, place)
+            (place / "complete").touch()
+    return place / "usr/share/rubygems-integration/all/gems"
 
 
 def npm(*packages):
