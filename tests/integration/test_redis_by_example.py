@@ -149,3 +149,21 @@ def test_intersections_of_many_pages(both):
             both("sintercard", 2, *keys.split(), "limit", limit)
     both("zrangestore", "a", "a", 100, 700, "rev")
     both("zrange", "a", 0, -1, "withscores")
+
+
+def test_the_copy_of_a_stream_has_consumer_groups_of_its_own(both):
+    for number in range(1, 301):
+        both("xadd", "a", number, "field", number)
+    for group in ("kept", "destroyed"):
+        both("xgroup", "create", "a", group, 0)
+        both("xreadgroup", "group", group, "ann", "count", 250, "streams", "a", ">")
+    both("xgroup", "destroy", "a", "destroyed")
+    both("xdel", "a", 7)
+    both("copy", "a", "b")
+    both("xack", "a", "kept", *range(100))
+    both("xgroup", "create", "b", "destroyed", 290)
+    for key in "ab":
+        both("xreadgroup", "group", "kept", "bob", "count", 9, "streams", key, ">")
+        both("xreadgroup", "group", "kept", "ann", "streams", key, 0)
+        both("xpending", key, "kept")
+        both("xinfo", "groups", key)
