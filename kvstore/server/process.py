@@ -26,6 +26,7 @@ from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memor
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
 from kvstore.base.runtime.stacks import sample_stacks
+from kvstore.base.runtime.usage import read_usage
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate
 from kvstore.base.tls.failures import is_broken_connection
@@ -203,6 +204,7 @@ class Server:
             observe=self._open_trace(),
             lacks_files=lambda: self._files_problem,
             sample_stacks=sample_stacks,
+            usage=read_usage,
         )
         return Node(
             self._config,

@@ -57,6 +57,7 @@ class NodeView:
         self.activity = node.activity.own
         self.activity_of_all = node.activity.ask_all
         self.followers = node.followers
+        self.usage = node.process.usage
         self._node = node
         self._host = node.host
         self._transport = transport

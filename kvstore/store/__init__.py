@@ -35,7 +35,7 @@ for _module in (
     *("redis.apply", "redis.restore"),
     *("stream.ops", "stream.queries", "stream.rows"),
     *("standby.apply", "standby.queries"),
-    *("quotas.ops", "quotas.queries"),
+    *("quotas.ops", "quotas.queries", "redis.queries"),
     "queues.apply",
 ):
     import_module(f"{__name__}.{_module}")

@@ -39,6 +39,7 @@ from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
 from kvstore.store.quotas.queries import QuotaUse, Sizes
+from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.standby.queries import FindStandby, UsedLeases
@@ -77,6 +78,7 @@ SENT = [
     (Counters([], IDENTITY), ("counters", [], msgspec.structs.astuple(IDENTITY))),
     (QuotaUse([b"p"]), ("quota_use", [b"p"])),
     (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),
+    (CountRedisKeys(b"p", b"a", b"z", 7, 5), ("redis_keys", b"p", b"a", b"z", 7, 5)),
     (FindRestore(), ("restore",)),
     (FindStandby(), ("standby",)),
     (UsedLeases(b"l"), ("standby_leases", b"l")),

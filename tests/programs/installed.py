@@ -15,6 +15,7 @@ from pathlib import Path
 from tests.bench.load import ETCD_VERSION
 
 DIRECTORY = Path("/var/tmp/kvstore-programs")
+ASYNQ = "v0.25.1"
 PATRONI = "4.1.5"
 KUBERNETES = "1.34.3"
 SYSTEM_PYTHON = "/usr/bin/python3"
@@ -28,14 +29,23 @@ DEPENDENCY = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><versi
 
 def recipes():
     """The program of `recipes.go`. Needs Go."""
-    source = Path(__file__).with_name("recipes.go")
-    with _place(f"recipes-{ETCD_VERSION}") as place:
-        if not (place / "recipes").exists():
-            (place / "go.mod").write_text("module recipes\n")
-            _run("go", "get", f"go.etcd.io/etcd/client/v3/concurrency@{ETCD_VERSION}", cwd=place)
+    return _built("recipes.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
+
+
+def inspector():
+    """The program of `redis/inspector.go`. Needs Go."""
+    return _built("redis/inspector.go", "github.com/hibiken/asynq", ASYNQ)
+
+
+def _built(path, package, version):
+    source = Path(__file__).parent / path
+    with _place(f"{source.stem}-{version}") as place:
+        if not (place / source.stem).exists():
+            (place / "go.mod").write_text(f"module {source.stem}\n")
+            _run("go", "get", f"{package}@{version}", cwd=place)
         shutil.copy(source, place)
-        _run("go", "build", "-o", "recipes", source.name, cwd=place)
-    return place / "recipes"
+        _run("go", "build", "-o", source.stem, source.name, cwd=place)
+    return place / source.stem
 
 
 def patroni():

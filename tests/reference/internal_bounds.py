@@ -89,6 +89,8 @@ node.meta.upgrade: NAMED_MAX
 node.moves.driver: ADDING_MAX
 node.peers.in_links: SOCKETS_PER_LANE_MAX
 node.peers.links: STRANGERS_MAX
+ports.redis.service.key_counts: SKIPPED_MAX
+store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX

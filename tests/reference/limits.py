@@ -502,6 +502,15 @@ GROUPS = {
             "it is cut",
         ),
         ("names in `INFO`, `CONFIG GET` or `COMMAND`", "ports.redis.resp.server:NAMES_MAX", REFUSED),
+        (
+            "the age of INFO's key counts, plus 1 s for every 5,000 keys",
+            "ports.redis.service.key_counts:AGE_S_MAX",
+            "the next `INFO` counts again",
+        ),
+        ("INFO's wait for them", "ports.redis.service.key_counts:WAIT_S_MAX", "it shows the last counts"),
+        ("entries of a node's `SLOWLOG`", "ports.redis.resp.slow_log:ENTRIES_MAX", "the oldest is dropped"),
+        ("words of each", "ports.redis.resp.slow_log:WORDS_MAX", "the others are counted"),
+        ("each of these words", "ports.redis.resp.slow_log:WORD_BYTES_MAX", "it is cut"),
         ("the name of a client or its library", "ports.redis.resp.client_commands:LABEL_BYTES_MAX", REFUSED),
         (
             "a floating-point number, as text",

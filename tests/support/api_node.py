@@ -402,6 +402,9 @@ class StubCluster:
         self.activity = Activity(lambda: 0.0)
         self.followers = Mock(Followers, **{"lags_s.return_value": {}})
 
+    def usage(self) -> None:
+        return None
+
     def standby(self) -> None:
         return None
 

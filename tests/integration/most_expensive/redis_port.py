@@ -103,6 +103,9 @@ KEEPING = f"""
     ping LARGEST | echo LARGEST | publish channel LARGEST | hello 2 setname x | auth LARGEST | select 0
     client|setname LABEL | client|setinfo lib-name LABEL | config|get ** | info everything keyspace
     command | command|info get* | command|docs get* | client|list | quit
+    client|kill type master | slowlog|get -1 | latency|history x | latency|histogram x* | latency|reset x*
+    memory|usage KEY; memory|usage hashes samples 0; memory|usage streams samples 0
+    object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW
     pubsub|channels * | pubsub|numsub NEW* | watch KEYS
     multi; discard
 """

@@ -79,6 +79,20 @@ def scan(draw, name):
     ]
 
 
+@generates("memory|usage", normal=shape)
+def memory_usage(draw, name):
+    return [draw.key(), *draw.maybe(draw.one("SAMPLES", "SAMPLES", "x"), draw.integer(-1, 3))]
+
+
+generates("object|encoding", "object|refcount", normal=shape, weight=0.3)(key_alone)
+
+
+@generates("object|idletime", "object|freq", weight=0.1, may_spoil=False)
+def untracked(draw, name):
+    """These are refused for a key that exists."""
+    return ["never:written"]
+
+
 @generates("dbsize")
 def nothing(draw, name):
     return []

@@ -16,10 +16,10 @@ NOT_BUILT = {
     "geo is not built": "GEOADD GEOPOS",
     "shard channels are not built": "SSUBSCRIBE",
     "Redis' files, memory and replication do not exist here": (
-        "BGSAVE LASTSAVE DUMP MEMORY OBJECT REPLICAOF"
+        "BGSAVE LASTSAVE DUMP MEMORY|STATS MEMORY|MALLOC-STATS REPLICAOF"
     ),
     "the server is not controlled or traced through this port": (
-        "CONFIG|SET CONFIG|RESETSTAT LATENCY MONITOR CLIENT|KILL CLIENT|PAUSE CLIENT|UNPAUSE CLIENT|UNBLOCK "
+        "CONFIG|SET CONFIG|RESETSTAT MONITOR CLIENT|PAUSE CLIENT|UNPAUSE CLIENT|UNBLOCK "
         "CLIENT|NO-EVICT CLIENT|REPLY"
     ),
     "client tracking is not built": "CLIENT|TRACKING CLIENT|TRACKINGINFO CLIENT|GETREDIR",
@@ -33,6 +33,7 @@ DIFFERENCES = {
         "test_config_get test_config_get_multi_params test_slowlog_get test_slowlog_get_limit "
         "test_slowlog_length"
     ),
+    "the use of keys is not tracked": "test_object",
     "databases lie in different shards": "test_copy_to_another_database",
     "a deadline is kept on the shard's clock, so PEXPIRETIME is off by milliseconds": "test_pexpiretime",
     "scripts have no cmsgpack": "test_eval_msgpack test_eval_msgpack_pipeline_error_in_lua",

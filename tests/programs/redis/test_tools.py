@@ -28,6 +28,7 @@ def test_redis_cli_runs_commands_imports_scans_and_subscribes(server):
     assert cli("-n", "1", "DBSIZE") == ["0"]
     assert sorted(cli("--scan", "--pattern", "key:199?")) == [f"key:{number}" for number in range(1990, 2000)]
     assert "Sampled 2002 keys in the keyspace!" in cli("--bigkeys")
+    assert any(line.startswith("2000 strings with") for line in cli("--memkeys"))
 
 
 def test_redis_cli_works_at_a_terminal(server):

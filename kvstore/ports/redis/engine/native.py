@@ -19,7 +19,7 @@ _STRING: Final = bytes([Kind.STRING])
 
 def runs_in_a_shard(command: Command) -> bool:
     """Whether the native database supports the command and it touches only the keys that it names."""
-    if command.family in ("strings", "keys", "bitmaps", "hyperloglog"):
+    if command.family in ("strings", "keys", "objects", "bitmaps", "hyperloglog"):
         return command.key_positions != NO_KEYS
     return command.name in ("ping", "echo", "time")
 

@@ -1,5 +1,6 @@
 """The table of commands. Importing `kvstore.ports.redis.engine.commands` fills it."""
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias, TypeVar
 
@@ -33,6 +34,14 @@ FLAGS: Final = {
     "sliced": "may return `Unfinished`, so it is alone in its pipeline",
 }
 _QUOTED_BYTES_MAX: Final = 128
+_LEFT_OUT: Final = {
+    b"geo commands": rb"geo(add|dist|hash|pos|radius(bymember)?(_ro)?|search(store)?)",
+    b"functions": rb"fcall(_ro)?|function\|(delete|dump|kill|list|load|restore|stats)",
+    b"modules": rb"module|(bf|cf|cms|ft|graph|json|tdigest|topk|ts)\.\w+",
+    b"client tracking": rb"client\|(caching|getredir|tracking|trackinginfo)",
+}
+"""The features that are refused by name, and their commands. The error is still that for an unknown command,
+because clients recognise it and do without."""
 
 
 class Command(Struct, frozen=True):
@@ -97,11 +106,10 @@ def lookup(words: Arguments) -> Command:
     found = COMMANDS.get(name)
     if name in _CONTAINERS:
         if len(words) > 1:
-            found = COMMANDS.get(b"%b|%b" % (name, words[1].lower()))
+            found = COMMANDS.get(full_name := b"%b|%b" % (name, words[1].lower()))
             if found is None:
-                raise CommandError(
-                    b"ERR unknown subcommand '%b'. Try %b HELP." % (quoted(words[1]), name.upper())
-                )
+                text = b"ERR unknown subcommand '%b'. Try %b HELP." % (quoted(words[1]), name.upper())
+                raise CommandError(text + _reason_for(full_name, b" This port does not have %b."))
         elif found is None:
             raise wrong_arity(name.decode())
     elif found is None or found.name_words > 1:
@@ -124,7 +132,16 @@ def quoted(word: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> bytes:
     return word[:bytes_max].partition(b"\0")[0]
 
 
+def _reason_for(name: bytes, template: bytes) -> bytes:
+    name = name[:_QUOTED_BYTES_MAX]
+    return next(
+        (template % feature for feature, names in _LEFT_OUT.items() if re.fullmatch(names, name)), b""
+    )
+
+
 def _unknown(words: Arguments) -> CommandError:
+    if reason := _reason_for(words[0].lower(), b"this port does not have %b"):
+        return CommandError(b"ERR unknown command '%b', %b" % (quoted(words[0]), reason))
     shown = b""
     for word in words[1:_QUOTED_BYTES_MAX]:
         if len(shown) < _QUOTED_BYTES_MAX:

@@ -93,6 +93,11 @@ class Tree:
         return self.header.size
 
     @property
+    def has_pages(self) -> bool:
+        """Whether the items lie in pages of their own, and not in the header."""
+        return bool(self._top.root.children)
+
+    @property
     def has_garbage(self) -> bool:
         return bool(self._top.garbage)
 

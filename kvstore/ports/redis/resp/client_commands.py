@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, integer
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer, integer_between
 from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply, Status, Verbatim
 from kvstore.ports.redis.engine.table import Arguments, quoted, wrong_arity
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
@@ -162,14 +163,8 @@ async def list_clients(connection: Connection, arguments: Arguments) -> Reply:
     if option is None:
         chosen = list(connections.values())
     elif option == b"type" and len(arguments) == 2:
-        kind = arguments[1].lower()
-        if kind not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
-            raise CommandError(b"ERR Unknown client type '%b'" % quoted(arguments[1]))
-        chosen = [
-            each
-            for each in connections.values()
-            if kind == (b"pubsub" if each.subscriber.count else b"normal")
-        ]
+        kind = _parse_type(arguments[1])
+        chosen = [each for each in connections.values() if _type_of(each) == kind]
     elif option == b"id" and len(arguments) > 1:
         ids = []
         for word in dict.fromkeys(arguments[1:]):
@@ -180,20 +175,86 @@ async def list_clients(connection: Connection, arguments: Arguments) -> Reply:
         raise CommandError(SYNTAX_ERROR)
     lines = []
     for each in chosen:
-        if may_see(caller, each.caller):
+        if may_see(caller, each.caller.name):
             lines.append(_client_info(each))
         await connection.pause()
     return Verbatim(b"".join(lines))
 
 
+@handles("client|kill")
+async def kill(connection: Connection, arguments: Arguments) -> Reply | Answered:
+    """Closes connections to this node. Only an administrator closes those of other users."""
+    is_old_form = len(arguments) == 1
+    filters = {b"addr": arguments[0], b"skipme": b"no"} if is_old_form else _parse_filters(arguments)
+    skips_me, caller = filters.pop(b"skipme") == b"yes", connection.caller
+    killed_count, kills_itself = 0, False
+    for each in list(connection.port.connections.values()):
+        is_chosen = each.is_open and all(_FILTERS[name](each) == value for name, value in filters.items())
+        if is_chosen and may_see(caller, each.caller.name):
+            if each is not connection:
+                each.close()
+                killed_count += 1
+            elif not skips_me:
+                kills_itself = True
+        await connection.pause()
+    if is_old_form and not (killed_count or kills_itself):
+        raise CommandError("ERR No such client")
+    reply = OK if is_old_form else killed_count + kills_itself
+    if not kills_itself:
+        return reply
+    connection.reply(reply)
+    connection.close()
+    return ANSWERED
+
+
+def _parse_filters(words: Arguments) -> dict[bytes, bytes]:
+    check_option_count(words)
+    filters = {b"skipme": b"yes"}
+    for at in range(0, len(words), 2):
+        match words[at].lower(), *words[at + 1 : at + 2]:
+            case b"id", word:
+                filters[b"id"] = b"%d" % integer_between(
+                    word, 1, error="ERR client-id should be greater than 0"
+                )
+            case b"type", word:
+                filters[b"type"] = _parse_type(word)
+            case b"skipme", word if word.lower() in (b"yes", b"no"):
+                filters[b"skipme"] = word.lower()
+            case name, word if name in _FILTERS:
+                filters[name] = word
+            case _:
+                raise CommandError(SYNTAX_ERROR)
+    return filters
+
+
+def _parse_type(word: bytes) -> bytes:
+    if word.lower() not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
+        raise CommandError(b"ERR Unknown client type '%b'" % quoted(word))
+    return word.lower()
+
+
+def _type_of(connection: Connection) -> bytes:
+    return b"pubsub" if connection.subscriber.count else b"normal"
+
+
+_FILTERS: Final[dict[bytes, Callable[[Connection], bytes]]] = {
+    b"id": lambda each: b"%d" % each.id,
+    b"type": _type_of,
+    b"addr": lambda each: each.address.encode(),
+    b"laddr": lambda each: each.port.address.encode(),
+    b"user": lambda each: each.caller.name.encode() or ANY_USER,
+}
+"""For each filter of CLIENT KILL, a connection's value, as CLIENT LIST shows it."""
+
+
 def _client_info(connection: Connection) -> bytes:
     """Clients expect all of Redis' fields. Those that do not apply here are 0 or -1."""
     now_s, transaction, subscriber = connection.port.now(), connection.transaction, connection.subscriber
-    (host, port), labels = connection.peer, {name: text.decode() for name, text in connection.labels.items()}
+    labels = {name: text.decode() for name, text in connection.labels.items()}
     flags = "P" * bool(subscriber.count) + "x" * transaction.is_open + "b" * connection.pipeline.is_blocked
     input_bytes, unsent_bytes = connection.input_bytes, connection.unsent_bytes
     return (
-        f"id={connection.id} addr={f'[{host}]' if ':' in host else host}:{port} "
+        f"id={connection.id} addr={connection.address} "
         f"laddr={connection.port.address} fd=-1 name={labels['name']} "
         f"age={int(now_s - connection.opened_s)} idle={int(now_s - connection.active_s)} "
         f"flags={flags or 'N'} db={connection.database} sub={len(subscriber.names[Kind.CHANNEL])} "

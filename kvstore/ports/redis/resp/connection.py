@@ -52,6 +52,7 @@ _HTTP_WORDS: Final = (b"post", b"host:")
 """A web page can make a browser send commands in an HTTP body. These words precede it and give it away."""
 _NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"})
 """These do not wait for earlier commands, so a whole transaction can share a pipeline with others."""
+_TIMED_BY_PIPELINE: Final = frozenset({"exec", "flushall"})
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     {"subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"}
@@ -106,9 +107,9 @@ class Connection:
     def __init__(
         self, port: RedisPort, socket: Socket, number: int, peer: tuple[str, int], certificate_name: str
     ) -> None:
-        self.port = port
+        self.port: RedisPort = port
         self.socket = socket
-        self.id = number
+        self.id: int = number
         self.peer = peer
         self.credentials: Credentials = (None, certificate_name, peer[0])
         self.protocol: Literal[2, 3] = 2
@@ -141,6 +142,7 @@ class Connection:
     def receive(self, piece: bytes) -> None:
         if not self.is_open:
             return
+        self.port.received_bytes += len(piece)
         if self.is_serving:
             self._input.append(piece)
             self.input_bytes += len(piece)
@@ -196,6 +198,11 @@ class Connection:
     def caller(self) -> Caller:
         return self._access.authenticate_locally(self.credentials)
 
+    @property
+    def address(self) -> str:
+        host, port = self.peer
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
     def new_context(self) -> CommandContext:
         now_s = self.port.now()
         deadline = now_s + self.port.backend.config.timeouts.request_s
@@ -227,6 +234,7 @@ class Connection:
 
     def flush(self) -> None:
         if output := self._output:
+            self.port.sent_bytes += self._output_bytes
             self._output, self._output_bytes = [], 0
             if self.is_open:
                 self.socket.write(b"".join(output))
@@ -362,7 +370,10 @@ class Connection:
                 if name_of_command not in _NEED_NO_EARLIER_REPLY:
                     await self.pipeline.finish()
                 if self.is_open:
+                    began_s = self.port.now()
                     reply = await HANDLERS[name_of_command](self, words[command.name_words :])
+                    if name_of_command not in _TIMED_BY_PIPELINE:
+                        self.port.command_seconds[name_of_command] += self.port.now() - began_s
                     if not isinstance(reply, Answered):
                         self.pipeline.add_reply(await self.encoded(reply))
             elif not command.flags.isdisjoint(_RUN_ALONE_FLAGS) or (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.redis.engine.replies import CommandError, encode
-from kvstore.ports.redis.engine.table import lookup
+from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.service.wire import (
     COMMANDS_MAX,
     NATIVE_DB,
@@ -31,6 +31,7 @@ SAMPLED_MAX: Final = 8
 """The statistics of hot keys look at this many commands of a MULTI, and this many keys of a command."""
 SCRIPT_WORDS_MAX: Final = 32
 """A script may PUBLISH to any of its arguments, so subscribers are counted in advance for this many."""
+_EXEC: Final = [b"exec"]
 
 
 class CommandQueue:
@@ -113,12 +114,17 @@ class CommandQueue:
         )
         if not self.is_blocked:
             port.durations.observe(seconds)
+            for command in commands[: len(replies)]:
+                words = _EXEC if isinstance(command, Multi) else command
+                name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
+                port.command_seconds[name] += seconds / len(replies)
             if seconds >= SLOW_S and replies:
                 # Other error codes are hidden, because a script could put a user's value there.
                 error = next((reply for reply in replies if reply[:1] == b"-"), None)
                 status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
                 name, key = _name_and_key(database, commands[: len(replies)])
                 activity.note_slow("redis", name, status, seconds, context.caller.name, key)
+                port.slow_log.note(connection, context.caller.name, commands[: len(replies)], seconds)
         return replies
 
     def end_wait(self) -> None:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from hashlib import blake2b
 from typing import Final
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.ports.redis.engine.table import COMMANDS
-from kvstore.ports.redis.resp import client_commands, pubsub, server, transactions  # noqa: F401 - handlers
+from kvstore.ports.redis.resp import client_commands, info, pubsub, server, transactions  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
+from kvstore.ports.redis.resp.slow_log import SlowLog
 from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.key_counts import KeyCounts
 from kvstore.ports.redis.service.service import Redis
 from kvstore.ports.redis.service.subscriptions import Subscriptions
 from kvstore.service.backend import Backend
@@ -26,16 +30,26 @@ class RedisPort:
         self.service = service
         self.checks = Checks(backend)
         self.subscriptions = Subscriptions(backend)
+        self.key_counts = KeyCounts(backend)
+        self.slow_log = SlowLog()
         self.now = backend.runtime.now
         self.started_s = self.now()
         self.connections: dict[int, Connection] = {}
         """The open connections, by their ids."""
-        self.accepted_count = 0
+        self.accepted_count = self.received_bytes = self.sent_bytes = 0
+        start = f"{backend.view.me} {backend.runtime.wall_s()}"
+        self.run_id = blake2b(start.encode(), digest_size=20).digest()
+        self._id_base = int.from_bytes(self.run_id[:7]) >> 4
+        """The ids of connections count up from here, so that CLIENT KILL with an id from another node, or
+        from before a restart, hits no client. They stay below 2**53, which JavaScript can hold."""
         self.address = (
             next((node.resp for node in backend.config.nodes if node.id == backend.view.me), "") or ""
         )
         self.is_stopping = False
         self.command_counts = dict.fromkeys((command.name for command in COMMANDS.values()), 0)
+        self.command_seconds = dict.fromkeys(self.command_counts, 0.0)
+        """The time until each command's replies. Those of a pipeline share its time evenly."""
+        self.error_counts: Counter[str] = Counter()
         metrics = backend.metrics
         self.durations = metrics.histogram(
             "kv_redis_batch_duration_seconds",
@@ -53,7 +67,7 @@ class RedisPort:
     def connect(self, socket: Socket, peer: tuple[str, int], certificate_name: str = "") -> Connection:
         """`peer` is the client's address. The caller must tell the connection when the socket is lost."""
         self.accepted_count += 1
-        connection = Connection(self, socket, self.accepted_count, peer, certificate_name)
+        connection = Connection(self, socket, self._id_base + self.accepted_count, peer, certificate_name)
         self.connections[connection.id] = connection
         return connection
 
@@ -71,7 +85,7 @@ class RedisPort:
 
     def count_error(self, encoded: bytes) -> None:
         code = encoded[1:12].partition(b" ")[0]
-        self._errors.of(code.decode() if code in ERROR_CODES else "other").value += 1
+        self.error_counts[code.decode() if code in ERROR_CODES else "other"] += 1
 
     def _authorize_again(self) -> None:
         for connection in list(self.connections.values()):
@@ -79,6 +93,8 @@ class RedisPort:
 
     def _fill_metrics(self) -> None:
         self._blocked.of().value = self.blocked_count
+        for code, error_count in self.error_counts.items():
+            self._errors.of(code).value = error_count
         for name, command_count in self.command_counts.items():
             if command_count:
                 self._commands.of(name).value = command_count

@@ -20,7 +20,7 @@ from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
 from kvstore.ports.redis.engine.table import Arguments, Command, lookup
 from kvstore.ports.redis.resp.client_commands import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
-from kvstore.ports.redis.resp.server import with_key_count
+from kvstore.ports.redis.resp.info import with_key_count
 from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.wire import NATIVE_DB, Multi, Watch
 
@@ -175,7 +175,8 @@ async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, byt
     for index in range(max(infos) + 1):
         start, at = at, await _end_of(connection, reply, at)
         if index in infos and reply.startswith(b":", start):
-            info = with_key_count(infos[index], connection.database, int(reply[start + 1 : at]))
+            count, has_expiry = int(reply[start + 1 : at]), connection.port.key_counts.is_available
+            info = with_key_count(infos[index], connection.database, count, has_expiry=has_expiry)
             pieces += [reply[copied:start], encode(info, connection.protocol)]
             copied = at
     return b"".join([*pieces, reply[copied:]])

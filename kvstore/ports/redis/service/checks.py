@@ -102,9 +102,14 @@ def may_use(caller: Caller, database: int) -> bool:
     return caller.is_observed or caller.rights.may_use_database(database)
 
 
-def may_see(caller: Caller, other: Caller) -> bool:
-    """Whether the caller may see the other user's connection, for example in CLIENT LIST."""
-    return caller.is_observed or caller.rights.is_admin or caller.name == other.name
+def may_see(caller: Caller, user: str) -> bool:
+    """Whether the caller may see and close that user's connections, and see that its commands were slow."""
+    return caller.is_observed or caller.rights.is_admin or caller.name == user
+
+
+def may_see_arguments(caller: Caller, user: str) -> bool:
+    """With authentication on, not even an administrator sees the arguments of another user's commands."""
+    return not _is_restricted(caller) or caller.name == user
 
 
 def _is_restricted(caller: Caller) -> bool:

@@ -47,6 +47,14 @@ declare("client|getname", 2, "noscript")
 declare("client|setinfo", 4, "noscript no_multi")
 declare("client|info", 2, "noscript")
 declare("client|list", -2, "noscript")
+declare("client|kill", -3, "noscript no_multi")
+declare("slowlog|get", -2, "noscript")
+declare("slowlog|len", 2, "noscript")
+declare("slowlog|reset", 2, "noscript no_multi")
+declare("latency|latest", 2, "noscript")
+declare("latency|history", 3, "noscript")
+declare("latency|histogram", -2, "noscript")
+declare("latency|reset", -2, "noscript")
 declare("command", -1, "noscript")
 declare("command|info", -2, "noscript")
 declare("command|count", 2, "noscript")
@@ -65,7 +73,20 @@ declare("pubsub|channels", -2, "noscript pubsub")
 declare("pubsub|numsub", -2, "noscript pubsub")
 declare("pubsub|numpat", 2, "noscript pubsub")
 
-WITH_HELP: Final = ("client", "command", "config", "function", "pubsub", "script", "xgroup", "xinfo")
+WITH_HELP: Final = (
+    "client",
+    "command",
+    "config",
+    "function",
+    "latency",
+    "memory",
+    "object",
+    "pubsub",
+    "script",
+    "slowlog",
+    "xgroup",
+    "xinfo",
+)
 """These commands have a HELP subcommand, to which the error for an unknown subcommand refers."""
 for _name in WITH_HELP:
     declare(f"{_name}|help", 2, "noscript")

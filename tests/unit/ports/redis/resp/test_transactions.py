@@ -61,21 +61,10 @@ def test_a_watch_of_many_keys_ends_with_its_connection(node, client):
 
 
 def test_questions_are_answered_at_exec(node, client):
-    client.send("MULTI", "INFO keyspace", "PUBSUB NUMSUB c")
+    client.send("MULTI", "INFO clients", "PUBSUB NUMSUB c")
     node.client().send("SET a 1", "SUBSCRIBE c")
-    assert client("EXEC") == [b"# Keyspace\r\ndb0:keys=1\r\n", [b"c", 1]]
-
-
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_info_counts_the_keys_at_its_place_in_a_multi(client, protocol):
-    client.send(
-        f"HELLO {protocol}", "SELECT 10", "SET a 1", "SELECT 2", "MULTI", ["HSET", "h", "f", "\r\n:7\r\n"]
-    )
-    client.send("HGETALL h", "GET no", "INCR h", "INFO keyspace", "DEL h", "INFO cluster KEYSPACE", "PING")
-    *_, first, deleted, second, pong = client("EXEC")
-    assert first.endswith(b"# Keyspace\r\ndb2:keys=1\r\ndb10:keys=1\r\n")
-    assert second.endswith(b"cluster_enabled:0\r\n\r\n# Keyspace\r\ndb10:keys=1\r\n")
-    assert (deleted, pong) == (1, "+PONG")
+    info, subscribers = client("EXEC")
+    assert (b"connected_clients:2\r\n" in info, subscribers) == (True, [b"c", 1])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,109 @@
+"""MEMORY USAGE and OBJECT, which describe how a key is stored."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer
+from kvstore.ports.redis.engine.cursors import Walk
+from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, Collection, Database
+from kvstore.ports.redis.engine.layout import Kind
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.records import Row
+from kvstore.ports.redis.engine.replies import CommandError, Reply
+from kvstore.ports.redis.engine.table import Arguments, command
+from kvstore.ports.redis.engine.tree import Tree
+
+_KEY: Final = (2, 2, 1)
+_ENCODINGS: Final = {
+    Kind.STRING: b"raw",
+    Kind.HASH: b"hashtable",
+    Kind.SET: b"hashtable",
+    Kind.LIST: b"quicklist",
+    Kind.ZSET: b"skiplist",
+    Kind.STREAM: b"stream",
+}
+"""Each type is stored in one way, whatever its size. It gets the name of Redis' encoding for large values."""
+
+
+@command("memory|usage", -3, "readonly", _KEY)
+def usage(database: Database, arguments: Arguments) -> Work[Reply]:
+    """Returns the bytes of the key's records on one replica, before compression and without history."""
+    name, samples = arguments[0], _parse_samples(arguments[1:])
+    record = database.find(name)
+    if record is None:
+        return None
+    byte_count, kind = len(layout.key_of(name)) + len(record[0]), Kind(record[0][0])
+    if kind is Kind.STRING or (header := database.collection(name, kind)) is None:
+        return byte_count
+    count = min(samples or header.size, header.size)
+    if kind in (Kind.HASH, Kind.ZSET):
+        members = Walk.of_members(database, header).pages(rows_max=min(count, PAGE_ROWS_MAX))
+        byte_count += yield from _estimate(database, _row_sizes(members), count, header.size)
+    if kind is Kind.SET:
+        # A member has a second record of the same size, with key and value the other way round.
+        positions = database.pages(header.order, layout.end_of(header.order), count)
+        byte_count += 2 * (yield from _estimate(database, _row_sizes(positions), count, header.size))
+    elif kind is not Kind.HASH and (tree := Tree(database, header)).has_pages:
+        leaves = (list(map(len, items)) for _, items in tree.runs(0, count))
+        byte_count += yield from _estimate(database, leaves, count, header.size)
+    if kind is Kind.STREAM:
+        byte_count += yield from _group_bytes(database, header)
+    return byte_count
+
+
+def _parse_samples(words: Arguments) -> int:
+    check_option_count(words)
+    samples = 5
+    for at in range(0, len(words), 2):
+        if words[at].lower() != b"samples" or at + 1 == len(words) or (samples := integer(words[at + 1])) < 0:
+            raise CommandError(SYNTAX_ERROR)
+    return samples
+
+
+def _row_sizes(pages: Iterable[list[Row]]) -> Iterator[list[int]]:
+    return ([len(key) + len(value) for key, value, _ in rows] for rows in pages)
+
+
+def _estimate(database: Database, pages: Iterable[list[int]], count: int, size: int) -> Work[int]:
+    """Scales the bytes of the first `count` items to `size` items."""
+    byte_count, left = 0, count
+    for sizes in pages:
+        byte_count, left = byte_count + sum(sizes[:left]), left - len(sizes)
+        if left <= 0:
+            break
+        yield from database.pace(1)
+    return byte_count * size // max(count, 1)
+
+
+def _group_bytes(database: Database, header: Collection) -> Work[int]:
+    """Adds up all records of a stream's consumer groups. The numbers of its own pages begin with a zero."""
+    byte_count = 0
+    for prefix in (header.members, header.order):
+        for sizes in _row_sizes(database.pages(prefix + b"\1", layout.end_of(prefix))):
+            byte_count += sum(sizes)
+            yield from database.pace()
+    return byte_count
+
+
+@command("object|encoding", 3, "readonly", _KEY)
+def encoding(database: Database, arguments: Arguments) -> Reply:
+    record = database.find(arguments[0])
+    return None if record is None else _ENCODINGS[Kind(record[0][0])]
+
+
+@command("object|refcount", 3, "readonly", _KEY)
+def reference_count(database: Database, arguments: Arguments) -> Reply:
+    return None if database.find(arguments[0]) is None else 1
+
+
+def _register_untracked(name: str, what: str) -> None:
+    @command(f"object|{name}", 3, "readonly", _KEY)
+    def untracked(database: Database, arguments: Arguments) -> Reply:
+        if database.find(arguments[0]) is None:
+            return None
+        raise CommandError(f"ERR OBJECT {name.upper()} is not supported: this port does not track {what}")
+
+
+_register_untracked("idletime", "when a key was last used")
+_register_untracked("freq", "how often a key is used")

@@ -1,0 +1,203 @@
+"""INFO and ROLE. A field that has no true value here is left out.
+
+`Keyspace`, and the role under `Replication`, describe the cluster. All other figures describe this node.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from kvstore import __version__
+from kvstore.ports.redis.engine.replies import CommandError, Reply, Verbatim
+from kvstore.ports.redis.engine.table import Arguments
+from kvstore.ports.redis.resp.handlers import handles
+from kvstore.ports.redis.resp.server import REDIS_VERSION, names_of
+from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.subscriptions import Kind
+from kvstore.ports.redis.service.wire import NATIVE_DB
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import Connection
+    from kvstore.ports.redis.resp.port import RedisPort
+
+LINK_DOWN_AFTER_S: Final = 30.0
+"""A standby that lags more than this behind its source reports `master_link_status:down`."""
+_KEY_LINE: Final = re.compile(rb"db(\d+):keys=\d+(?:,expires=(\d+),avg_ttl=(\d+))?\r\n")
+
+Fields = dict[str, object]
+
+
+@handles("info")
+async def info(connection: Connection, arguments: Arguments) -> Reply:
+    wanted = set(names_of(arguments))
+    is_all = not wanted.isdisjoint((b"all", b"everything"))
+    is_default = is_all or not wanted or b"default" in wanted
+    sections = {
+        title: fields_of(connection.port)
+        for title, fields_of in _SECTIONS.items()
+        if title.lower().encode() in wanted or (is_all if title == "Commandstats" else is_default)
+    }
+    if connection.port.key_counts.is_available:
+        if is_default or b"keyspace" in wanted:
+            sections["Keyspace"] = await _keyspace(connection, is_exact=b"keyspace" in wanted)
+    elif b"keyspace" in wanted:
+        sections["Keyspace"] = await _sizes(connection)
+    texts = [
+        "".join([f"# {title}\r\n", *(f"{name}:{value}\r\n" for name, value in fields.items())])
+        for title, fields in sections.items()
+    ]
+    return Verbatim("\r\n".join(texts).encode())
+
+
+def _server(port: RedisPort) -> Fields:
+    uptime_s = int(port.now() - port.started_s)
+    return {
+        "redis_version": REDIS_VERSION,
+        "kvstore_version": __version__,
+        "kvstore_node": port.backend.view.me,
+        "redis_mode": "standalone",
+        "arch_bits": 64,
+        "run_id": port.run_id.hex(),
+        "tcp_port": port.address.rpartition(":")[2],
+        "server_time_usec": int(port.backend.runtime.wall_s() * 1e6),
+        "uptime_in_seconds": uptime_s,
+        "uptime_in_days": uptime_s // 86_400,
+    }
+
+
+def _clients(port: RedisPort) -> Fields:
+    return {
+        "connected_clients": len(port.connections),
+        "maxclients": port.backend.limits.connections_max,
+        "blocked_clients": port.blocked_count,
+        "tracking_clients": 0,
+    }
+
+
+def _memory(port: RedisPort) -> Fields:
+    """The memory is that of the whole process. The data lies on disk, and does not count."""
+    fields: Fields = {}
+    if usage := port.backend.view.usage():
+        sizes = {"": usage.resident_bytes, "_rss": usage.resident_bytes, "_peak": usage.peak_bytes}
+        for suffix, size in sizes.items():
+            fields |= {f"used_memory{suffix}": size, f"used_memory{suffix}_human": _human(size)}
+    return fields | {"maxmemory": 0, "maxmemory_human": "0B", "maxmemory_policy": "noeviction"}
+
+
+def _human(size: int) -> str:
+    return f"{size / (1 << 30):.2f}G" if size >> 30 else f"{size / (1 << 20):.2f}M"
+
+
+def _stats(port: RedisPort) -> Fields:
+    return {
+        "total_connections_received": port.accepted_count,
+        "total_commands_processed": sum(port.command_counts.values()),
+        "total_net_input_bytes": port.received_bytes,
+        "total_net_output_bytes": port.sent_bytes,
+        "evicted_keys": 0,
+        "pubsub_channels": len(port.subscriptions.names(Kind.CHANNEL)),
+        "pubsub_patterns": len(port.subscriptions.names(Kind.PATTERN)),
+        "total_error_replies": port.error_counts.total(),
+    }
+
+
+def _cpu(port: RedisPort) -> Fields:
+    usage = port.backend.view.usage()
+    return {"used_cpu_sys": f"{usage.system_s:.6f}", "used_cpu_user": f"{usage.user_s:.6f}"} if usage else {}
+
+
+def _command_stats(port: RedisPort) -> Fields:
+    fields: Fields = {}
+    for name, count in port.command_counts.items():
+        if count:
+            usec = int(port.command_seconds[name] * 1e6)
+            fields[f"cmdstat_{name}"] = f"calls={count},usec={usec},usec_per_call={usec / count:.2f}"
+    return fields
+
+
+def _replication(port: RedisPort) -> Fields:
+    """A standby cluster reports itself as a replica. It knows only its source's name, and no offset."""
+    if not (standby := port.backend.view.standby()):
+        return {"role": "master"}
+    return {
+        "role": "slave",
+        "master_host": standby.source,
+        "master_port": 0,
+        "master_link_status": "up"
+        if standby.lag_s is not None and standby.lag_s <= LINK_DOWN_AFTER_S
+        else "down",
+        "master_last_io_seconds_ago": -1 if standby.lag_s is None else int(standby.lag_s),
+        "master_sync_in_progress": int(standby.lag_s is None),
+        "slave_repl_offset": 0,
+        "slave_read_only": 1,
+    }
+
+
+@handles("role")
+async def role(connection: Connection, arguments: Arguments) -> Reply:
+    fields = _replication(connection.port)
+    if fields["role"] == "master":
+        return [b"master", 0, []]
+    link = b"connected" if fields["master_link_status"] == "up" else b"connect"
+    host = str(fields["master_host"]).encode()
+    return [b"slave", host, 0, b"sync" if fields["master_sync_in_progress"] else link, 0]
+
+
+_SECTIONS: Final[dict[str, Callable[[RedisPort], Fields]]] = {
+    "Server": _server,
+    "Clients": _clients,
+    "Memory": _memory,
+    "Persistence": lambda _: {"loading": 0, "rdb_bgsave_in_progress": 0, "aof_enabled": 1},
+    "Stats": _stats,
+    "Replication": lambda port: {**_replication(port), "connected_slaves": 0},
+    "CPU": _cpu,
+    "Commandstats": _command_stats,
+    "Errorstats": lambda port: {f"errorstat_{code}": f"count={n}" for code, n in port.error_counts.items()},
+    "Cluster": lambda _: {"cluster_enabled": 0},
+}
+
+
+# ---- the section Keyspace ------------------------------------------------------------------------
+
+
+def _databases_of(connection: Connection) -> list[int]:
+    caller = connection.caller
+    return [database for database in range(NATIVE_DB) if may_use(caller, database)]
+
+
+async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
+    """Many clients send a plain INFO whenever they connect, so only one that names the section is exact."""
+    counts, databases = connection.port.key_counts, _databases_of(connection)
+    connection.flush()
+    counting = counts.exact(databases, lambda: connection.is_open) if is_exact else counts.recent(databases)
+    stale_count = await counting
+    fields: Fields = {"kvstore_stale_databases": stale_count} if stale_count else {}
+    for database in databases:
+        if (found := counts.last.get(database)) and found.keys:
+            fields[f"db{database}"] = "keys={},expires={},avg_ttl={}".format(*found)
+    return fields
+
+
+async def _sizes(connection: Connection) -> Fields:
+    """Below feature level 3 a shard can report only its number of keys."""
+    fields: Fields = {}
+    for database in _databases_of(connection):
+        for reply in await connection.pipeline.run(database, [[b"dbsize"]]):
+            if not reply.startswith(b":"):
+                raise CommandError(reply[1:-2])
+            if count := int(reply[1:]):
+                fields[f"db{database}"] = f"keys={count}"
+    return fields
+
+
+def with_key_count(text: bytes, database: int, count: int, *, has_expiry: bool) -> Verbatim:
+    """Replaces one database's key count in a reply of INFO whose last section is `keyspace`."""
+    found = {int(match[1]): match for match in _KEY_LINE.finditer(text)}
+    lines = {each: match[0] for each, match in found.items() if each != database}
+    if count:
+        _, expires, ttl_ms = found[database].groups(b"0") if database in found else (b"", b"0", b"0")
+        expiry = b",expires=%d,avg_ttl=%b" % (min(int(expires), count), ttl_ms) if has_expiry else b""
+        lines[database] = b"db%d:keys=%d%b\r\n" % (database, count, expiry)
+    return Verbatim(b"".join([_KEY_LINE.sub(b"", text), *(lines[each] for each in sorted(lines))]))

@@ -1,0 +1,107 @@
+"""Counts the keys of the databases for INFO, and keeps the counts, because counting reads every key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.errors import KvError
+from kvstore.ports.redis.engine.cursors import KEY_SEGMENTS
+from kvstore.ports.redis.engine.layout import HASH_BYTES, HASHES
+from kvstore.service.backend import Backend
+from kvstore.store.redis.queries import CountRedisKeys
+from kvstore.store.redis.space import prefix_of
+
+AGE_S_MAX: Final = 1.0
+"""A count is reused for this long, and one second longer for every `KEYS_PER_S` keys."""
+KEYS_PER_S: Final = 5000
+WAIT_S_MAX: Final = 0.25
+"""`recent` waits for a count only until this long after it began."""
+SKIPPED_MAX: Final = 10_000
+"""A database with more deleted keys in a row is read in segments, for the reason given in `cursors.py`."""
+
+_SEGMENTS: Final = [at.to_bytes(HASH_BYTES) for at in range(0, HASHES, HASHES // KEY_SEGMENTS)]
+
+
+class KeyCount(NamedTuple):
+    keys: int
+    expires: int
+    average_ttl_ms: int
+
+
+class KeyCounts:
+    """Each method that counts returns the number of databases whose count in `last` is outdated or missing,
+    because their shard did not answer in time. The caller checks the grants."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self.last: dict[int, KeyCount] = {}
+        self._good_until_s: dict[int, float] = {}
+        self._waits: dict[int, Promise[None]] = {}
+        """For each database that `recent` is counting, the promise for which its callers wait."""
+
+    @property
+    def is_available(self) -> bool:
+        return self._backend.router.may_ask(CountRedisKeys)
+
+    async def exact(self, databases: Sequence[int], is_wanted: Callable[[], bool]) -> int:
+        """Counts now, however long that takes."""
+        return (await gather(spawn(self._count(each, is_wanted)) for each in databases)).count(False)
+
+    async def recent(self, databases: Sequence[int]) -> int:
+        """Renews the counts that are too old. Those that take long go on in the background."""
+        now_s = self._runtime.now()
+        due = [each for each in databases if self._good_until_s.get(each, now_s) <= now_s]
+        await gather(self._waits.get(each) or self._renew(each) for each in due)
+        return sum(self._good_until_s.get(each, now_s) <= now_s for each in due)
+
+    def _renew(self, database: int) -> Promise[None]:
+        wait = self._waits[database] = Promise()
+        self._runtime.call_later(WAIT_S_MAX, wait.resolve, None)
+
+        def on_counted(counted: Promise[bool]) -> None:
+            del self._waits[database]
+            wait.resolve(None)
+            counted.result()
+
+        spawn(self._count(database, lambda: True)).on_done(on_counted)
+        return wait
+
+    async def _count(self, database: int, is_wanted: Callable[[], bool]) -> bool:
+        try:
+            found = await self._read(database, [b""], SKIPPED_MAX, is_wanted)
+            found = found or await self._read(database, _SEGMENTS, None, is_wanted)
+        except KvError:
+            return False
+        if found is not None:
+            self.last[database] = found
+            self._good_until_s[database] = self._runtime.now() + AGE_S_MAX + found.keys / KEYS_PER_S
+        return found is not None
+
+    async def _read(
+        self, database: int, starts: list[bytes], skipped_max: int | None, is_wanted: Callable[[], bool]
+    ) -> KeyCount | None:
+        """Adds up the pages of the segments that begin at `starts`. They are not read at one revision."""
+        backend, prefix = self._backend, prefix_of(database)
+        count, expiring_count, sum_ms = 0, 0, 0.0
+        start: bytes | None
+        for start, end in zip_longest(starts, starts[1:]):
+            while start is not None:
+                await backend.turns.next()
+                if not is_wanted():
+                    return None
+                shard = backend.router.shard_of(prefix)
+                query = CountRedisKeys(prefix, start, end, backend.router.clock_of(shard) or 0, skipped_max)
+                deadline = self._runtime.now() + backend.config.timeouts.request_s
+                answer = await backend.router.read(shard, query, "linearizable", deadline, None, prefix)
+                if (page := answer.value) is None:
+                    return None
+                count += page.count
+                expiring_count += page.expiring_count
+                sum_ms += page.deadline_sum_ms
+                start = page.rest
+        ttl_ms = sum_ms / expiring_count - answer.clock_ms if expiring_count else 0
+        return KeyCount(count, expiring_count, max(0, int(ttl_ms)))

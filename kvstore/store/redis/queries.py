@@ -1,0 +1,61 @@
+"""The query that counts the keys of a Redis database."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.store.engine.interface import Engine, TooManyDeleted
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import Meta
+from kvstore.store.ops import Packed
+from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.redis.space import FLUSHING, KEYS
+from kvstore.store.results import Fields
+
+PAGE_KEYS_MAX: Final = 2000
+PAGE_BYTES_MAX: Final = 4 << 20
+
+
+class KeyPage(Fields):
+    count: int
+    expiring_count: int
+    deadline_sum_ms: float
+    rest: bytes | None
+    """The `start` of the next page."""
+
+
+@since_level(3)
+class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
+    """Counts a page of the keys that are alive at `now_ms`, and whose hashes lie from `start` up to `end`.
+    Answers None if more than `skipped_max` deleted records lie in a row. A flushed database has no keys."""
+
+    READS_KEYS = True
+    prefix: bytes
+    start: bytes
+    end: bytes | None
+    now_ms: Unsigned
+    skipped_max: Unsigned | None
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+        if engine.get(keys.HEAD + self.prefix + FLUSHING) is not None:
+            return KeyPage(0, 0, 0.0, None).as_list()
+        try:
+            return self._page(engine, max(self.now_ms, meta.clock_ms)).as_list()
+        except TooManyDeleted:
+            return None
+
+    def _page(self, engine: Engine, now_ms: int) -> KeyPage:
+        base = keys.HEAD + self.prefix + KEYS
+        count = expiring_count = sum_ms = byte_count = 0
+        end = base[:-1] + bytes([base[-1] + 1]) if self.end is None else base + self.end
+        rows = engine.scan(base + self.start, end, skipped_max=self.skipped_max)
+        for seen_count, (key, head) in enumerate(rows):
+            if seen_count == PAGE_KEYS_MAX or byte_count >= PAGE_BYTES_MAX:
+                return KeyPage(count, expiring_count, float(sum_ms), key[len(base) :])
+            byte_count += len(head)
+            deadline_ms = records.value_and_attributes(head)[1].deadline_ms if head[0] else None
+            if deadline_ms is None:
+                count += 1
+            elif deadline_ms > now_ms:
+                count, expiring_count, sum_ms = count + 1, expiring_count + 1, sum_ms + deadline_ms
+        return KeyPage(count, expiring_count, float(sum_ms), None)

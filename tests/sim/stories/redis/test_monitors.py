@@ -1,0 +1,105 @@
+"""INFO's key counts and the slow log, on a cluster."""
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.ports.redis.resp.port import RedisPort
+from kvstore.ports.redis.service import key_counts
+from kvstore.store.engine.interface import TooManyDeleted
+from kvstore.store.redis import queries
+from kvstore.store.redis.queries import CountRedisKeys
+from tests.sim.stages.redis_stages import RedisScript
+from tests.sim.stages.script import N1, N2, N3
+from tests.support.redis_calls import PortClient
+
+
+@pytest.fixture
+def script():
+    script = RedisScript()
+    yield script
+    assert not script.exits
+
+
+def client_of(script, name=N2):
+    process = script.process(name)
+
+    def turn():
+        script.run_until(lambda: not client.connection.is_serving, 20.0, "the replies")
+
+    client = PortClient(RedisPort(process.api.service.backend, process.redis.service), turn)
+    return client
+
+
+def keyspace(text):
+    return dict(line.split(":") for line in text.decode().partition("# Keyspace")[2].split())
+
+
+@pytest.mark.parametrize("has_many_deleted", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_info_counts_keys_and_their_times_to_live_over_pages(script, monkeypatch, has_many_deleted):
+    monkeypatch.setattr(queries, "PAGE_KEYS_MAX", 3)
+    page = CountRedisKeys._page
+
+    def page_behind_deleted_keys(query, *arguments):
+        if has_many_deleted and query.skipped_max and b"db3" in query.prefix:
+            raise TooManyDeleted
+        return page(query, *arguments)
+
+    monkeypatch.setattr(CountRedisKeys, "_page", page_behind_deleted_keys)
+    client = client_of(script)
+    client.send("SELECT 3", *(f"SADD s{n} a b" for n in range(8)), "SET a 1 EX 100", "SET b 1 EX 300")
+    client.send("SET gone 1 PX 1")
+    script.run(0.01)
+    [(name, line)] = keyspace(client("INFO")).items()
+    counts, _, ttl_ms = line.partition(",avg_ttl=")
+    assert (name, counts) == ("db3", "keys=10,expires=2")
+    assert 190_000 < int(ttl_ms) <= 200_000
+
+
+def test_only_an_info_that_names_the_keyspace_counts_every_time(script):
+    client = client_of(script)
+    assert keyspace(client("INFO")) == {}
+    client("SET", "a", 1)
+    with patch.object(CountRedisKeys, "answer", side_effect=AssertionError):
+        assert keyspace(client("INFO", "all")) == {}
+    script.run(key_counts.AGE_S_MAX)
+    assert keyspace(client("INFO", "all")) == {"db0": "keys=1,expires=0,avg_ttl=0"}
+    client("SET", "b", 1)
+    assert keyspace(client("INFO", "keyspace")) == {"db0": "keys=2,expires=0,avg_ttl=0"}
+
+
+def test_without_a_leader_info_shows_the_last_counts_and_says_so(script):
+    client = client_of(script)
+    client.send("SET a 1", "INFO")
+    script.hold(lambda source, target, message: True)
+    script.run(2.0)
+    now, expected = client.connection.port.now, {"kvstore_stale_databases": "16"}
+    expected["db0"], began_s = "keys=1,expires=0,avg_ttl=0", now()
+    assert [keyspace(client("INFO")) for _ in range(5)] == [expected] * 5
+    assert now() - began_s < 2 * key_counts.WAIT_S_MAX
+    assert keyspace(client("INFO", "keyspace")) == expected
+
+
+@pytest.mark.parametrize(("protocol", "is_upgraded"), [(2, True), (3, False)])
+def test_info_counts_the_keys_at_its_place_in_a_multi(script, monkeypatch, protocol, is_upgraded):
+    monkeypatch.setattr(key_counts.KeyCounts, "is_available", is_upgraded)
+    client, line = client_of(script), "keys=1,expires=0,avg_ttl=0" if is_upgraded else "keys=1"
+    client.send(f"HELLO {protocol}", "SELECT 10", "SET a 1", "SELECT 2", "MULTI")
+    client.send(["HSET", "h", "f", "\r\n:7\r\n"], "HGETALL h", "GET no", "INCR h", "INFO keyspace")
+    client.send("DEL h", "INFO cluster KEYSPACE", "PING")
+    *_, first, deleted, second, pong = client("EXEC")
+    assert (keyspace(first), keyspace(second)) == ({"db2": line, "db10": line}, {"db10": line})
+    assert (deleted, pong, b"cluster_enabled:0" in second) == (1, "+PONG", True)
+
+
+def test_the_id_of_a_client_hits_none_on_another_node_or_after_a_restart(script):
+    first, other = client_of(script, N1), client_of(script, N3)
+    script.run(0.01)
+    restarted = client_of(script, N1)
+    kill = ["CLIENT", "KILL", "ID", first("CLIENT", "ID"), "SKIPME", "no"]
+    assert [each(*kill) for each in (other, restarted, first)] == [0, 0, 1]
+
+
+def test_memory_usage_also_measures_the_stores_own_keys(script):
+    replies = client_of(script).send("SELECT 16", ["SET", "k", "v" * 1000], "MEMORY USAGE k")
+    assert 1000 < replies[-1] < 1020
