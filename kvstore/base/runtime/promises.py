@@ -19,16 +19,21 @@ T = TypeVar("T")
 class Promise(Generic[T]):
     """A future value or error. Only the first result counts, so a timeout and an answer may safely race."""
 
-    __slots__ = ("_callbacks", "_error", "_value", "is_done")
+    __slots__ = ("_callbacks", "_value", "error", "is_done")
 
     def __init__(self) -> None:
         self.is_done = False
         self._value: T | None = None
-        self._error: BaseException | None = None
+        self.error: BaseException | None = None
         self._callbacks: list[Callable[[Promise[T]], None]] = []
 
     def resolve(self, value: T) -> None:
-        self.settle(value, None)
+        if self.is_done:
+            return
+        self.is_done, self._value = True, value
+        callbacks, self._callbacks = self._callbacks, []
+        for callback in callbacks:
+            callback(self)
 
     def fail(self, error: BaseException) -> None:
         self.settle(None, error)
@@ -37,7 +42,7 @@ class Promise(Generic[T]):
         """Resolve or fail. This method fits wherever a `done(value, error)` callback is expected."""
         if self.is_done:
             return
-        self.is_done, self._value, self._error = True, value, error
+        self.is_done, self._value, self.error = True, value, error
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback(self)
@@ -48,21 +53,19 @@ class Promise(Generic[T]):
         else:
             self._callbacks.append(callback)
 
-    @property
-    def error(self) -> BaseException | None:
-        return self._error
-
     def result(self) -> T:
         """Return the value or raise the error. The promise must be done."""
         assert self.is_done, "result of an unresolved promise"
-        if self._error is not None:
-            raise self._error
+        if self.error is not None:
+            raise self.error
         return self._value  # type: ignore[return-value]
 
     def __await__(self) -> Generator[Promise[T], None, T]:
         if not self.is_done:
             yield self
-        return self.result()
+        if self.error is not None:
+            raise self.error
+        return self._value  # type: ignore[return-value]
 
 
 def spawn(coroutine: Coroutine[Any, Any, T]) -> Promise[T]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import ReadTimeout
 
@@ -76,11 +77,10 @@ class Slices:
             raise ReadTimeout("the request needs more work than fits into its deadline; nothing was changed")
 
 
-def detach(work: Coroutine[Any, Any, None]) -> None:
+def detach(work: Coroutine[Any, Any, None], _settled: object = None) -> None:
     """Start a coroutine that no caller awaits. Its error is raised when it ends, instead of being lost."""
-
-    def ended(outcome: Promise[None]) -> None:
-        if outcome.error is not None:
-            raise outcome.error
-
-    spawn(work).on_done(ended)
+    try:
+        waiting_for = work.send(None)
+    except StopIteration:
+        return
+    waiting_for.on_done(partial(detach, work))

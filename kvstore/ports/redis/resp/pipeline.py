@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -112,7 +112,7 @@ class CommandQueue:
             range(len(replies)),
             lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at]),
         )
-        if not self.is_blocked:
+        if self.blocked_in is None:
             port.durations.observe(seconds)
             for command in commands[: len(replies)]:
                 words = _EXEC if isinstance(command, Multi) else command
@@ -178,13 +178,16 @@ class CommandQueue:
                 byte_count += sum(map(len, guesses))
 
 
-def _sampled_keys(database: int, command: CommandOrMulti) -> Iterator[tuple[bytes, bool]]:
-    """Yield the stored form of a command's first keys, and whether the command writes them."""
+def _sampled_keys(database: int, command: CommandOrMulti) -> list[tuple[bytes, bool]]:
+    """Return the stored form of a command's first keys, and whether the command writes them."""
     prefix = b"" if database == NATIVE_DB else prefix_of(database)
+    uses = []
     for words in islice(_commands_of(command), SAMPLED_MAX):
         with suppress(CommandError):
             spec = lookup(words)
-            yield from ((prefix + key, "write" in spec.flags) for key in spec.keys(words)[:SAMPLED_MAX])
+            for key in spec.keys(words)[:SAMPLED_MAX]:
+                uses.append((prefix + key, "write" in spec.flags))
+    return uses
 
 
 def _name_and_key(database: int, commands: list[CommandOrMulti]) -> tuple[str, bytes | None]:
@@ -192,7 +195,7 @@ def _name_and_key(database: int, commands: list[CommandOrMulti]) -> tuple[str, b
     first = commands[0]
     if len(commands) > 1 or isinstance(first, Multi):
         return "pipeline" if len(commands) > 1 else "exec", None
-    uses = list(_sampled_keys(database, first))
+    uses = _sampled_keys(database, first)
     return lookup(first).name, uses[0][0] if len(uses) == 1 else None
 
 
@@ -200,8 +203,7 @@ def _may_publish(command: CommandOrMulti) -> bool:
     return any(words[0].lower().startswith((b"publish", b"eval")) for words in distinct_commands(command))
 
 
-def _commands_of(command: CommandOrMulti) -> Iterator[list[bytes]]:
+def _commands_of(command: CommandOrMulti) -> Iterable[list[bytes]]:
     if isinstance(command, Multi):
-        yield from (words for words in command.commands if not isinstance(words, bytes))
-    else:
-        yield command
+        return (words for words in command.commands if not isinstance(words, bytes))
+    return (command,)

@@ -18,6 +18,7 @@ from kvstore.ports.redis.service.routing import Routing
 from kvstore.ports.redis.service.scripts import Interpreter, Scripts
 from kvstore.ports.redis.service.wire import NATIVE_DB, Pipeline
 from kvstore.reserved import REDIS
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.kv.queries import Revision, Revisions
@@ -42,7 +43,8 @@ class Redis:
         and the caller must send them again."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
-            pipeline = self._permitted(context, pipeline)
+            if context.caller is not UNRESTRICTED:
+                pipeline = self._permitted(context, pipeline)
         except KvError as error:
             done([reply_for(error)] * len(pipeline.commands))
             return _nothing_to_end

@@ -69,7 +69,8 @@ class GroupCommit:
         next one, because the snapshot may be older than they are."""
         arrived_count = len(queue)
         self._confirmations.begin_commit()
-        yield from self._wake()
+        if self._waiters.ready:
+            yield from self._wake()
         for _ in range(arrived_count):
             if self._is_full:
                 return

@@ -186,7 +186,7 @@ class Sequencer:
             # We were resumed from the code that applies log entries. Yield, so that it can go on.
             await self._backend.turns.next()
         self._is_working = False
-        if not self._has_ended:
+        if self._conflict_count and not self._has_ended:
             self._pause_other_writes(False)
 
     def _refuse_all(self, error: KvError) -> None:
@@ -220,7 +220,8 @@ class Sequencer:
         if self.check_term():
             self._commit, self._is_proposed = None, False
             had_conflict = not is_valid and failure is None and bool(executor.overlay.ordinary_keys)
-            self._pause_other_writes(had_conflict)
+            if had_conflict or self._conflict_count:
+                self._pause_other_writes(had_conflict)
             self._answer_or_requeue(commit, is_valid, failure)
             if failure is not None:
                 await sleep(self._runtime, TICK_S)

@@ -6,9 +6,10 @@ identity, so that it runs at most once. A pipeline that the shard reports as not
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from enum import IntEnum
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -52,6 +53,12 @@ LATE_RETRY_S: Final = 0.5
 PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01}
 """A pipeline that could not run waits this long, depending on the reason, before it is sent again."""
 _TEMPORARY_ERRORS: Final = (OutcomeUnknown, Unavailable, ReadTimeout, ShardSealed)
+_PIPELINE: Final = attrgetter("pipeline")
+_BYTE_COUNT: Final = attrgetter("byte_count")
+_DEADLINE: Final = attrgetter("deadline")
+_ENDS_EARLY: Final = attrgetter("ends_early")
+_ON_REPLIES: Final = attrgetter("on_replies")
+"""Every request is summed up from its members, and these cost no Python call for each of them."""
 
 
 class EndWait(Protocol):
@@ -195,12 +202,12 @@ class Sender:
         """Sends the pipelines as one request to the shard of `key`, and gives each its result."""
         mode = members[0].mode
         identity = None if mode is Mode.READS else self._identities.take()
-        pipelines, byte_count = [each.pipeline for each in members], sum(each.byte_count for each in members)
+        pipelines, byte_count = list(map(_PIPELINE, members)), sum(map(_BYTE_COUNT, members))
         request = Request(self._backend.view.me, identity, pipelines, byte_count, members[0].began_s)
         if mode is Mode.BLOCKS:
             request.may_wait, request.held_until_s = True, request.began_s
         if mode is not Mode.WRITES:
-            request.ends_early = any(each.ends_early for each in members)
+            request.ends_early = any(map(_ENDS_EARLY, members))
         outcome = await self._resend_until_answered(request, key, members)
         for pending, pipeline in zip(members, request.pipelines, strict=True):
             pending.pipeline, pending.end_request = pipeline, None
@@ -225,7 +232,7 @@ class Sender:
         forgets a client that has disconnected."""
         now = self._runtime.now
         safe_until = now() + self._remembered_s
-        deadline = min(max(each.deadline for each in members), safe_until)
+        deadline = min(max(map(_DEADLINE, members)), safe_until)
         may_have_run = is_blocked = False
         # If the shard was closed, the client is told that, instead of the timeout of the last attempt.
         closed: NotReady | None = None
@@ -315,7 +322,7 @@ class Sender:
         """Carries out `EndWait`. Without `wants_reply`, a read or a blocking command is dropped at once. A
         write is only given less time, and only once all clients of its request have disconnected."""
         if members[0].mode is Mode.WRITES:
-            if any(each.on_replies for each in members):
+            if any(map(_ON_REPLIES, members)):
                 return
             wants_reply = True
         request.ends_early = True
@@ -331,7 +338,7 @@ class Sender:
 
 def _is_abandoned(members: list[_Pending]) -> bool:
     """Whether to drop a request. Reads of clients that are still connected then join a new request."""
-    return members[0].mode is not Mode.WRITES and not all(each.on_replies for each in members)
+    return members[0].mode is not Mode.WRITES and not all(map(_ON_REPLIES, members))
 
 
 def _final_error(error: KvError, may_have_run: bool) -> KvError:
@@ -349,15 +356,15 @@ def _ignore(answer: object, error: BaseException | None) -> None:
     pass
 
 
-def _split_into_requests(gathered: list[_Pending]) -> Iterator[list[_Pending]]:
-    start = byte_count = 0
+def _split_into_requests(gathered: list[_Pending]) -> list[list[_Pending]]:
+    requests, start, byte_count = [], 0, 0
     for end, pending in enumerate(gathered):
         is_full = end - start == wire.PIPELINES_MAX or byte_count + pending.byte_count > REQUEST_BYTES_MAX
         if end > start and is_full:
-            yield gathered[start:end]
+            requests.append(gathered[start:end])
             start, byte_count = end, 0
         byte_count += pending.byte_count
-    yield gathered[start:]
+    return [*requests, gathered[start:]]
 
 
 def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
