@@ -549,7 +549,7 @@ GROUPS = {
         ),
         ("lines that a script logs", "ports.redis.lua.frames:LOG_LINES_MAX", "the others are dropped"),
         (
-            "arguments of a script for which `PUBLISH` counts receivers",
+            "arguments of a script for which `PUBLISH` counts receivers, below feature level 3",
             "ports.redis.resp.pipeline:SCRIPT_WORDS_MAX",
             "it answers 0, and delivers",
         ),

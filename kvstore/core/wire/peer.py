@@ -485,6 +485,34 @@ class FollowerSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
     lag_ms: Annotated[int, Meta(ge=0)]
 
 
+class SubscribersChanged(msgspec.Struct, frozen=True, array_like=True, tag=90):
+    """The sender's Redis subscriptions have changed. The receiver sends a SubscribersRequest."""
+
+
+class SubscribersRequest(msgspec.Struct, frozen=True, array_like=True, tag=91):
+    """Asks for the changes of the receiver's subscriber counts (`ports/redis/service/census.py`). The other
+    fields are those of the last reply that the sender took, or 0, and acknowledge it."""
+
+    id: RequestId
+    process: int
+    floor: int
+    position: int
+
+
+class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
+    id: RequestId
+    process: int
+    """A random number. Positions count within one process."""
+    floor: int
+    """The sender has forgotten the removals up to this position."""
+    after: int
+    """The rows are the changes after this position, up to `position`. With 0 they replace the whole copy."""
+    position: int
+    is_complete: bool
+    rows: tuple[tuple[Annotated[int, Meta(ge=0, le=2)], bytes, Annotated[int, Meta(ge=0)]], ...]
+    """Each has the kind of subscription, the channel or pattern, and its number of subscribers."""
+
+
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """Rejects a Hello and gives the reason. The sender then closes the link."""
 
@@ -534,6 +562,9 @@ PeerMessage = (
     | ActivityRequest
     | ActivityReply
     | FollowerSeen
+    | SubscribersChanged
+    | SubscribersRequest
+    | SubscribersReply
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -25,7 +25,9 @@ from kvstore.store.redis.space import PREFIXES
 if TYPE_CHECKING:
     from kvstore.base.http.server import HttpServer
     from kvstore.base.tcp.listener import Listener
+    from kvstore.node.replication.host import Host
     from kvstore.ports.redis.service.browsing import Browser
+    from kvstore.ports.redis.service.census import Census
     from kvstore.ports.redis.service.scripts import Interpreter
     from kvstore.ports.redis.service.service import Redis
 
@@ -42,6 +44,8 @@ class RedisProtocol:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._host: Host | None = None
+        self._started_s = backend.runtime.now()
         self.routes = [*bound(routes, lambda: self.browser).values()]
         backend.router.on_unlogged(peer.ForwardRedis, lambda *request: self.service.on_forwarded(*request))
 
@@ -49,7 +53,13 @@ class RedisProtocol:
     def service(self) -> Redis:
         from kvstore.ports.redis.service.service import Redis
 
-        return Redis(self._backend, self.start_interpreter)
+        return Redis(self._backend, self.start_interpreter, self.census)
+
+    @cached_property
+    def census(self) -> Census:
+        from kvstore.ports.redis.service.census import Census
+
+        return Census(self._backend, self._host, self._started_s)
 
     @cached_property
     def browser(self) -> Browser:
@@ -66,6 +76,12 @@ class RedisProtocol:
         )
 
     def attach(self, node: Node) -> None:
+        self._host = node.host
+        kinds = (peer.SubscribersChanged, peer.SubscribersRequest, peer.SubscribersReply)
+        node.host.register(dict.fromkeys(kinds, lambda *received: self.census.on_message(*received)))
+        self._look_for_keys(node)
+
+    def _look_for_keys(self, node: Node) -> None:
         """Start the sweeps once this node leads a shard with Redis keys."""
         if node.host.is_stopped:
             return
@@ -76,11 +92,12 @@ class RedisProtocol:
             sweeps = RedisSweeps(node.host, node.router)
             node.on_tick.append(lambda: sweeps.sweep())
         else:
-            node.runtime.call_later(LOOK_FOR_KEYS_S, self.attach, node)
+            node.runtime.call_later(LOOK_FOR_KEYS_S, self._look_for_keys, node)
 
     def listener(self, beside: HttpServer) -> Listener:
         from kvstore.ports.redis.listener import RedisListener
 
+        self.census.start()
         return RedisListener(self._backend, self.service, beside)
 
 

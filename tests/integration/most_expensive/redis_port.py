@@ -107,6 +107,7 @@ KEEPING = f"""
     memory|usage KEY; memory|usage hashes samples 0; memory|usage streams samples 0
     object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW
     pubsub|channels * | pubsub|numsub NEW* | watch KEYS
+    pubsub|shardchannels * | pubsub|shardnumsub NEW* | spublish channel LARGEST
     multi; discard
 """
 USING_UP = """
@@ -275,15 +276,16 @@ def copies_of_collections(redis):
         redis([b"copy", family.encode(), b"copied", b"replace"])
 
 
-@CASES.add("subscribe", "psubscribe", "unsubscribe", "punsubscribe")
+@CASES.add("subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe")
 def subscriptions(redis):
-    for start, end in ((b"subscribe", b"unsubscribe"), (b"psubscribe", b"punsubscribe")):
+    for kind in (b"", b"p", b"s"):
+        start, end = kind + b"subscribe", kind + b"unsubscribe"
         names = redis.fitting([b"%01000d" % number] for number in count())
         redis([start, *names])
         for _ in names[1:]:
             redis.peer.read()
         with closing(Redis(redis.nodes).peer) as publisher:
-            publisher.exchange([[b"publish", names[0], VALUE]])
+            publisher.exchange([[b"spublish" if kind == b"s" else b"publish", names[0], VALUE]])
         assert redis.peer.read()[1][-1][1] == VALUE
         redis([end])
         for _ in names[1:]:

@@ -114,6 +114,16 @@ def echo(draw, name):
     return draw.maybe(draw.value(), probability=0.7)
 
 
-@generates("publish", weight=0.3)
+@generates("pubsub|channels", "pubsub|shardchannels", "pubsub|numpat", weight=0.1, may_spoil=False)
+def channels(draw, name):
+    return draw.maybe(b"a*")
+
+
+@generates("pubsub|numsub", "pubsub|shardnumsub", weight=0.1)
+def subscriber_counts(draw, name):
+    return [draw.member() for _ in range(draw.randint(0, 3))]
+
+
+@generates("publish", "spublish", weight=0.3)
 def publish(draw, name):
     return [draw.member(), draw.value()]

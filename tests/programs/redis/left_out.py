@@ -14,7 +14,6 @@ from redis._parsers.base import BaseParser
 NOT_BUILT = {
     "users are the store's": "ACL",
     "geo is not built": "GEOADD GEOPOS",
-    "shard channels are not built": "SSUBSCRIBE",
     "Redis' files, memory and replication do not exist here": (
         "BGSAVE LASTSAVE DUMP MEMORY|STATS MEMORY|MALLOC-STATS REPLICAOF"
     ),

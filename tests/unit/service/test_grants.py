@@ -131,7 +131,7 @@ async def browsed(work: Any) -> Any:
 
 async def subscribe(service: Service, context: Any) -> Any:
     try:
-        return await Subscriptions(service.backend).present(context)
+        return await Subscriptions(service.backend, None).present(context)
     except CommandError as error:
         return redis_error(error.reply.text) or error
 
@@ -274,7 +274,7 @@ def test_every_operation_has_a_case() -> None:
     subjects = {
         name: each for name, each in inspect.getmembers(service) if name[0] != "_" and name != "backend"
     }
-    subjects["redis.subscriptions"] = Subscriptions(service.backend)
+    subjects["redis.subscriptions"] = Subscriptions(service.backend, None)
     subjects |= {f"etcd.{name}": each for name, each in vars(service.etcd).items() if name != "backend"}
     operations = {f"{name}.{each}" for name in subjects for each in operations_of(subjects[name])}
     assert operations == CASES.keys() | PUBLIC

@@ -44,6 +44,13 @@ class Limits(Struct, frozen=True):
     """The cluster's feature level, which limits the shapes of records that may be written."""
 
 
+def too_early(what: str, needed: int, level: int) -> CommandError:
+    return CommandError(
+        f"ERR {what} needs feature level {needed}, and the cluster has {level}: "
+        "once all nodes are upgraded, run `kvctl cluster upgrade`"
+    )
+
+
 class Collection(Struct):
     """A collection's header. After changing it or a member, call `Database.save`."""
 
@@ -242,10 +249,7 @@ class Database:
     def check_level(self, level: int, what: str) -> None:
         """Refuses `what` while nodes may run a release that would mishandle its records."""
         if self.limits.feature_level < level:
-            raise CommandError(
-                f"ERR {what} needs feature level {level}, and the cluster has {self.limits.feature_level}: "
-                "once all nodes are upgraded, run `kvctl cluster upgrade`"
-            )
+            raise too_early(what, level, self.limits.feature_level)
 
     def count_reply(self, size_bytes: int, count: int = 1) -> None:
         """Adds `count` strings totalling `size_bytes` to the reply's size, to refuse a large one early."""

@@ -21,7 +21,7 @@ def runs_in_a_shard(command: Command) -> bool:
     """Whether the native database supports the command and it touches only the keys that it names."""
     if command.family in ("strings", "keys", "objects", "bitmaps", "hyperloglog"):
         return command.key_positions != NO_KEYS
-    return command.name in ("ping", "echo", "time")
+    return command.name in ("ping", "echo", "time") or command.name.startswith("pubsub|")
 
 
 def writes_key(command: Command, at: int) -> bool:

@@ -2,6 +2,8 @@
 
 from typing import Protocol, TypeAlias
 
+from kvstore.ports.redis.engine.audience import Audience
+
 Record: TypeAlias = tuple[bytes, int | None]
 """A value, and its deadline in milliseconds of the shard clock."""
 
@@ -12,8 +14,8 @@ Row: TypeAlias = tuple[bytes, bytes, int | None]
 class Records(Protocol):
     """The storage of one database. Keys omit its prefix. Reads see earlier writes, and expired records too.
 
-    In a read-only context, `put`, `delete` and `publish` raise an exception that the caller of the command
-    handles. Commands let it pass, because they catch only `CommandError`."""
+    In a read-only context, `put`, `delete` and the methods on messages raise an exception that the caller of
+    the command handles. Commands let it pass, because they catch only `CommandError`."""
 
     @property
     def now_ms(self) -> int:
@@ -35,8 +37,12 @@ class Records(Protocol):
 
     def delete(self, key: bytes, /) -> None: ...
 
-    def publish(self, channel: bytes, message: bytes, /) -> int:
-        """Sends the message once the writes are committed. Returns the number of its receivers."""
+    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
+        """Sends the message once the writes are committed. Returns the number of its receivers at the
+        client's node, which is all that is known below feature level 3."""
+
+    def audience(self) -> Audience:
+        """The subscribers of all nodes."""
 
     def random(self, below: int, /) -> int:
         """Returns a random number from 0 to `below - 1`."""

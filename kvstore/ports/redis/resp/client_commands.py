@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer, integer_between
+from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply, Status, Verbatim
 from kvstore.ports.redis.engine.table import Arguments, quoted, wrong_arity
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
 from kvstore.ports.redis.resp.server import REDIS_VERSION
 from kvstore.ports.redis.service.checks import ANY_USER, is_admitted, may_see
-from kvstore.ports.redis.service.subscriptions import Kind
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:
@@ -98,9 +98,8 @@ async def echo(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("reset")
 async def reset(connection: Connection, arguments: Arguments) -> Reply:
-    await connection.subscriber.catch_up()
     connection.transaction.clear()
-    connection.subscriber.clear()
+    await connection.subscriber.leave_all()
     connection.credentials = (None, *connection.credentials[1:])
     connection.database, connection.protocol, connection.labels["name"] = 0, 2, b""
     return Status(b"RESET")
@@ -108,7 +107,7 @@ async def reset(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("quit")
 async def close(connection: Connection, arguments: Arguments) -> Answered:
-    await connection.subscriber.catch_up()
+    await connection.subscriber.leave_all()
     connection.reply(OK)
     connection.close()
     return ANSWERED
@@ -258,7 +257,7 @@ def _client_info(connection: Connection) -> bytes:
         f"laddr={connection.port.address} fd=-1 name={labels['name']} "
         f"age={int(now_s - connection.opened_s)} idle={int(now_s - connection.active_s)} "
         f"flags={flags or 'N'} db={connection.database} sub={len(subscriber.names[Kind.CHANNEL])} "
-        f"psub={len(subscriber.names[Kind.PATTERN])} ssub=0 "
+        f"psub={len(subscriber.names[Kind.PATTERN])} ssub={len(subscriber.names[Kind.SHARD])} "
         f"multi={len(transaction.commands) if transaction.is_open else -1} qbuf={input_bytes} qbuf-free=0 "
         f"argv-mem=0 multi-mem={transaction.byte_count} obl=0 oll=0 omem={unsent_bytes} "
         f"tot-mem={input_bytes + transaction.byte_count + unsent_bytes} events=r "

@@ -18,12 +18,13 @@ from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.turns import Slices
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
+from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.pipeline import CommandQueue
-from kvstore.ports.redis.resp.pubsub import Subscriber
+from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.transactions import Transaction
 from kvstore.ports.redis.service.checks import is_admitted
 from kvstore.ports.redis.service.wire import NATIVE_DB
@@ -55,7 +56,17 @@ _NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"
 _TIMED_BY_PIPELINE: Final = frozenset({"exec", "flushall"})
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
-    {"subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"}
+    [
+        "subscribe",
+        "psubscribe",
+        "ssubscribe",
+        "unsubscribe",
+        "punsubscribe",
+        "sunsubscribe",
+        "ping",
+        "quit",
+        "reset",
+    ]
 )
 _RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced"})
 _INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
@@ -366,7 +377,9 @@ class Connection:
                 return
             if self.transaction.is_open and name_of_command not in _NEVER_QUEUED:
                 self.transaction.queue(command, words, self._parser.command_bytes)
-            elif name_of_command in HANDLERS:
+            elif name_of_command in HANDLERS and not (
+                name_of_command in LOCAL_REPORTS and self.port.census.is_in_force
+            ):
                 if name_of_command not in _NEED_NO_EARLIER_REPLY:
                     await self.pipeline.finish()
                 if self.is_open:
@@ -377,7 +390,7 @@ class Connection:
                     if not isinstance(reply, Answered):
                         self.pipeline.add_reply(await self.encoded(reply))
             elif not command.flags.isdisjoint(_RUN_ALONE_FLAGS) or (
-                self.database == NATIVE_DB and name_of_command == "publish"
+                self.database == NATIVE_DB and name_of_command in PUBLISHING
             ):
                 await self._run_alone(command, words)
             else:
@@ -399,7 +412,13 @@ class Connection:
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
                 "RESET are allowed in this context"
             )
-        if command.name == "publish":
+        if (
+            command.level
+            and command.handler is None
+            and (level := self.port.backend.view.feature_level()) < command.level
+        ):
+            raise too_early(f"'{command.name}'", command.level, level)
+        if command.name in PUBLISHING:
             self.port.subscriptions.check_channels(words[1:2])
         return command
 
@@ -416,7 +435,7 @@ class Connection:
             pipeline.blocked_in = words
             self._regulate_input()
         # The native database cannot store messages, so PUBLISH uses database 0.
-        database = 0 if command.name == "publish" else self.database
+        database = 0 if command.name in PUBLISHING else self.database
         replies = await pipeline.run(database, [words])
         pipeline.blocked_in = None
         for reply in replies:

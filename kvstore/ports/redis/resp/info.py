@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore import __version__
+from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.engine.replies import CommandError, Reply, Verbatim
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import handles
 from kvstore.ports.redis.resp.server import REDIS_VERSION, names_of
 from kvstore.ports.redis.service.checks import may_use
-from kvstore.ports.redis.service.subscriptions import Kind
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:

@@ -170,7 +170,7 @@ class CommandQueue:
             words for command in commands if _may_publish(command) for words in _commands_of(command)
         ):
             name = words[0].lower()
-            if name == b"publish":
+            if name in (b"publish", b"spublish"):
                 yield words[1]
             elif name.startswith(b"eval") and byte_count < FULL_BYTES:
                 guesses = [word for word in words[3 : 3 + SCRIPT_WORDS_MAX] if len(word) <= bytes_max]
@@ -200,7 +200,10 @@ def _name_and_key(database: int, commands: list[CommandOrMulti]) -> tuple[str, b
 
 
 def _may_publish(command: CommandOrMulti) -> bool:
-    return any(words[0].lower().startswith((b"publish", b"eval")) for words in distinct_commands(command))
+    return any(
+        words[0].lower().startswith((b"publish", b"spublish", b"eval"))
+        for words in distinct_commands(command)
+    )
 
 
 def _commands_of(command: CommandOrMulti) -> Iterable[list[bytes]]:

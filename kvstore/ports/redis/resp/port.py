@@ -29,7 +29,8 @@ class RedisPort:
         self.backend = backend
         self.service = service
         self.checks = Checks(backend)
-        self.subscriptions = Subscriptions(backend)
+        self.census = service.census
+        self.subscriptions = Subscriptions(backend, self.census)
         self.key_counts = KeyCounts(backend)
         self.slow_log = SlowLog()
         self.now = backend.runtime.now

@@ -1,22 +1,32 @@
-"""(P)SUBSCRIBE and (P)UNSUBSCRIBE, and PUBSUB, which reports the subscribers on this node."""
+"""The commands that subscribe and unsubscribe."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from kvstore.ports.redis.engine import globs
-from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply
+from kvstore.ports.redis.engine.audience import REPORTS, Kind
+from kvstore.ports.redis.engine.outcomes import PAUSE
+from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
-from kvstore.ports.redis.service.subscriptions import Kind, Revisions
+from kvstore.ports.redis.service.subscriptions import Revisions
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
 
 UNSENT_BYTES_MAX: Final = 8 << 20
 """A subscriber with more unsent bytes than this is disconnected."""
-_UNSUBSCRIBE: Final = {Kind.CHANNEL: b"unsubscribe", Kind.PATTERN: b"punsubscribe"}
+PUBLISHING: Final = frozenset({"publish", "spublish"})
+LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|numpat"})
+"""Below feature level 3 the connection answers these itself, with the subscribers of its own node."""
+_NAMES_AT_ONCE: Final = 500
+_UNSUBSCRIBE: Final = {
+    Kind.CHANNEL: b"unsubscribe",
+    Kind.PATTERN: b"punsubscribe",
+    Kind.SHARD: b"sunsubscribe",
+}
 
 
 class Subscriber:
@@ -26,6 +36,9 @@ class Subscriber:
         self._connection = connection
         self._subscriptions = connection.port.subscriptions
         self._is_flush_due = False
+        self._held: list[bytes] | None = None
+        """The confirmations that wait for the other nodes, and the messages that came after them."""
+        self._held_bytes = 0
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
 
@@ -50,6 +63,42 @@ class Subscriber:
             for name in list(names):
                 self.remove(kind, name)
 
+    def count_with(self, kind: Kind) -> int:
+        """The number in a confirmation. As in Redis, shard channels are counted apart from the others."""
+        shard_count = len(self.names[Kind.SHARD])
+        return shard_count if kind is Kind.SHARD else self.count - shard_count
+
+    async def change(self, names: Arguments, change: Callable[[bytes], Push], *, adds: bool) -> None:
+        """Calls `change` for each name, and sends its confirmation once all nodes count accordingly."""
+        connection = self._connection
+        for start in range(0, len(names), _NAMES_AT_ONCE):
+            held: list[bytes] = []
+            self._held, self._held_bytes, refusal = held, 0, None
+            try:
+                for name in names[start : start + _NAMES_AT_ONCE]:
+                    if not connection.is_open:
+                        return
+                    held.append(encode(change(name), connection.protocol))
+                    await connection.pause()
+            except CommandError as error:
+                refusal = error
+            if not await connection.port.census.spread(connection.new_context().deadline if adds else None):
+                connection.close(
+                    Error(b"TRYAGAIN the leader of a database did not learn of the subscription")
+                )
+            self._held, self._held_bytes = None, 0
+            for encoded in held:
+                connection.write(encoded)
+            if refusal is not None:
+                raise refusal
+            await connection.pause()
+
+    async def leave_all(self) -> None:
+        if self.count:
+            await self.catch_up()
+            self.clear()
+            await self._connection.port.census.spread()
+
     async def catch_up(self) -> None:
         """Call before unsubscribing: as in Redis, a subscriber that PUBLISH has counted gets the message."""
         if self.count:
@@ -57,8 +106,12 @@ class Subscriber:
 
     def on_message(self, encoded: bytes) -> None:
         connection = self._connection
-        if connection.unsent_bytes > UNSENT_BYTES_MAX:
+        if connection.unsent_bytes + self._held_bytes > UNSENT_BYTES_MAX:
             connection.drop()
+            return
+        if self._held is not None:
+            self._held.append(encoded)
+            self._held_bytes += len(encoded)
             return
         connection.write(encoded)
         if not self._is_flush_due:
@@ -78,57 +131,45 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     subscriptions.check(kind, names)
     connection.flush()
     after = await subscriptions.present(connection.new_context())
-    for name in names:
+
+    def add(name: bytes) -> Push:
         # Check again after each await: grants may have changed, or the limit on subscriptions be reached.
         connection.authorize([[kind.value, name]])
         subscriptions.check(kind, [name])
-        if not connection.is_open:
-            break
         subscriber.add(kind, name, after)
-        connection.reply(Push([kind.value, name, subscriber.count]))
-        await connection.pause()
+        return Push([kind.value, name, subscriber.count_with(kind)])
+
+    await subscriber.change(names, add, adds=True)
     return ANSWERED
 
 
 async def unsubscribe(kind: Kind, connection: Connection, names: Arguments) -> Reply | Answered:
     subscriber = connection.subscriber
+    connection.flush()
     await subscriber.catch_up()
-    names = names or list(subscriber.names[kind])
-    for name in names:
+
+    def remove(name: bytes) -> Push:
         subscriber.remove(kind, name)
-        connection.reply(Push([_UNSUBSCRIBE[kind], name, subscriber.count]))
+        return Push([_UNSUBSCRIBE[kind], name, subscriber.count_with(kind)])
+
+    names = names or list(subscriber.names[kind])
+    await subscriber.change(names, remove, adds=False)
+    return ANSWERED if names else Push([_UNSUBSCRIBE[kind], None, subscriber.count_with(kind)])
+
+
+async def report_locally(name: str, connection: Connection, arguments: Arguments) -> Reply:
+    work = REPORTS[name]([connection.port.census.own], arguments, lambda _: (PAUSE,))
+    while True:
+        try:
+            next(work)
+        except StopIteration as stop:
+            reply: Reply = stop.value
+            return reply
         await connection.pause()
-    return ANSWERED if names else Push([_UNSUBSCRIBE[kind], None, subscriber.count])
 
 
 for _kind in Kind:
     handles(_kind.value.decode())(partial(subscribe, _kind))
     handles(_UNSUBSCRIBE[_kind].decode())(partial(unsubscribe, _kind))
-
-
-@handles("pubsub|channels")
-async def channels(connection: Connection, arguments: Arguments) -> Reply:
-    if len(arguments) > 1:
-        raise CommandError(
-            "ERR unknown subcommand or wrong number of arguments for 'CHANNELS'. Try PUBSUB HELP."
-        )
-    matches, found = globs.matcher(arguments[0] if arguments else b"*"), []
-    for channel in connection.port.subscriptions.names(Kind.CHANNEL):
-        if matches(channel):
-            found.append(channel)
-        await connection.pause()
-    return found
-
-
-@handles("pubsub|numsub")
-async def subscriber_counts(connection: Connection, names: Arguments) -> Reply:
-    counts: list[Reply] = []
-    for name in names:
-        counts += name, connection.port.subscriptions.subscriber_count(Kind.CHANNEL, name)
-        await connection.pause()
-    return counts
-
-
-@handles("pubsub|numpat")
-async def pattern_count(connection: Connection, arguments: Arguments) -> Reply:
-    return len(connection.port.subscriptions.names(Kind.PATTERN))
+for _name in LOCAL_REPORTS:
+    handles(_name)(partial(report_locally, _name))

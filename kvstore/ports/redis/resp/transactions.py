@@ -21,6 +21,7 @@ from kvstore.ports.redis.engine.table import Arguments, Command, lookup
 from kvstore.ports.redis.resp.client_commands import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.resp.info import with_key_count
+from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING
 from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.wire import NATIVE_DB, Multi, Watch
 
@@ -62,13 +63,15 @@ class Transaction:
     def queue(self, command: Command, words: list[bytes], byte_count: int) -> None:
         try:
             self._check(command, words)
-            if command.name == "publish":
+            if command.name in PUBLISHING:
                 byte_count += len(words[1])  # The pipeline repeats the channel, with its subscriber count.
             self.grow(byte_count)
         except CommandError:
             self.has_errors = True
             raise
-        if command.handler is None:
+        if command.handler is None or (
+            command.name in LOCAL_REPORTS and not self._connection.port.census.is_in_force
+        ):
             self.local_indexes.append(len(self.commands))
         if self._first_write_index is None and "write" in command.flags:
             self._first_write_index = len(self.commands)

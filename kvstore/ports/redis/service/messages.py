@@ -12,13 +12,21 @@ import msgspec
 
 from kvstore.store.redis.space import prefix_of
 
-Message = tuple[bytes, bytes]
-"""A published message is its channel and its payload."""
+Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
+"""A channel and a payload, and from feature level 3 perhaps a `Route`. A key event is stored once for both of
+its channels: as its key, its name and its route."""
 
 RECORD: Final = b"p"
 
+
+class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    name: bytes
+    payload: bytes
+    route: int = 0
+
+
 pack: Final = msgspec.msgpack.Encoder().encode
-unpack: Final = msgspec.msgpack.Decoder(list[Message]).decode
+unpack: Final = msgspec.msgpack.Decoder(list[Stored]).decode
 
 
 def key_of(database: int) -> bytes:

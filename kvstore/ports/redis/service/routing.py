@@ -17,6 +17,7 @@ from kvstore.core.wire import peer
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.node.replication.calls import Call, Done, ReadAnswer, Shortcut, UnloggedAnswer
 from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
@@ -30,11 +31,12 @@ READ_S_MAX: Final = 60.0
 
 
 class Routing:
-    def __init__(self, backend: Backend, scripts: Scripts) -> None:
+    def __init__(self, backend: Backend, scripts: Scripts, census: Census) -> None:
         self._backend = backend
         self._router = backend.router
         self._now = backend.runtime.now
         self._scripts = scripts
+        self._census = census
         self._sequencers: dict[ShardId, Sequencer] = {}
         self._shortcut = Shortcut(
             self._at_leader, self._forward_message, lambda _: (), _resent, is_deferred=True
@@ -96,7 +98,7 @@ class Routing:
             self._sequencers[shard].check_term()
         if shard not in self._sequencers:
             self._sequencers[shard] = Sequencer(
-                self._backend, replica, self._scripts, partial(self._sequencers.pop, shard)
+                self._backend, replica, self._scripts, self._census, partial(self._sequencers.pop, shard)
             )
         self._sequencers[shard].take(call)
 

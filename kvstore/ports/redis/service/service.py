@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.ports.redis.engine.replies import CommandError, encode
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks, may_publish
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.origin.native import NativeSender
@@ -26,10 +27,13 @@ from kvstore.store.redis.space import prefix_of
 
 
 class Redis:
-    def __init__(self, backend: Backend, start_interpreter: Callable[[], Interpreter | None]) -> None:
+    def __init__(
+        self, backend: Backend, start_interpreter: Callable[[], Interpreter | None], census: Census
+    ) -> None:
         self._backend = backend
+        self.census = census
         self._checks = Checks(backend)
-        routing = self._routing = Routing(backend, Scripts(backend, start_interpreter))
+        routing = self._routing = Routing(backend, Scripts(backend, start_interpreter), census)
         self.on_forwarded = routing.on_forwarded
         sender = Sender(backend, routing)
         self._script_store = ScriptStore(backend, sender)

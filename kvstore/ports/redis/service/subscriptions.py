@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 from typing import Final, Protocol
 
@@ -23,8 +22,10 @@ from kvstore.node.watch import Interest
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.tail import Tail
 from kvstore.ports.redis.engine import globs
+from kvstore.ports.redis.engine.audience import Kind, Route
 from kvstore.ports.redis.engine.replies import CommandError, Push, encode
 from kvstore.ports.redis.service import messages
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -43,11 +44,6 @@ Revisions = Sequence[int]
 """One revision for each database, indexed by the database's number."""
 
 
-class Kind(Enum):
-    CHANNEL = b"subscribe"
-    PATTERN = b"psubscribe"
-
-
 class Subscriber(Protocol):
     @property
     def protocol(self) -> int: ...
@@ -61,8 +57,9 @@ class Subscriber(Protocol):
 class Subscriptions:
     """The subscriptions of this node. It receives the events of its tails, as their `Reader` and `Outlet`."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, census: Census) -> None:
         self._backend = backend
+        self._census = census
         self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, Revisions]]] = {kind: {} for kind in Kind}
         """The subscribers of each channel or pattern, with the revisions after which they get messages."""
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
@@ -119,6 +116,7 @@ class Subscriptions:
         if kind is Kind.PATTERN and name not in self._matchers:
             self._matchers[name] = globs.matcher(name)
         self._subscribers[kind].setdefault(name, {})[subscriber] = after
+        self._census.set(kind, name, self.subscriber_count(kind, name))
         self._held_bytes += _bytes_of(name)
         self._count.value += 1
         if self._tails:
@@ -132,6 +130,7 @@ class Subscriptions:
     def remove(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
         by_name = self._subscribers[kind]
         del by_name[name][subscriber]
+        self._census.set(kind, name, len(by_name[name]))
         if not by_name[name]:
             del by_name[name]
             if kind is Kind.PATTERN:
@@ -175,14 +174,15 @@ class Subscriptions:
         return len(self._subscribers[kind].get(name, ()))
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
-        """Returns the number of matching subscriptions on this node for each channel that has any."""
+        """Returns the number of matching subscriptions on this node for each channel that has any. From
+        feature level 3 the leader counts for itself, and this only says whether to call `on_counted`."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
             if channel in seen:
                 continue
             seen.add(channel)
-            count = self.subscriber_count(Kind.CHANNEL, channel)
+            count = self.subscriber_count(Kind.CHANNEL, channel) + self.subscriber_count(Kind.SHARD, channel)
             for pattern in await self._patterns_of(channel, slices):
                 count += self.subscriber_count(Kind.PATTERN, pattern)
             if count:
@@ -232,11 +232,11 @@ class Subscriptions:
         while self._undelivered:
             event = self._undelivered.popleft()
             assert event.item is not None
-            for channel, payload in messages.unpack(event.item.value or b""):
-                self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload])
-                for pattern in await self._patterns_of(channel, slices):
-                    self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload])
-                    await slices.pause()
+            for message in messages.unpack(event.item.value or b""):
+                if message.route == Route.SHARD:
+                    self._send(event, Kind.SHARD, message.name, [b"smessage", message.name, message.payload])
+                else:
+                    await self._publish(event, message.name, message.payload, slices)
                 await slices.pause()
             database = _DATABASE_OF[event.key]
             self._delivered_to[database] = max(self._delivered_to[database], event.revision)
@@ -244,6 +244,12 @@ class Subscriptions:
         callbacks, self._on_drain = self._on_drain, []
         for callback in callbacks:
             callback()
+
+    async def _publish(self, event: Event, channel: bytes, payload: bytes, slices: Slices) -> None:
+        self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload])
+        for pattern in await self._patterns_of(channel, slices):
+            self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload])
+            await slices.pause()
 
     def _send(self, event: Event, kind: Kind, name: bytes, words: list[bytes]) -> None:
         database = _DATABASE_OF[event.key]

@@ -64,7 +64,7 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """Each channel's number of subscribers on the client's node, which PUBLISH returns. The default is 0."""
+    """Each channel's number of subscribers on the client's node, which PUBLISH returns below level 3."""
     may_publish: bool = True
     """Whether the caller's grants let a script publish."""
     routing_key: bytes = b""
@@ -124,6 +124,8 @@ class NotRun(enum.IntEnum):
     FLUSHING = 3
     QUOTA = 4
     """The pipeline adds data under a quota whose usage is being measured. This needs feature level 3."""
+    COUNTING = 5
+    """The pipeline counts subscribers, and some node's are not known yet. This needs feature level 3."""
 
 
 Replies = list[bytes] | NotRun

@@ -9,12 +9,14 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore import errors
+from kvstore.base.runtime.promises import Promise
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.commands import scripts
 from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.replies import Error
 from kvstore.ports.redis.service import routing
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.execution.snapshot import Snapshot
@@ -256,4 +258,34 @@ def redis_frozen_reader_gets_entries() -> Iterator[None]:
 def redis_group_stays_behind() -> Iterator[None]:
     advance = Group.advance
     with patch.object(Group, "advance", lambda group, ids: advance(group, ids[:1])):
+        yield
+
+
+@planted(
+    0,
+    "a subscription is confirmed before the other nodes count it",
+    shown_by="tests/sim/stories/redis/test_counts.py::"
+    "test_a_subscription_is_confirmed_only_when_the_next_leader_counts_it_too",
+    sign="^wrong",
+)
+def redis_subscription_confirmed_early() -> Iterator[None]:
+    def at_once(census, deadline=None):
+        done = Promise()
+        done.resolve(True)
+        return done
+
+    with patch.object(Census, "spread", at_once):
+        yield
+
+
+@planted(
+    0,
+    "a leader counts subscribers before it has heard from the other nodes",
+    shown_by="tests/sim/stories/redis/test_counts.py::"
+    "test_a_leader_that_has_just_started_waits_for_the_counts",
+    sign="^wrong",
+)
+def redis_counts_without_a_node() -> Iterator[None]:
+    audience = Census.audience
+    with patch.object(Census, "audience", lambda census: audience(census) or [census.own]):
         yield

@@ -2,7 +2,9 @@
 
 from typing import Final
 
+from kvstore.ports.redis.engine.audience import LEVEL, REPORTS, Kind, Route, receivers
 from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import Reply, Status, TooLarge
 from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, declare, wrong_arity
 
@@ -26,13 +28,30 @@ def time(database: Database, arguments: Arguments) -> Reply:
 
 
 @command("publish", 3, "write pubsub", NO_KEYS)
-def publish(database: Database, arguments: Arguments) -> Reply:
+def publish(database: Database, arguments: Arguments, kind: Kind = Kind.CHANNEL) -> Work[Reply]:
     channel, message = arguments
     if len(channel) > (limit := database.limits.key_bytes_max):
         raise TooLarge(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
     database.count_write(len(channel) + len(message))
-    return database.records.publish(channel, message)
+    count = database.records.publish(channel, message, Route.SHARD.value if kind is Kind.SHARD else 0)
+    if database.limits.feature_level < LEVEL:
+        return count
+    return (yield from receivers(database.records.audience(), kind, channel, database.pace))
 
+
+@command("spublish", 3, "write pubsub", NO_KEYS, LEVEL)
+def spublish(database: Database, arguments: Arguments) -> Work[Reply]:
+    return publish(database, arguments, Kind.SHARD)
+
+
+def _register_report(name: str) -> None:
+    @command(name, 2 if name == "pubsub|numpat" else -2, "pubsub", NO_KEYS, LEVEL)
+    def report(database: Database, arguments: Arguments) -> Work[Reply]:
+        return REPORTS[name](database.records.audience(), arguments, database.pace)
+
+
+for _name in REPORTS:
+    _register_report(_name)
 
 declare("hello", -1, "noscript no_auth no_multi")
 declare("auth", -2, "noscript no_auth no_multi")
@@ -69,9 +88,8 @@ declare("subscribe", -2, "noscript pubsub no_multi")
 declare("psubscribe", -2, "noscript pubsub no_multi")
 declare("unsubscribe", -1, "noscript pubsub no_multi")
 declare("punsubscribe", -1, "noscript pubsub no_multi")
-declare("pubsub|channels", -2, "noscript pubsub")
-declare("pubsub|numsub", -2, "noscript pubsub")
-declare("pubsub|numpat", 2, "noscript pubsub")
+declare("ssubscribe", -2, "noscript pubsub no_multi", level=LEVEL)
+declare("sunsubscribe", -1, "noscript pubsub no_multi", level=LEVEL)
 
 WITH_HELP: Final = (
     "client",

@@ -18,6 +18,7 @@ from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, TooLarge, encode
 from kvstore.ports.redis.engine.table import lookup
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.error_replies import OOM, error_reply
 from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.scripts import Scripts
@@ -62,9 +63,11 @@ def _never(ran_s: float) -> str | None:
 
 
 class Executor:
-    """Runs commands on one overlay. A read passes no `scripts`, which makes the overlay read-only."""
+    """Runs commands on one overlay. A read passes neither `scripts` nor `census`, and cannot write."""
 
-    def __init__(self, backend: Backend, replica: Replica, scripts: Scripts | None = None) -> None:
+    def __init__(
+        self, backend: Backend, replica: Replica, scripts: Scripts | None = None, census: Census | None = None
+    ) -> None:
         self._backend = backend
         self._scripts = scripts
         self.overrun: Overrun = _never
@@ -86,7 +89,7 @@ class Executor:
         )
         self._work = self._freed_work = 0
         self._database_number = 0
-        self.overlay = Overlay(backend, replica, is_writable=scripts is not None)
+        self.overlay = Overlay(backend, replica, census)
         self.is_disk_full = backend.router.refuses_growth(replica)
         self._quotas = backend.router.quotas
         self._pipeline_mark = 0

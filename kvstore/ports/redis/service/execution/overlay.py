@@ -11,10 +11,12 @@ from typing import Final
 
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.audience import Audience
 from kvstore.ports.redis.engine.native import CROSS_SLOT
 from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.service import messages
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.snapshot import Snapshot, has_attributes, record_of, revision_of
 from kvstore.ports.redis.service.wire import NATIVE_DB, NotRun, Pipeline
 from kvstore.service.backend import Backend
@@ -41,11 +43,13 @@ class Stopped(BaseException):
 
 
 class Overlay:
-    """The engine's `Records` for one group commit or one read. Call `select` before each pipeline."""
+    """The engine's `Records` for one group commit or, without a `census`, for one read. Call `select`
+    before each pipeline."""
 
-    def __init__(self, backend: Backend, replica: Replica, *, is_writable: bool) -> None:
+    def __init__(self, backend: Backend, replica: Replica, census: Census | None) -> None:
         self._backend = backend
-        self._is_writable = is_writable
+        self._census = census
+        self._is_writable = census is not None
         self.snapshot = Snapshot(backend.router, replica)
         self._writes = self.snapshot.writes
         self.guards: dict[bytes, int] = {}
@@ -151,16 +155,27 @@ class Overlay:
             raise Stopped(NotRun.LOCKED)
         self.ordinary_keys[key] = None
 
-    def publish(self, channel: bytes, message: bytes, /) -> int:
-        if not self._is_writable:
+    def _check_channels(self) -> Census:
+        if self._census is None:
             raise Stopped(NotRun.WRITES)
         if not self._may_publish:
             raise CommandError("NOPERM this user has no permissions to access one of the channels")
+        return self._census
+
+    def audience(self) -> Audience:
+        if (found := self._check_channels().audience()) is None:
+            raise Stopped(NotRun.COUNTING)
+        return found
+
+    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
+        self._check_channels()
         if not self._prefix:
             raise CommandError(f"ERR database {NATIVE_DB} carries no messages: publish in another database")
         stored = self._prefix + messages.RECORD
         self._effects.append((stored, True))
-        self._published.setdefault(stored, []).append((channel, message))
+        self._published.setdefault(stored, []).append(
+            (channel, message, route) if route else (channel, message)
+        )
         self.byte_count += len(channel) + len(message) + ENTRY_BYTES
         return self._receivers.get(channel, 0)
 
@@ -174,7 +189,7 @@ class Overlay:
         while len(self._effects) > mark:
             key, before = self._effects.pop()
             if before is True:
-                self._replaced_bytes += sum(map(len, self._published[key].pop())) + ENTRY_BYTES
+                self._replaced_bytes += sum(map(len, self._published[key].pop()[:2])) + ENTRY_BYTES
             elif before is False:
                 self._replaced_bytes += _bytes_of(key, self._writes.pop(key))
             else:

@@ -31,6 +31,7 @@ from kvstore.errors import (
 from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer, pinned_call
 from kvstore.node.replication.forwarding import WAIT_SLICE_S
 from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import FULL_RECORDS, Executor
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.group_commit import GroupCommit
@@ -57,7 +58,7 @@ _CHECKED_KEYS_MAX: Final = 20
 
 class Sequencer:
     def __init__(
-        self, backend: Backend, replica: Replica, scripts: Scripts, on_end: Callable[[], Any]
+        self, backend: Backend, replica: Replica, scripts: Scripts, census: Census, on_end: Callable[[], Any]
     ) -> None:
         assert replica.led_term is not None, "only a leader runs commands that write"
         self._backend = backend
@@ -66,6 +67,7 @@ class Sequencer:
         self._replica = replica
         self._term = replica.led_term
         self._scripts = scripts
+        self._census = census
         self._on_end = on_end
         self._requests: dict[tuple[bytes, int], PendingRequest] = {}
         self._numbers = itertools.count()
@@ -197,7 +199,7 @@ class Sequencer:
             self._drop(pending, error)
 
     async def _run_group_commit(self) -> None:
-        executor = Executor(self._backend, self._replica, self._scripts)
+        executor = Executor(self._backend, self._replica, self._scripts, self._census)
         commit = self._commit = GroupCommit(
             self._backend, executor, self._waiters, self._confirmations, self._is_wanted
         )

@@ -50,7 +50,7 @@ STORED_BYTES_MAX: Final = 16 << 10
 RETRY_S: Final = 0.05
 LATE_RETRY_S: Final = 0.5
 """A blocking command retries this slowly after its deadline, because thousands may retry for minutes."""
-PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01}
+PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01, NotRun.COUNTING: 0.05}
 """A pipeline that could not run waits this long, depending on the reason, before it is sent again."""
 _TEMPORARY_ERRORS: Final = (OutcomeUnknown, Unavailable, ReadTimeout, ShardSealed)
 _PIPELINE: Final = attrgetter("pipeline")
@@ -348,6 +348,8 @@ def _final_error(error: KvError, may_have_run: bool) -> KvError:
 def _timeout_error(reason: NotRun) -> KvError:
     if reason is NotRun.LOCKED:
         return TxnConflict("a transaction holds a key")
+    if reason is NotRun.COUNTING:
+        return Unavailable("the subscribers of some node are not known yet")
     is_quota = reason is NotRun.QUOTA
     return Unavailable("the use of a quota is not known yet" if is_quota else "the shard is too busy")
 

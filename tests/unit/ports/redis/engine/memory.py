@@ -17,6 +17,7 @@ class MemoryRecords:
         self.wall_offset_ms = 1_700_000_000_000
         self.rows = {}
         self.published = []
+        self.subscribers = []
         self.steps = 0
         self.removed_steps = 0
         self.random = random.Random(seed).randrange
@@ -60,10 +61,13 @@ class MemoryRecords:
         self.steps += 1
         self._journal.append((key, self.rows.pop(key, None)))
 
-    def publish(self, channel, message):
+    def publish(self, channel, message, route=0):
         self._journal.append((None, None))
-        self.published.append((channel, message))
+        self.published.append((channel, message, route) if route else (channel, message))
         return 0
+
+    def audience(self):
+        return self.subscribers
 
     def mark(self):
         return len(self._journal)

@@ -19,8 +19,9 @@ class MemoryService:
     """Runs batches on records in memory, and writes their messages to the node's shards. It ignores watches,
     and a blocked command is never woken."""
 
-    def __init__(self, router):
+    def __init__(self, router, census):
         self._router = router
+        self.census = census
         self._records = defaultdict(MemoryRecords)
         self.batches = []
         self.steps_max = 1000
@@ -55,6 +56,7 @@ class MemoryService:
 
     def _run(self, batch, step):
         records = self._records[batch.database]
+        records.subscribers = [self.census.own]
         database = Database(records, Limits(), batch.protocol)
         work = run_multi(database, step.commands) if isinstance(step, Multi) else run_command(database, step)
         reply = finish(work)
@@ -68,7 +70,7 @@ class MemoryService:
 class PortNode(ApiNode):
     def __init__(self, **options):
         super().__init__(**options)
-        self.redis.service = self.redis = MemoryService(self.router)
+        self.redis.service = self.redis = MemoryService(self.router, self.redis.census)
         self.port = RedisPort(self.api.service.backend, self.redis)
 
     def client(self, certificate_name=""):

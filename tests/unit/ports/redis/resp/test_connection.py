@@ -230,10 +230,10 @@ def test_a_long_reply_is_encoded_in_slices(node, client, monkeypatch):
         return [0] * 20_000
 
     turns, take_turn = [], node.port.backend.turns.next
-    monkeypatch.setitem(connection.HANDLERS, "pubsub|numpat", many)
+    monkeypatch.setitem(connection.HANDLERS, "command|count", many)
     monkeypatch.setattr("kvstore.base.runtime.turns.SLICE_S", 0)
     monkeypatch.setattr(node.port.backend.turns, "next", lambda: turns.append(1) or take_turn())
-    assert client("PUBSUB", "NUMPAT") == [0] * 20_000
+    assert client("COMMAND", "COUNT") == [0] * 20_000
     assert len(turns) >= 10
 
 

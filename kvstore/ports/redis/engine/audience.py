@@ -1,0 +1,112 @@
+"""Counts the subscribers of channels, for PUBLISH and PUBSUB."""
+
+from collections.abc import Callable, Sequence
+from enum import Enum, IntFlag
+from functools import partial
+from typing import Final, TypeAlias
+
+from kvstore.ports.redis.engine import globs
+from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.ports.redis.engine.replies import CommandError, Reply
+
+LEVEL: Final = 3
+"""The feature level that has counts of all nodes, shard channels and key events."""
+_STEPS_PER_UNIT: Final = 2048
+
+
+class Kind(Enum):
+    """A kind of subscription, with the command that makes it."""
+
+    CHANNEL = b"subscribe"
+    PATTERN = b"psubscribe"
+    SHARD = b"ssubscribe"
+
+
+class Route(IntFlag):
+    """The channels that a message goes to, unless it is one of PUBLISH. The numbers are stored."""
+
+    SHARD = 1
+    KEYSPACE = 2
+    KEYEVENT = 4
+
+
+Pace: TypeAlias = Callable[[int], Sequence[None]]
+"""Takes units of work, and returns the pause that is due. See `Database.pace`."""
+
+
+class Counts:
+    """The number of subscribers of each channel and pattern at one node."""
+
+    def __init__(self) -> None:
+        self.of: dict[Kind, dict[bytes, int]] = {kind: {} for kind in Kind}
+        self._matchers: dict[bytes, Callable[[bytes], object]] = {}
+
+    def set(self, kind: Kind, name: bytes, count: int) -> None:
+        if count:
+            self.of[kind][name] = count
+        elif self.of[kind].pop(name, 0) and kind is Kind.PATTERN:
+            self._matchers.pop(name, None)
+
+    def by_pattern(self, channel: bytes, pace: Pace) -> Work[int]:
+        total, patterns = 0, self.of[Kind.PATTERN]
+        for pattern in list(patterns):
+            work = 1 + len(pattern) * len(channel) // _STEPS_PER_UNIT
+            if count := patterns.get(pattern):
+                if (matches := self._matchers.get(pattern)) is None:
+                    matches = self._matchers[pattern] = globs.matcher(pattern)
+                    work += 10 + len(pattern)
+                total += count if matches(channel) else 0
+            yield from pace(work)
+        return total
+
+
+Audience: TypeAlias = Sequence[Counts]
+"""The counts of each node. They may change while a command pauses."""
+
+
+def receivers(audience: Audience, kind: Kind, channel: bytes, pace: Pace) -> Work[int]:
+    total = 0
+    for counts in audience:
+        total += counts.of[kind].get(channel, 0)
+        if kind is Kind.CHANNEL and counts.of[Kind.PATTERN]:
+            total += yield from counts.by_pattern(channel, pace)
+    return total
+
+
+def _matching(kind: Kind, audience: Audience, arguments: Sequence[bytes], pace: Pace) -> Work[list[bytes]]:
+    if len(arguments) > 1:
+        name = "SHARDCHANNELS" if kind is Kind.SHARD else "CHANNELS"
+        raise CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."
+        )
+    pattern = arguments[0] if arguments else b"*"
+    matches = globs.matcher(pattern)
+    found: dict[bytes, None] = {}
+    for counts in audience:
+        for channel in list(counts.of[kind]):
+            if matches(channel):
+                found[channel] = None
+            yield from pace(1 + len(pattern) * len(channel) // _STEPS_PER_UNIT)
+    return list(found)
+
+
+def _subscriber_counts(kind: Kind, audience: Audience, names: Sequence[bytes], pace: Pace) -> Work[Reply]:
+    found: list[Reply] = []
+    for name in names:
+        found += name, sum(counts.of[kind].get(name, 0) for counts in audience)
+        yield from pace(1)
+    return found
+
+
+def _pattern_count(audience: Audience, arguments: Sequence[bytes], pace: Pace) -> Work[Reply]:
+    return len((yield from _matching(Kind.PATTERN, audience, (), pace)))
+
+
+REPORTS: Final[dict[str, Callable[[Audience, Sequence[bytes], Pace], Work[Reply]]]] = {
+    "pubsub|channels": partial(_matching, Kind.CHANNEL),
+    "pubsub|numsub": partial(_subscriber_counts, Kind.CHANNEL),
+    "pubsub|numpat": _pattern_count,
+    "pubsub|shardchannels": partial(_matching, Kind.SHARD),
+    "pubsub|shardnumsub": partial(_subscriber_counts, Kind.SHARD),
+}
+"""The subcommands of PUBSUB."""

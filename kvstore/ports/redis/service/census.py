@@ -1,0 +1,278 @@
+"""Keeps a copy of every node's subscriber counts on every other node, so that a leader can count at once.
+
+Each node numbers the changes of its own counts (`_Journal`). The others ask it for new ones twice a second,
+and whenever it says that there are some. A reply that brings a copy up to date is a *lease* on that copy. A
+node confirms a subscription only when every holder of a lease has acknowledged it, or that lease has ended.
+
+A node that lacks a lease does not count, unless the other node has been silent for `SILENT_TICKS`: then it
+counts without it. To end that, a subscription also needs the acknowledgement of each database's leader.
+
+Nothing here is stored, or belongs to a shard, so elections, splits and restores do not affect it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import PeerMessage, SubscribersChanged, SubscribersReply, SubscribersRequest
+from kvstore.node.replication.host import Host
+from kvstore.ports.redis.engine.audience import LEVEL, Audience, Counts, Kind
+from kvstore.service.backend import Backend
+from kvstore.store.redis.space import PREFIXES
+from kvstore.types import NodeId
+
+TICK_S: Final = 0.5
+LEASE_S: Final = 3.0
+"""A copy is valid for this long after it was asked for."""
+HELD_S: Final = 3.2
+"""The node that gave a lease respects it for this long, because clocks do not run at the same rate."""
+SILENT_TICKS: Final = 5
+"""They end before the lease does, so a node's death delays no count. They are ticks and not seconds, so that
+a node that was frozen does not blame the others."""
+PAGE_BYTES: Final = 128 << 10
+_ROW_BYTES: Final = 32
+_KINDS: Final = (Kind.CHANNEL, Kind.PATTERN, Kind.SHARD)
+"""A message names a kind by its index here."""
+
+_Row = tuple[int, int, bytes, int]
+"""A change: its position, then the kind, the name and the new count."""
+
+
+class _Journal:
+    """The changes of this node's counts. It forgets those that later ones replace, and old removals."""
+
+    def __init__(self, process: int) -> None:
+        self.process = process
+        self.position = 0
+        self._rows: list[_Row] = []
+        self._floor = 0
+        """The removals up to this position are forgotten."""
+        self._compacted_at = 0
+        self._bytes_left = PAGE_BYTES
+
+    def add(self, kind: Kind, name: bytes, count: int) -> None:
+        self.position += 1
+        self._rows.append((self.position, _KINDS.index(kind), name, count))
+        self._bytes_left -= len(name) + _ROW_BYTES
+        if self._bytes_left < 0:
+            self._floor, self._compacted_at = self._compacted_at, self.position
+            newest = {row[1:3]: row for row in self._rows}
+            self._rows = sorted(row for row in newest.values() if row[3] or row[0] > self._floor)
+            self._bytes_left = PAGE_BYTES + sum(len(row[2]) + _ROW_BYTES for row in self._rows)
+
+    def reply_to(self, request: SubscribersRequest) -> SubscribersReply:
+        # A copy that was begun since the last compaction never had what that has forgotten.
+        may_go_on = request.position >= self._floor or request.floor == self._floor
+        after = request.position if request.process == self.process and may_go_on else 0
+        start = end = bisect_right(self._rows, after, key=itemgetter(0))
+        byte_count = 0
+        while end < len(self._rows) and byte_count < PAGE_BYTES:
+            byte_count += len(self._rows[end][2]) + _ROW_BYTES
+            end += 1
+        is_complete = end == len(self._rows)
+        position = self.position if is_complete else self._rows[end - 1][0]
+        rows = tuple(row[1:] for row in self._rows[start:end])
+        return SubscribersReply(request.id, self.process, self._floor, after, position, is_complete, rows)
+
+
+class _Copy:
+    """What this node knows of another node's counts."""
+
+    def __init__(self, silent_ticks: int) -> None:
+        self.silent_ticks = silent_ticks
+        self.asked: dict[int, float] = {}
+        """The time of each request that may still be answered, by its id."""
+        self.clear()
+
+    def clear(self) -> None:
+        self.counts = Counts()
+        self.process = self.floor = self.position = 0
+        self.valid_until = 0.0
+
+    def take(self, reply: SubscribersReply, asked_at: float) -> bool:
+        """Returns False for a reply that does not fit, because another one has overtaken it."""
+        is_same = reply.process == self.process
+        if is_same and (reply.floor, reply.position) < (self.floor, self.position):
+            return False
+        if reply.after > (self.position if is_same else 0):
+            return False
+        if not reply.after:
+            self.clear()
+        for kind, name, count in reply.rows:
+            self.counts.set(_KINDS[kind], name, count)
+        self.process, self.floor, self.position = reply.process, reply.floor, reply.position
+        self.valid_until = max(self.valid_until, asked_at + LEASE_S) if reply.is_complete else 0.0
+        self.silent_ticks = 0
+        return True
+
+
+class _Wait(NamedTuple):
+    position: int
+    leases_end_at: float
+    deadline: float | None
+    """Until when to wait for the leaders. None if they are not needed."""
+    done: Promise[bool]
+
+
+class Census:
+    """`host` is None on a node that has no peers. `started_s` is when the process began."""
+
+    def __init__(self, backend: Backend, host: Host | None, started_s: float) -> None:
+        self._backend = backend
+        self._runtime = backend.runtime
+        self._host = host
+        self.own = Counts()
+        self._journal = _Journal(1 + int.from_bytes(backend.fresh_bytes(7)))
+        self._copies: dict[NodeId, _Copy] = {}
+        self._last_id = self._journal.process
+        self._acknowledged: dict[NodeId, int] = {}
+        self._leased_until: dict[NodeId, float] = {}
+        self._inherited_until = started_s + HELD_S
+        """Until then any node may hold a lease of this node's previous process."""
+        self._waits: deque[_Wait] = deque()
+        self._is_started = self._is_notice_due = False
+
+    @property
+    def is_in_force(self) -> bool:
+        """Below its feature level, each node counts only its own subscribers."""
+        return self._backend.view.feature_level() >= LEVEL
+
+    @property
+    def _peers(self) -> Iterable[NodeId]:
+        return () if self._host is None else self._host.peers
+
+    def start(self) -> None:
+        """Begins to copy the other nodes' counts. Their first use, here or there, does that too."""
+        if not self._is_started:
+            self._is_started = True
+            self._copies = {node: _Copy(0) for node in self._peers}
+            self._tick()
+
+    def on_message(
+        self, node: NodeId, message: SubscribersChanged | SubscribersRequest | SubscribersReply
+    ) -> None:
+        if not self.is_in_force:
+            return
+        self.start()
+        if isinstance(message, SubscribersRequest):
+            self._on_request(node, message)
+        elif isinstance(message, SubscribersReply):
+            self._on_reply(node, message)
+        else:
+            self._ask(node)
+
+    def _tick(self) -> None:
+        if self._host is None or self._host.is_stopped:
+            return
+        self._runtime.call_later(TICK_S, self._tick)
+        if not self.is_in_force:
+            return
+        for node in sorted({*self._peers, *self._copies}):
+            copy = self._ask(node)
+            copy.silent_ticks += 1
+            if copy.silent_ticks >= SILENT_TICKS:
+                copy.clear()
+                if node not in self._peers:
+                    del self._copies[node]
+        self._end_waits()
+
+    def _post(self, node: NodeId, message: PeerMessage) -> None:
+        assert self._host is not None
+        self._host.post(node, Lane.CONTROL, message)
+
+    # ---- the other nodes' subscribers ------------------------------------------------------------
+
+    def audience(self) -> Audience | None:
+        """Returns the counts of all nodes, or None while those of some node are not known."""
+        self.start()
+        now, found = self._runtime.now(), [self.own]
+        for copy in self._copies.values():
+            if now < copy.valid_until:
+                found.append(copy.counts)
+            elif copy.silent_ticks < SILENT_TICKS:
+                return None
+        return found
+
+    def _ask(self, node: NodeId) -> _Copy:
+        # No count waits for a node that joins: it has no subscribers before the leaders know of them.
+        copy = self._copies.get(node) or self._copies.setdefault(node, _Copy(SILENT_TICKS))
+        now = self._runtime.now()
+        _forget_first(copy.asked, lambda number: copy.asked[number] + LEASE_S <= now)
+        self._last_id += 1
+        copy.asked[self._last_id] = now
+        self._post(node, SubscribersRequest(self._last_id, copy.process, copy.floor, copy.position))
+        return copy
+
+    def _on_reply(self, node: NodeId, reply: SubscribersReply) -> None:
+        copy = self._copies.get(node)
+        if copy is None or (asked_at := copy.asked.get(reply.id)) is None:
+            return
+        _forget_first(copy.asked, lambda number: number <= reply.id)
+        before = copy.process, copy.floor, copy.position
+        if copy.take(reply, asked_at) and before != (copy.process, copy.floor, copy.position):
+            self._ask(node)  # This acknowledges the changes, and fetches the next page.
+
+    # ---- this node's subscribers -----------------------------------------------------------------
+
+    def set(self, kind: Kind, name: bytes, count: int) -> None:
+        self.own.set(kind, name, count)
+        self._journal.add(kind, name, count)
+        if not self._is_notice_due and self.is_in_force:
+            self._is_notice_due = True
+            self._runtime.call_soon(self._send_notice)
+
+    def spread(self, deadline: float | None = None) -> Promise[bool]:
+        """Resolves once no node counts by a copy that lacks the changes so far. With a `deadline`, the
+        leaders of all databases must also have the changes by then; the result is False if one has not."""
+        done: Promise[bool] = Promise()
+        if self.is_in_force and self._peers:
+            self.start()
+            self._waits.append(_Wait(self._journal.position, self._runtime.now() + HELD_S, deadline, done))
+            self._end_waits()
+        else:
+            done.resolve(True)
+        return done
+
+    def _send_notice(self) -> None:
+        self._is_notice_due = False
+        for node in self._peers:
+            self._post(node, SubscribersChanged())
+
+    def _on_request(self, node: NodeId, request: SubscribersRequest) -> None:
+        if request.process == self._journal.process:
+            self._acknowledged[node] = max(self._acknowledged.get(node, 0), request.position)
+        self._leased_until[node] = self._runtime.now() + HELD_S
+        self._post(node, self._journal.reply_to(request))
+        self._end_waits()
+
+    def _end_waits(self) -> None:
+        now, backend = self._runtime.now(), self._backend
+        while self._waits:
+            wait = self._waits[0]
+            behind = {
+                node
+                for node in (*self._peers, *self._leased_until)
+                if self._acknowledged.get(node, 0) < wait.position
+            }
+            if now < wait.leases_end_at and any(
+                now < self._leased_until.get(node, self._inherited_until) for node in behind
+            ):
+                return
+            lacks_leader = False
+            if behind and wait.deadline is not None:
+                leaders = map(backend.view.leader_of, {*map(backend.router.shard_of, PREFIXES)})
+                lacks_leader = any(leader is None or leader in behind for leader in leaders)
+                if lacks_leader and now < wait.deadline:
+                    return
+            self._runtime.call_soon(self._waits.popleft().done.resolve, not lacks_leader)
+
+
+def _forget_first(asked: dict[int, float], is_old: Callable[[int], bool]) -> None:
+    while asked and is_old(first := next(iter(asked))):
+        del asked[first]

@@ -1,0 +1,122 @@
+"""PUBLISH and PUBSUB count the subscribers of all nodes."""
+
+import pytest
+
+from kvstore.core.wire import peer
+from kvstore.ports.redis.service import census
+from tests.sim.stages.redis_channels import Client, subscriber
+from tests.sim.stages.redis_stages import RedisScript, multi
+from tests.sim.stages.script import N1, N2, N3
+
+CENSUS_MESSAGES = (peer.SubscribersChanged, peer.SubscribersRequest, peer.SubscribersReply)
+
+
+def count(script, name=N1):
+    return script.say(name, "PUBLISH news m")
+
+
+def test_every_node_counts_all_subscribers_alone_in_multi_and_in_scripts():
+    script = RedisScript()
+    plain = subscriber(script, N2, "SUBSCRIBE news")
+    subscriber(script, N3, "PSUBSCRIBE n*")
+    subscriber(script, N1, "PSUBSCRIBE n*")
+    sharded = subscriber(script, N3, "SSUBSCRIBE news")
+    for name in (N1, N2, N3):
+        client = Client(script, name)
+        assert (client("SPUBLISH news s"), client("PUBLISH news m")) == (1, 3)
+        assert (client("PUBSUB NUMSUB news x"), client("PUBSUB NUMPAT")) == (["news", 1, "x", 0], 1)
+        assert client("PUBSUB CHANNELS") == client("PUBSUB SHARDCHANNELS") == ["news"]
+    assert (plain.messages(), sharded.messages()) == (["news m"] * 3, ["news s"] * 3)
+    assert script.say(N3, multi("PUBLISH news m", "PUBSUB NUMPAT"), database=5) == b"*2\r\n:3\r\n:1\r\n"
+    assert script.say(N3, multi("PUBSUB NUMPAT"), database=16) == b"*1\r\n:1\r\n"
+    source = "return {redis.call('publish', 'ne' .. 'ws', 'm'), redis.call('pubsub', 'numpat')}"
+    assert client("EVAL", source, 0) == [3, 1]
+
+
+def test_a_subscription_is_confirmed_only_when_the_next_leader_counts_it_too():
+    script = RedisScript()
+    subscriber(script, N3, "SUBSCRIBE news")
+    script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.SubscribersReply))
+    subscriber(script, N3, "SUBSCRIBE news")
+    script.lead(N2)
+    published = script.begin(N1, "PUBLISH news m")
+    script.run(0.1)
+    assert published.replies != [b":1\r\n"], "wrong: a confirmed subscription was not counted"
+    script.mend()
+    script.run(census.TICK_S + 0.1)
+    assert count(script) == b":2\r\n"
+
+
+def test_no_message_comes_before_the_confirmation():
+    script = RedisScript()
+    assert count(script) == b":0\r\n"
+    script.hold(lambda source, _, message: source == N3 and isinstance(message, peer.SubscribersRequest))
+    client = Client(script, N2)
+    client.link.send(("SUBSCRIBE", "news"))
+    script.run(0.2)
+    assert (count(script), client.messages()) == (b":1\r\n", [])
+    script.mend()
+    script.run(1.0)
+    assert client.received == [["subscribe", "news", 1], ["message", "news", "m"]]
+
+
+@pytest.mark.parametrize("end", ["unsubscribes", "closes", "dies", "is cut off", "restarts"])
+def test_a_subscriber_stops_being_counted(end):
+    script = RedisScript()
+    subscriber(script, N2, "SUBSCRIBE news")
+    client = subscriber(script, N3, "SUBSCRIBE news")
+    if end == "unsubscribes":
+        client("UNSUBSCRIBE")
+    elif end == "closes":
+        client.link.close()
+        script.run(0.1)
+    else:
+        (script.part if end == "is cut off" else script.kill)(N3)
+        if end == "restarts":
+            script.restart(N3)
+        until = script.cluster.world.now + census.LEASE_S
+        while script.cluster.world.now < until:
+            assert script.say(N1, "PUBLISH news m") in (b":1\r\n", b":2\r\n")
+            script.run(0.2)
+    assert count(script) == b":1\r\n"
+    if end == "is cut off":
+        assert script.say(N3, "PUBSUB NUMSUB news").startswith((b"-TRYAGAIN", b"-ERR outcome unknown"))
+        script.mend()
+        script.run(census.TICK_S + 0.1)
+        assert count(script) == b":2\r\n"
+
+
+def test_a_leader_that_has_just_started_waits_for_the_counts():
+    script = RedisScript()
+    subscriber(script, N3, "SUBSCRIBE news")
+    script.hold(lambda source, target, message: target == N2 and isinstance(message, CENSUS_MESSAGES))
+    script.kill(N2)
+    script.restart(N2)
+    script.run(3.0)
+    script.lead(N2)
+    published = script.begin(N1, "PUBLISH news m")
+    script.run(0.3)
+    script.mend()
+    assert script.replies(published) == [b":1\r\n"], "wrong: it counted without a node"
+
+
+def test_a_leader_that_had_given_up_on_a_node_must_learn_of_its_new_subscription():
+    script = RedisScript()
+    assert count(script) == b":0\r\n"
+    script.hold(lambda source, _, message: source == N1 and isinstance(message, peer.SubscribersRequest))
+    script.run(4.0)
+    assert Client(script, N3)("SUBSCRIBE news").startswith("TRYAGAIN")
+
+
+@pytest.mark.slow
+def test_counts_hold_through_a_split_and_the_death_of_the_leader():
+    script = RedisScript()
+    subscriber(script, N2, "SUBSCRIBE news")
+    subscriber(script, N3, "SUBSCRIBE news")
+    script.set_cluster(shards=2)
+    while script.cluster.shard_map.count < 2:
+        assert count(script, N2) == b":2\r\n"
+        script.run(0.2)
+    script.wait_for_splits(2)
+    script.kill(N1)
+    assert [script.say(N2, "PUBLISH news m", database) for database in range(16)] == [b":2\r\n"] * 16
