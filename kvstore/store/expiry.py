@@ -26,7 +26,8 @@ from kvstore.store.leases.apply import expire_lease
 from kvstore.store.leases.ends import expire_tombstone
 from kvstore.store.locks.queue import expire_claim, expire_entry
 from kvstore.store.ops import applies
-from kvstore.store.redis.apply import note_dropped
+from kvstore.store.redis.apply import note_dropped, publish_expired
+from kvstore.store.redis.ops import ExpireAndNotify
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import Steps, steps_of
 from kvstore.store.txn.apply import expire_group, expire_refusal
@@ -38,6 +39,7 @@ EXPIRED_MAX: Final = 1000
 Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
 
 
+@applies(ExpireAndNotify)
 @applies(Expire)
 def apply_expire(batch: WriteBatch, op: Expire) -> Steps[Result]:
     if op.term != batch.term:
@@ -56,14 +58,19 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[Result]:
     # Update the bound before the handlers run, because they may set new deadlines.
     batch.deadlines.next_ms = following
     done = 0
+    expired_keys: list[bytes] = []
     for record_key in due:
         due_ms, kind, subject = deadlines.parts(record_key)
         if (yield from steps_of(_HANDLERS[kind](batch, due_ms, subject))):
             done += 1
+            if kind == deadlines.KEY:
+                expired_keys.append(subject)
         else:
             batch.deadlines.note(due_ms)
         if batch.spend():
             yield
+    if isinstance(op, ExpireAndNotify):
+        publish_expired(batch, expired_keys)
     return ExpireResult(
         OK, batch.revision, done, following is not None and following <= batch.clock_ms
     ).as_list()

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.store import MemoryEngines, commands, ops
 from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.txn import ops as txn_commands
 from tests.compat.op_samples import OPS, STANDBY_OPS, golden
@@ -23,11 +24,16 @@ HOLD_OPS: dict[str, commands.Op] = {
     "holds-restore-again": backup_commands.RestoreHolds(b"holds", [HOLD]),
 }
 """These two each need a tablet without keys."""
+EVENT_OPS: dict[str, commands.Op] = {
+    "events-setting": commands.put(b"_redis/{db0}/e", b"1 xKE"),
+    "events-keys": Write(1, 0, {}, {b"_redis/{db%d}/k123456name" % n: (b"\0v", 1) for n in (0, 1)}, []),
+    "events-expire": ExpireAndNotify(1, 100),
+}
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    return applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS)
+    return applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS) | applied(EVENT_OPS)
 
 
 def applied(sample: dict[str, commands.Op]) -> dict[str, str]:
@@ -58,6 +64,6 @@ def test_the_sample_holds_every_op() -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS)
+@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS | EVENT_OPS)
 def test_golden_ops_pass_the_check(name: str) -> None:
     commands.check(bytes.fromhex(golden()[name].partition(":")[0]))

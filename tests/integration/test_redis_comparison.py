@@ -5,12 +5,15 @@ KVSTORE_REDIS_SEEDS=FIRST:END chooses other seeds. Odd seeds speak RESP3.
 
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, contextmanager
+from itertools import count, takewhile
+from random import Random
 
 import pytest
 
 from kvstore.base.config import split_address
 from kvstore.ports.redis.engine import tree
+from kvstore.ports.redis.engine.key_events import RULES
 from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison.draws import GENERATORS
 from tests.integration.redis_comparison.memory_server import MemoryServer
@@ -19,8 +22,8 @@ from tests.support.real_redis import RespPeer, real_redis
 from tests.support.redis_nodes import redis_cluster
 
 
-def seeds(count):
-    return range(*map(int, os.environ.get("KVSTORE_REDIS_SEEDS", f"0:{count}").split(":")))
+def seeds(default):
+    return range(*map(int, os.environ.get("KVSTORE_REDIS_SEEDS", f"0:{default}").split(":")))
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +49,39 @@ def test_commands_in_memory_answer_as_redis_does(real, seed, monkeypatch):
     Run(real, MemoryServer(), seed).compare(2 + seed % 2, 1500)
 
 
+@contextmanager
+def key_events(server, flags):
+    """Yields a function that returns the server's key events since its last call."""
+
+    def take():
+        server.exchange([[b"PUBLISH", b"__key-end", b""]])
+        messages = (tuple(word for _, word in listener.read()[1][2:]) for _ in count())
+        return list(takewhile(lambda message: message[0] != b"__key-end", messages))
+
+    setting = [b"CONFIG", b"SET", b"notify-keyspace-events"]
+    with closing(RespPeer(server.address)) as listener:
+        listener.exchange([[b"PSUBSCRIBE", b"__key*"]])
+        assert server.exchange([[*setting, flags]]) == [("+", b"OK")]
+        try:
+            yield take
+        finally:
+            server.exchange([[*setting, b""]])
+            listener.exchange([[b"PUNSUBSCRIBE"]])
+
+
+def test_every_command_that_writes_has_a_rule_for_its_events():
+    assert {command.name for command in COMMANDS.values() if "write" in command.flags} == RULES.keys()
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_commands_in_memory_send_the_events_that_redis_sends(real, seed):
+    flags = Random(seed).choice([b"g$nK", b"lshE", b"ztKE"]) if seed % 3 == 2 else b"AnE"
+    ours = MemoryServer(flags)
+    ours.subscribe_to(b"__key*")
+    with key_events(real, flags) as take:
+        Run(real, ours, 100 + seed, events=(take, ours.take_messages)).compare(2, 1500)
+
+
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory):
     with redis_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
@@ -61,3 +97,11 @@ def test_three_nodes_answer_as_redis_does(real, addresses, seed):
         for server in (real, ours):
             assert server.exchange([[b"SELECT", b"%d" % database]]) == [("+", b"OK")]
         Run(real, ours, seed, has_connection=True, database=database).compare(2 + seed % 2, 1500)
+
+
+@pytest.mark.slow
+def test_three_nodes_send_the_events_that_redis_sends(real, addresses):
+    with closing(RespPeer(split_address(addresses[0]))) as ours:
+        real.exchange([[b"SELECT", b"0"]])
+        with key_events(real, b"AnKE") as expected, key_events(ours, b"AnKE") as found:
+            Run(real, ours, 7, has_connection=True, events=(expected, found)).compare(2, 600)

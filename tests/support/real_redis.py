@@ -33,6 +33,7 @@ class RespPeer:
     """`address` is a host and a port, or the path of a Unix socket."""
 
     def __init__(self, address, wait_s=WAIT_S):
+        self.address = address
         self._socket = socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET)
         self._socket.settimeout(wait_s)
         self._stream = self._socket.makefile("rb")

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes, unpack_head
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import applies
 from kvstore.store.redis.ops import Write, WriteShrink
-from kvstore.store.redis.space import dropped_key, is_named_key
+from kvstore.store.redis.space import (
+    EVENT_SETTINGS,
+    NAME_AT,
+    PREFIXES,
+    PUBLISHED,
+    database_of,
+    dropped_key,
+    is_named_key,
+    unpack_events,
+)
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import Steps
@@ -65,3 +76,19 @@ def note_dropped(batch: WriteBatch, key: bytes, head: bytes) -> None:
     dropped = dropped_key(key, records.value_and_attributes(head)[0])
     if dropped is not None and dropped not in batch.intents.locks:
         mvcc.write_head(batch, dropped, batch.head(keys.HEAD + dropped), b"", NO_ATTRIBUTES)
+
+
+def publish_expired(batch: WriteBatch, expired: list[bytes]) -> None:
+    """Sends the event `expired` for those of these keys that Redis' clients see. The format is that of
+    `ports/redis/service/messages.py`."""
+    names: dict[int, list[bytes]] = {}
+    for key in filter(is_named_key, expired):
+        if (database := database_of(key)) is not None:
+            names.setdefault(database, []).append(key[len(PREFIXES[database]) + NAME_AT :])
+    for database, some in names.items():
+        head, key = batch.head(keys.HEAD + EVENT_SETTINGS[database]), PREFIXES[database] + PUBLISHED
+        flags = b"" if head is None else unpack_events(records.value_and_attributes(head)[0])[1]
+        route = 2 * (b"K" in flags) + 4 * (b"E" in flags)
+        if route and (b"x" in flags or b"A" in flags) and key not in batch.intents.locks:
+            value = msgspec.msgpack.encode([(name, b"expired", route) for name in some])
+            mvcc.write_head(batch, key, batch.head(keys.HEAD + key), value, NO_ATTRIBUTES)

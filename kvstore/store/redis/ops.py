@@ -1,15 +1,17 @@
-"""The op that holds the effects of a group of Redis commands. `apply.py` applies it."""
+"""The ops that hold the effects of a group of Redis commands, and the expiry that sends key events."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from kvstore.store.kv.ops import Expire
 from kvstore.store.ops import BaseOp, Count, Key, Runs, Spec
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Ok, RevisionResult
 
 WRITE: Final = 50
 WRITE_SHRINK: Final = 51
+EXPIRE_AND_NOTIFY: Final = 103
 
 Record = tuple[bytes, Count | None]
 """A value, and its deadline on the shard clock."""
@@ -53,3 +55,9 @@ class WriteShrink(Write, frozen=True, tag=WRITE_SHRINK):
     """A `Write` that deletes more data than it adds. It is accepted even when the disk is full."""
 
     SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK)
+
+
+class ExpireAndNotify(Expire, frozen=True, tag=EXPIRE_AND_NOTIFY):
+    """An `Expire` that also publishes the event `expired`, in the databases whose setting asks for it."""
+
+    SPEC = Spec(level=3, runs=Runs.ALWAYS)

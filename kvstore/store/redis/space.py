@@ -21,6 +21,11 @@ DROPPED: Final = b"g"
 """This prefix and an id mark a deleted collection whose members are still to be deleted."""
 FLUSHING: Final = b"f"
 """While this record exists, the database's keys are being deleted and its commands wait."""
+PUBLISHED: Final = b"p"
+EVENT_SETTINGS: Final = tuple(prefix + b"e" for prefix in PREFIXES)
+"""The key of each database's copy of the setting `notify-keyspace-events`."""
+NAME_AT: Final = len(KEYS) + 6
+"""In a key's record, the name follows the database's prefix at this distance."""
 
 _DATABASES: Final = {prefix: database for database, prefix in enumerate(PREFIXES)}
 _STRING: Final = 0
@@ -41,6 +46,16 @@ def database_of(key: bytes) -> int | None:
 def is_named_key(key: bytes) -> bool:
     """Whether this record is a key that Redis clients see, rather than a member or bookkeeping."""
     return _KEY.match(key) is not None
+
+
+def pack_events(version: int, flags: bytes) -> bytes:
+    return b"%d %b" % (version, flags)
+
+
+def unpack_events(value: bytes) -> tuple[int, bytes]:
+    """Returns the version and the flags in a record of `EVENT_SETTINGS`. A malformed one has neither."""
+    found = re.fullmatch(rb"(\d{1,18}) ([Ag$lshzxtnKE]*)", value)
+    return (0, b"") if found is None else (int(found[1]), found[2])
 
 
 def is_member(key: bytes) -> bool:

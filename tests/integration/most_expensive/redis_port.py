@@ -107,6 +107,7 @@ KEEPING = f"""
     memory|usage KEY; memory|usage hashes samples 0; memory|usage streams samples 0
     object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW
     pubsub|channels * | pubsub|numsub NEW* | watch KEYS
+    config|set notify-keyspace-events LARGEST
     pubsub|shardchannels * | pubsub|shardnumsub NEW* | spublish channel LARGEST
     multi; discard
 """

@@ -3,18 +3,20 @@
 import io
 import time
 
+from kvstore.ports.redis.engine.audience import Counts, Kind
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.outcomes import Blocked
 from kvstore.ports.redis.engine.replies import OK, CommandError, Error, Status, encode
 from kvstore.ports.redis.engine.table import lookup
+from kvstore.ports.redis.service import messages
 from tests.support.real_redis import read_reply
 from tests.unit.ports.redis.engine.memory import MemoryRedis
 from tests.unit.ports.redis.lua.replayed import Replayed, run
 
 
 class MemoryServer:
-    def __init__(self):
-        self._database = MemoryRedis().database
+    def __init__(self, events=None):
+        self._database = MemoryRedis(events=events).database
         self._interpreter = Replayed()
         self._queued = None
         self._is_aborted = False
@@ -25,6 +27,16 @@ class MemoryServer:
         records.commit()
         self._database.freed_work = 0
         return [read_reply(io.BytesIO(self._answer(words))) for words in commands]
+
+    def subscribe_to(self, pattern):
+        self._database.records.subscribers = [counts := Counts()]
+        counts.set(Kind.PATTERN, pattern, 1)
+
+    def take_messages(self):
+        """The channel and the payload of each key event since the last call."""
+        published, self._database.records.published = self._database.records.published, []
+        events = (messages.Stored(*each) for each in published if messages.is_event(each))
+        return [message for event in events for message in messages.channels_of(event, 0)]
 
     def _answer(self, words):
         database = self._database

@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from kvstore.ports.redis.engine.table import COMMANDS
 from tests.integration.redis_comparison import families  # noqa: F401 - fills GENERATORS
@@ -43,9 +44,11 @@ class Run:
     """`real` and `ours` have the method `exchange` of `RespPeer`.
 
     `has_connection` adds what only a real connection does: WATCH, and transactions in the wrong order.
+    `events` are two functions, which return the key events of each server since their last call.
     """
 
-    def __init__(self, real, ours, seed, *, has_connection=False, database=0):
+    def __init__(self, real, ours, seed, *, has_connection=False, database=0, events=()):
+        self._events = events
         self._database = database
         self._has_connection = has_connection
         self._real, self._ours, self._seed = real, ours, seed
@@ -64,6 +67,8 @@ class Run:
         for server in (self._real, self._ours):
             assert server.exchange([[b"HELLO", b"%d" % protocol], [b"FLUSHDB"]])[1] == ("+", b"OK")
             server.exchange([[b"SCRIPT", b"FLUSH"]])
+        for take in self._events:
+            take()
         while len(self._history) < command_count:
             if self._has_connection and self._draw.chance(0.05):
                 self._watch_a_short_life()
@@ -142,4 +147,17 @@ class Run:
             if real != ours and sent.normal(real) != sent.normal(ours):
                 before = "\n".join(map(str, self._history[-_SHOWN_COMMANDS_MAX:]))
                 raise AssertionError(f"seed {self._seed}, after\n{before}\nRedis: {real}\nours:  {ours}")
+        if self._events:
+            # When a key expires depends on the clock.
+            real, ours = ([each for each in take() if not _is_expiry(*each)] for take in self._events)
+            at = next((at for at, pair in enumerate(zip_longest(real, ours)) if pair[0] != pair[1]), None)
+            if at is not None:
+                near = slice(max(at - 2, 0), at + 3)
+                raise AssertionError(
+                    f"seed {self._seed}\nRedis: {real[near]}\nours:  {ours[near]}\nin {commands}"
+                )
         return expected
+
+
+def _is_expiry(channel, payload):
+    return payload == b"expired" or channel.endswith(b":expired")

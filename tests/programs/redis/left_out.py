@@ -47,6 +47,7 @@ EVERYWHERE = {
 
 _UNKNOWN = re.compile(
     r"unknown command '(?P<name>[^']+)'|unknown subcommand '(?P<sub>[^']+)'. Try (?P<of>\w+)"
+    r"|(?P<config>CONFIG SET) of '[^']*' is not supported"
 )
 _refused = []
 _reasons = Counter()
@@ -58,7 +59,8 @@ def note_refusals(monkeypatch):
 
     def noted(cls, response):
         if found := _UNKNOWN.search(response):
-            _refused.append((found["name"] or f"{found['of']}|{found['sub']}").upper())
+            name = found["name"] or found["config"] or f"{found['of']}|{found['sub']}"
+            _refused.append(name.upper().replace(" ", "|"))
         return parse_error(cls, response)
 
     _refused.clear()

@@ -4,6 +4,7 @@ from types import GeneratorType, NoneType
 from typing import Final, cast
 
 from kvstore.ports.redis.engine.database import READ_ONLY, Database
+from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Outcome, Work
 from kvstore.ports.redis.engine.replies import (
     CommandError,
@@ -34,7 +35,11 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
             database.check_level(command.level, f"'{command.name}'")
         if database.is_standby and "write" in command.flags:
             raise CommandError(READ_ONLY)
-        result = command.handler(database, words[command.name_words :])
+        arguments = words[command.name_words :]
+        if type(database) is NotifyingDatabase:
+            result: Outcome | Work[Outcome] = database.run(command, arguments)
+        else:
+            result = command.handler(database, arguments)
         outcome = cast("Outcome", (yield from result) if isinstance(result, GeneratorType) else result)
     except TooLarge:
         raise

@@ -222,7 +222,9 @@ class Group(_Part[_GroupRecord]):
     def see(self, name: bytes) -> Work[int]:
         """Notes that a consumer is active now, and creates it if needed. Returns its number."""
         names = self.names()
-        number = names.number_of(name) or (yield from names.add(name))
+        if (number := names.number_of(name)) is None:
+            number = yield from names.add(name)
+            self.database.notify(b"xgroup-createconsumer", self.stream.header.name)
         record = self._changing(number).record
         record.name, record.seen_ms = name, self.database.records.now_ms
         return number
@@ -231,6 +233,7 @@ class Group(_Part[_GroupRecord]):
         """Returns how many entries were pending for it. They stay in the tree until they are purged."""
         count = self.consumer(number).tree.size
         yield from self.names().remove(name)
+        self.database.notify(b"xgroup-delconsumer", self.stream.header.name)
         self.record.pending_count -= count
         if count:
             self.record.leaving.append(number)

@@ -77,6 +77,11 @@ class Collection(Struct):
         return layout.ORDER + self.id
 
 
+def size_of(record: Record | None) -> int:
+    """Returns the number of members in the record of a collection's key, or 0 if there is no record."""
+    return 0 if record is None else int(_HEADER.unpack_from(record[0])[2])
+
+
 class Database:
     """Commands read and write `records` through this class, which counts their work and bytes."""
 
@@ -144,6 +149,9 @@ class Database:
         if not self.is_standby:
             self.drop(layout.key_of(name), value)
             self.expired.append(name)
+
+    def notify(self, event: bytes, name: bytes) -> None:
+        """Sends a key event if those are on. Only for an event that `key_events.py` cannot derive."""
 
     def replace(self, name: bytes, old_value: bytes) -> None:
         """Call this before overwriting a key. It queues the key's old members for deletion."""

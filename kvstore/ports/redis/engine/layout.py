@@ -6,6 +6,7 @@
     n                       the last id given to a collection
     g, id                   a dropped collection whose members are still to be deleted
     p                       published messages
+    e                       the setting notify-keyspace-events
     f                       a flush is under way
     x, y                    loaded scripts, in database 0
 

@@ -41,6 +41,9 @@ class Records(Protocol):
         """Sends the message once the writes are committed. Returns the number of its receivers at the
         client's node, which is all that is known below feature level 3."""
 
+    def notify(self, name: bytes, event: bytes, route: int, /) -> None:
+        """Sends an event of the key `name` once the writes are committed, in order with the messages."""
+
     def audience(self) -> Audience:
         """The subscribers of all nodes."""
 

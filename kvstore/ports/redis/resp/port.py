@@ -43,7 +43,7 @@ class RedisPort:
         self._id_base = int.from_bytes(self.run_id[:7]) >> 4
         """The ids of connections count up from here, so that CLIENT KILL with an id from another node, or
         from before a restart, hits no client. They stay below 2**53, which JavaScript can hold."""
-        self.address = (
+        self.address: str = (
             next((node.resp for node in backend.config.nodes if node.id == backend.view.me), "") or ""
         )
         self.is_stopping = False

@@ -11,6 +11,7 @@ from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
+from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.subscriptions import Revisions
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ class Subscriber:
     @property
     def protocol(self) -> int:
         return self._connection.protocol
+
+    def may_use(self, database: int) -> bool:
+        return may_use(self._connection.caller, database)
 
     def add(self, kind: Kind, name: bytes, after: Revisions) -> None:
         if name not in self.names[kind]:

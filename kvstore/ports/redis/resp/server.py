@@ -1,4 +1,4 @@
-"""The commands about the server as a whole: CONFIG GET, COMMAND and FLUSHALL."""
+"""The commands about the server as a whole: CONFIG, COMMAND and FLUSHALL."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.redis.engine import globs
+from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR
+from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.commands.connection import WITH_HELP
+from kvstore.ports.redis.engine.key_events import SETTING, parse_flags
 from kvstore.ports.redis.engine.replies import (
     OK,
     CommandError,
@@ -18,9 +21,10 @@ from kvstore.ports.redis.engine.replies import (
     TooLarge,
     encode,
 )
-from kvstore.ports.redis.engine.table import COMMANDS, NO_KEYS, Arguments, Command
+from kvstore.ports.redis.engine.table import COMMANDS, NO_KEYS, Arguments, Command, quoted
 from kvstore.ports.redis.resp import slow_log
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
+from kvstore.ports.redis.service import event_setting
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:
@@ -30,6 +34,8 @@ REDIS_VERSION: Final = "7.0.15"
 """The port behaves like this release of Redis."""
 NAMES_MAX: Final = 1000
 """One INFO, CONFIG GET or COMMAND may name this many sections, settings or commands."""
+_PATTERN_WAIT_S: Final = 1.0
+"""Monitors send `CONFIG GET *` during outages too. It leaves out a setting that takes longer to read."""
 _REPORTED_FLAGS: Final = {
     "write",
     "readonly",
@@ -75,7 +81,8 @@ async def flush_all(connection: Connection, arguments: Arguments) -> Reply | Ans
 @handles("config|get")
 async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
     """Reports only those settings of Redis that have a counterpart here."""
-    config = connection.port.backend.config
+    backend = connection.port.backend
+    config = backend.config
     settings = {
         b"appendfsync": b"always",
         b"appendonly": b"yes",
@@ -85,7 +92,7 @@ async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
         b"maxclients": b"%d" % config.limits.connections_max,
         b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
-        b"notify-keyspace-events": b"",
+        SETTING: b"",
         b"proto-max-bulk-len": b"%d" % config.redis.write_bytes_max,
         b"save": b"",
         b"slowlog-log-slower-than": b"%d" % (SLOW_S * 1e6),
@@ -97,7 +104,35 @@ async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
         matches = globs.matcher(pattern)
         found |= {name: value for name, value in settings.items() if matches(name)}
         await connection.pause()
+    if SETTING in found and backend.view.feature_level() >= LEVEL:
+        context, is_named = connection.new_context(), SETTING in names_of(patterns)
+        deadline = context.deadline if is_named else context.started_s + _PATTERN_WAIT_S
+        try:
+            found[SETTING] = await event_setting.read(backend, deadline)
+        except CommandError:
+            if is_named:
+                raise
+            del found[SETTING]
     return Map([word for pair in found.items() for word in pair])
+
+
+@handles("config|set")
+async def change_setting(connection: Connection, arguments: Arguments) -> Reply:
+    if len(arguments) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    for name in names_of(arguments[::2]):
+        if name != SETTING:
+            raise CommandError(
+                b"ERR CONFIG SET of '%b' is not supported: only %b can be set, and the cluster's other "
+                b"settings are in cluster.yaml" % (quoted(name), SETTING)
+            )
+    if len(arguments) > 2:
+        raise CommandError(
+            b"ERR CONFIG SET failed (possibly related to argument '%b') - duplicate parameter" % arguments[2]
+        )
+    flags = parse_flags(arguments[1])
+    await event_setting.write(connection.port.backend, flags, connection.new_context().deadline)
+    return OK
 
 
 # ---- COMMAND -------------------------------------------------------------------------------------

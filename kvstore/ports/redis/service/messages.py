@@ -6,10 +6,12 @@ subscriber's node watches the record, so it gets a message after the writes that
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
+from kvstore.ports.redis.engine.audience import Route
 from kvstore.store.redis.space import prefix_of
 
 Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
@@ -27,6 +29,18 @@ class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(list[Stored]).decode
+
+
+def is_event(message: Message) -> bool:
+    return len(message) == 3 and message[2] != Route.SHARD
+
+
+def channels_of(event: Stored, database: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the channel and the payload of each message of a key event."""
+    if event.route & Route.KEYSPACE.value:
+        yield b"__keyspace@%d__:%b" % (database, event.name), event.payload
+    if event.route & Route.KEYEVENT.value:
+        yield b"__keyevent@%d__:%b" % (database, event.payload), event.name
 
 
 def key_of(database: int) -> bytes:

@@ -48,6 +48,9 @@ class Subscriber(Protocol):
     @property
     def protocol(self) -> int: ...
 
+    def may_use(self, database: int) -> bool:
+        """Whether it has the database's grant, without which it gets none of its key events."""
+
     def on_message(self, encoded: bytes) -> None: ...
 
     def on_messages_lost(self) -> None:
@@ -232,30 +235,37 @@ class Subscriptions:
         while self._undelivered:
             event = self._undelivered.popleft()
             assert event.item is not None
+            database = _DATABASE_OF[event.key]
             for message in messages.unpack(event.item.value or b""):
                 if message.route == Route.SHARD:
                     self._send(event, Kind.SHARD, message.name, [b"smessage", message.name, message.payload])
+                elif message.route:
+                    for channel, payload in messages.channels_of(message, database):
+                        await self._publish(event, channel, payload, slices, names_key=True)
                 else:
                     await self._publish(event, message.name, message.payload, slices)
                 await slices.pause()
-            database = _DATABASE_OF[event.key]
             self._delivered_to[database] = max(self._delivered_to[database], event.revision)
         self._is_delivering = False
         callbacks, self._on_drain = self._on_drain, []
         for callback in callbacks:
             callback()
 
-    async def _publish(self, event: Event, channel: bytes, payload: bytes, slices: Slices) -> None:
-        self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload])
+    async def _publish(
+        self, event: Event, channel: bytes, payload: bytes, slices: Slices, names_key: bool = False
+    ) -> None:
+        self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload], names_key)
         for pattern in await self._patterns_of(channel, slices):
-            self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload])
+            self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload], names_key)
             await slices.pause()
 
-    def _send(self, event: Event, kind: Kind, name: bytes, words: list[bytes]) -> None:
+    def _send(
+        self, event: Event, kind: Kind, name: bytes, words: list[bytes], names_key: bool = False
+    ) -> None:
         database = _DATABASE_OF[event.key]
         encoded: dict[int, bytes] = {}
         for subscriber, after in list(self._subscribers[kind].get(name, {}).items()):
-            if event.revision > after[database]:
+            if event.revision > after[database] and (not names_key or subscriber.may_use(database)):
                 protocol = subscriber.protocol
                 if protocol not in encoded:
                     encoded[protocol] = encode(Push(words), protocol)

@@ -14,6 +14,7 @@ from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.commands import scripts
 from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
+from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.replies import Error
 from kvstore.ports.redis.service import routing
 from kvstore.ports.redis.service.census import Census
@@ -288,4 +289,39 @@ def redis_subscription_confirmed_early() -> Iterator[None]:
 def redis_counts_without_a_node() -> Iterator[None]:
     audience = Census.audience
     with patch.object(Census, "audience", lambda census: audience(census) or [census.own]):
+        yield
+
+
+EVENT_TESTS = "tests/sim/stories/redis/test_key_events.py::"
+
+
+@planted(
+    0,
+    "a scan tells of an expired key although the store has told of it meanwhile",
+    shown_by=EVENT_TESTS + "test_a_key_that_a_command_and_the_store_both_expire_has_one_event",
+    sign="^wrong",
+)
+def redis_key_expires_twice() -> Iterator[None]:
+    def without_guard(database, name, value):
+        Database.drop_expired(database, name, value)
+        database.notify(b"expired", name)
+
+    with patch.object(NotifyingDatabase, "drop_expired", without_guard):
+        yield
+
+
+@planted(
+    0,
+    "the events of undone writes are sent",
+    shown_by=EVENT_TESTS + "test_writes_that_are_undone_send_no_events",
+    sign="^wrong",
+)
+def redis_undone_write_sends_events() -> Iterator[None]:
+    notify = Overlay.notify
+
+    def beyond_undo(overlay, *event):
+        notify(overlay, *event)
+        overlay._effects.pop()
+
+    with patch.object(Overlay, "notify", beyond_undo):
         yield

@@ -36,6 +36,7 @@ def test_every_node_counts_all_subscribers_alone_in_multi_and_in_scripts():
 def test_a_subscription_is_confirmed_only_when_the_next_leader_counts_it_too():
     script = RedisScript()
     subscriber(script, N3, "SUBSCRIBE news")
+    script.run(0.2)
     script.hold(lambda _, target, message: target == N2 and isinstance(message, peer.SubscribersReply))
     subscriber(script, N3, "SUBSCRIBE news")
     script.lead(N2)

@@ -11,8 +11,10 @@ from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.quotas.gate import QuotaGate, error_for
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
+from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.lua_messages import RedisCall
 from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
@@ -26,7 +28,7 @@ from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, N
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
 from kvstore.store.quotas.use import gains_of
-from kvstore.store.redis.space import FLUSHING
+from kvstore.store.redis.space import EVENT_SETTINGS, FLUSHING, unpack_events
 
 log = logging.getLogger("kvstore.service.redis.steps")
 
@@ -80,6 +82,8 @@ class Executor:
         self._reply_bytes = 0
         self._has_run = False
         self._is_flushing: dict[int, bool] = {}
+        self._event_flags: dict[int, bytes] = {}
+        """The setting `notify-keyspace-events` of the databases that have one."""
         settings = backend.config.redis
         self._limits = Limits(
             backend.limits.key_bytes_max,
@@ -202,6 +206,8 @@ class Executor:
                 and overlay.snapshot.get(overlay.stored_key(FLUSHING)) is not None
             )
             self._is_flushing[pipeline.database] = is_flushing
+            if self._scripts is not None and pipeline.database != NATIVE_DB:
+                self._read_event_flags(pipeline.database)
         if is_flushing:
             raise Stopped(NotRun.FLUSHING)
         self._database_number = pipeline.database
@@ -210,11 +216,27 @@ class Executor:
             read_only = tuple(self._backend.guard.protected())
             database = NativeDatabase(overlay, self._limits, pipeline.protocol, self._check_put, read_only)
         else:
-            database = Database(overlay, self._limits, pipeline.protocol)
+            if pipeline.database in self._event_flags:
+                flags = self._event_flags[pipeline.database]
+                database = NotifyingDatabase(overlay, self._limits, pipeline.protocol, flags)
+            else:
+                database = Database(overlay, self._limits, pipeline.protocol)
             database.keeps_scripts = pipeline.database == 0
         database.number = pipeline.database
         database.is_standby = overlay.snapshot.machine.is_standby
         return database
+
+    def _read_event_flags(self, database: int) -> None:
+        """This needs no guard: a change that the snapshot lacks was not answered before the commands came."""
+        snapshot = self.overlay.snapshot
+        record = snapshot.get(EVENT_SETTINGS[database])
+        if (
+            record
+            and self._limits.feature_level >= LEVEL
+            and not snapshot.machine.is_standby
+            and (flags := unpack_events(record[0])[1])
+        ):
+            self._event_flags[database] = flags
 
     def _check_put(self, value_bytes: int, ttl_ms: int) -> None:
         """Applies the store's limits on size and TTL to a write in the native database."""

@@ -171,13 +171,17 @@ class Overlay:
         self._check_channels()
         if not self._prefix:
             raise CommandError(f"ERR database {NATIVE_DB} carries no messages: publish in another database")
+        self._add_message((channel, message, route) if route else (channel, message))
+        return self._receivers.get(channel, 0)
+
+    def notify(self, name: bytes, event: bytes, route: int, /) -> None:
+        self._add_message((name, event, route))
+
+    def _add_message(self, message: messages.Message) -> None:
         stored = self._prefix + messages.RECORD
         self._effects.append((stored, True))
-        self._published.setdefault(stored, []).append(
-            (channel, message, route) if route else (channel, message)
-        )
-        self.byte_count += len(channel) + len(message) + ENTRY_BYTES
-        return self._receivers.get(channel, 0)
+        self._published.setdefault(stored, []).append(message)
+        self.byte_count += len(message[0]) + len(message[1]) + ENTRY_BYTES
 
     def random(self, below: int, /) -> int:
         return self._backend.runtime.rng.randrange(below)
@@ -235,10 +239,13 @@ class Overlay:
         return [key for key, _ in self._effects[mark:]]
 
     def adds_data(self, mark: int) -> bool:
-        """Whether the effects since `mark` do more than free space or set deadlines."""
+        """Whether the effects since `mark` do more than free space, set deadlines and send key events."""
         grown, has_changed = 0, False
         for key, before in self._first_effects(mark):
             if before is True:
+                count = sum(effect[0] == key for effect in self._effects[mark:])
+                if all(map(messages.is_event, self._published[key][-count:])):
+                    continue
                 return True
             old, new = record_of(self.snapshot.head(key)) if before is False else before, self._writes[key]
             grown += (len(key) + len(new[0]) if new else 0) - (len(key) + len(old[0]) if old else 0)

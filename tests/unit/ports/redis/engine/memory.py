@@ -6,6 +6,7 @@ from bisect import bisect_left, insort
 from kvstore.ports.redis.engine.calls import call
 from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command  # noqa: F401 - fills the table
+from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.outcomes import finish
 
 
@@ -66,6 +67,8 @@ class MemoryRecords:
         self.published.append((channel, message, route) if route else (channel, message))
         return 0
 
+    notify = publish
+
     def audience(self):
         return self.subscribers
 
@@ -105,9 +108,10 @@ class MemoryRecords:
 class MemoryRedis:
     """`redis("SET", "a", 1)` gives the outcome, not encoded."""
 
-    def __init__(self, protocol=2, **limits):
+    def __init__(self, protocol=2, events=None, **limits):
         self.records = MemoryRecords()
-        self.database = Database(self.records, Limits(**limits), protocol)
+        parts = self.records, Limits(**limits), protocol
+        self.database = Database(*parts) if events is None else NotifyingDatabase(*parts, events)
 
     def __call__(self, *words):
         self.database.written_bytes = self.database.freed_work = 0

@@ -22,7 +22,7 @@ def test_the_help_that_an_unknown_subcommand_points_to_exists(client):
     for name in sorted({name.partition(b"|")[0].upper().decode() for name in COMMANDS if b"|" in name}):
         assert client(name, "NOPE").endswith(f"Try {name} HELP.")
         assert "+HELP" in client(name, "HELP")
-    assert client("CONFIG", "HELP") == ["+CONFIG has these subcommands here:", "+GET", "+HELP"]
+    assert client("CONFIG", "HELP") == ["+CONFIG has these subcommands here:", "+GET", "+HELP", "+SET"]
 
 
 def test_a_pipeline_is_one_batch_with_its_errors_and_transactions_in_place(node, client):

@@ -112,3 +112,25 @@ def test_subscriptions_are_bounded(client, monkeypatch):
 def test_a_message_that_has_counted_a_subscriber_arrives_before_it_leaves(client, ending):
     client.send("HELLO 3", "SUBSCRIBE c")
     assert [b"message", b"c", b"last"] in client.send("PUBLISH c last", ending)[:-1]
+
+
+def test_below_level_3_a_node_counts_its_own_subscribers_and_refuses_what_is_new(node, client):
+    node.view.level = 2
+    node.client().send("SUBSCRIBE a")
+    assert client("PUBSUB", "NUMSUB", "a") == [b"a", 1]
+    assert node.redis.batches == []
+    assert client.send("MULTI", "PUBSUB CHANNELS", "EXEC")[-1] == [[b"a"]]
+    assert [type(command) for command in node.redis.batches[-1].commands[0].commands] == [bytes]
+    for command in ("SSUBSCRIBE a", "CONFIG SET notify-keyspace-events AE"):
+        assert "needs feature level 3" in client(*command.split())
+
+
+def test_config_set_names_what_it_does_not_support(client):
+    assert "'maxmemory' is not supported" in client(
+        "CONFIG", "SET", "notify-keyspace-events", "E", "maxmemory", 1
+    )
+    for flag in "edm":
+        assert f"class '{flag}' is not supported" in client(
+            "CONFIG", "SET", "notify-keyspace-events", "E" + flag
+        )
+    assert client("CONFIG", "GET", "notify-keyspace-events")[1] == b""

@@ -2,7 +2,10 @@
 
 import pytest
 
+from kvstore.ports.redis.engine.audience import Route
 from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.service import messages
+from kvstore.store import commands
 from tests.support.users import add_user, set_mode, token_of
 from tests.unit.ports.redis.resp.nodes import PortNode
 
@@ -139,3 +142,16 @@ def test_a_client_that_has_not_authenticated_gets_no_backlog(client):
     assert client("PING") == NOAUTH
     client.connection.receive(b"PING\r\n" * 20_000)
     assert client.is_input_held
+
+
+def test_key_events_reach_only_those_who_may_use_their_database(node):
+    ann, root = client_of(node, "ann"), client_of(node, "root")
+    assert "needs the grant 'admin'" in ann("CONFIG", "SET", "notify-keyspace-events", "AE")
+    for client in (ann, root):
+        client.send("PSUBSCRIBE *", "SUBSCRIBE __keyspace@1__:secret")
+    for database, name in enumerate((b"open", b"secret")):
+        key, event = messages.key_of(database), (name, b"set", Route.KEYSPACE.value)
+        command = commands.encode(None, [commands.put(key, messages.pack([event]))])
+        node.router.write(node.router.shard_of(key), command, False, 1e9, key)
+    assert [message[-2] for message in ann.read()] == [b"__keyspace@0__:open"]
+    assert len(root.read()) == 3
