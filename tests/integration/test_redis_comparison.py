@@ -15,7 +15,8 @@ from kvstore.base.config import split_address
 from kvstore.ports.redis.engine import tree
 from kvstore.ports.redis.engine.key_events import RULES
 from kvstore.ports.redis.engine.table import COMMANDS
-from tests.integration.redis_comparison.draws import GENERATORS
+from tests.integration.redis_comparison.draws import GENERATORS, Draw
+from tests.integration.redis_comparison.libraries import LARGE, library_call
 from tests.integration.redis_comparison.memory_server import MemoryServer
 from tests.integration.redis_comparison.runs import Run
 from tests.support.real_redis import RespPeer, real_redis
@@ -80,6 +81,25 @@ def test_commands_in_memory_send_the_events_that_redis_sends(real, seed):
     ours.subscribe_to(b"__key*")
     with key_events(real, flags) as take:
         Run(real, ours, 100 + seed, events=(take, ours.take_messages)).compare(2, 1500)
+
+
+def compare_scripts(real, sources):
+    ours = MemoryServer()
+    real.exchange([[b"HELLO", b"2"]])
+    for source in sources:
+        commands = [[b"EVAL", source.encode(), b"0"]]
+        assert ours.exchange(commands) == real.exchange(commands), source
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_the_libraries_of_scripts_answer_as_those_of_redis_do(real, seed):
+    draw = Draw(seed)
+    compare_scripts(real, [library_call(draw) for _ in range(400)])
+
+
+@pytest.mark.slow
+def test_the_libraries_of_scripts_have_the_limits_of_those_of_redis(real):
+    compare_scripts(real, LARGE)
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 from kvstore.ports.redis.engine.stored_scripts import sha_of
 from tests.integration.redis_comparison.draws import generates
+from tests.integration.redis_comparison.libraries import library_call
 
 _KNOWN = [
     b"return {KEYS, ARGV}",
@@ -44,6 +45,8 @@ _MISTAKES = [
     "return bit.band()",
     "return cjson.encode({[30] = 1})",
     "return cjson.encode(type)",
+    "return cmsgpack.unpack('\\193')",
+    "return struct.size()",
     "error('host 7 has not enough memory')",
     "error('not enough memory', 0)",
     "return {pcall(error, 'it has not enough memory')}",
@@ -96,7 +99,7 @@ def _source(draw):
         *draw.maybe("redis.setresp(3)"),
         *draw.maybe("redis.replicate_commands()", probability=0.1),
         *draw.maybe(f"redis.call('SET', KEYS[1], {draw.choice(_NUMBERS + _STRINGS)})", probability=0.2),
-        _ending(draw),
+        library_call(draw) if draw.chance(0.3) else _ending(draw),
     ]
     return "\n".join(lines)
 

@@ -35,7 +35,6 @@ DIFFERENCES = {
     "the use of keys is not tracked": "test_object",
     "databases lie in different shards": "test_copy_to_another_database",
     "a deadline is kept on the shard's clock, so PEXPIRETIME is off by milliseconds": "test_pexpiretime",
-    "scripts have no cmsgpack": "test_eval_msgpack test_eval_msgpack_pipeline_error_in_lua",
 }
 """Maps a reason to the tests that it explains."""
 

@@ -85,7 +85,7 @@ function globals.load(read, name)
   return globals.loadstring(table.concat(pieces), name or "=(load)")
 end
 
-local NOT_BUILT = {cmsgpack = true, struct = true, getfenv = true, setfenv = true}
+local NOT_BUILT = {getfenv = true, setfenv = true}
 setmetatable(globals, {
   __index = function(_, name)
     if NOT_BUILT[name] then error("'" .. name .. "' is not available in this server's scripts", 2) end

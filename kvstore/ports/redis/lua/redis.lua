@@ -1,10 +1,10 @@
 -- The library `redis` that scripts use, and the functions that compile and run a script.
 
-local host, protection, resp, random, cjson, bit = ...
+local host, protection, resp, random, libraries = ...
 local globals, call_node = protection.globals, host.call
 local select, type = select, type
 local SCRIPT_NAME = "@user_script"
-local LOG_BYTES_MAX, FRAMES_MAX = 1024, 2000
+local LOG_BYTES_MAX, FRAMES_MAX = 1024, 10000
 local script_protocol
 
 local function fail(text) error({err = "ERR " .. text}) end
@@ -87,8 +87,7 @@ function redis.debug() end
 
 math.random, math.randomseed = random.random, random.seed
 globals.redis = protection.protect(redis)
-globals.cjson = protection.protect(cjson)
-globals.bit = protection.protect(bit)
+for name, library in pairs(libraries) do globals[name] = protection.protect(library) end
 
 -- Returns the compiled function, or nil and the syntax error.
 local function compile(source)

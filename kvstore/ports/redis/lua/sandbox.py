@@ -21,7 +21,7 @@ _PROBLEM_BYTES_MAX: Final = 1024
 
 _TOKEN: Final = re.compile(
     rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z) | --[^\r\n]* | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
-    | (?P<tail_call>\breturn(?=\s+(?:redis\.\w+|cjson\.\w+|bit\.\w+|math\.random)\s*\()) | [()]""",
+    | [()] | (?P<tail_call>\breturn(?=\s+(?:(?:redis|cjson|cmsgpack|struct|bit)\.\w+|math\.random)\s*\())""",
     re.DOTALL | re.VERBOSE,
 )
 """Matches Lua strings, comments, parentheses, and tail calls of our libraries. An unclosed string matches
@@ -63,8 +63,16 @@ class Sandbox:
             b"out_of_memory": self._out_of_memory,
         }
         outside = lua.table_from(functions)
-        libraries = [self._load(name, outside) for name in ("protection", "resp", "random", "cjson", "bit")]
-        self._compile, self._run = self._load("redis", outside, *libraries)
+        protection = self._load("protection", outside)
+        resp, random, calls, binary, bit = map(self._load, ("resp", "random", "calls", "binary", "bit"))
+        libraries = {
+            b"bit": bit,
+            b"cjson": self._load("cjson", calls, protection),
+            b"cmsgpack": self._load("cmsgpack", calls, binary),
+            b"struct": self._load("struct", calls, binary, bit),
+        }
+        parts = protection, resp, random, lua.table_from(libraries)
+        self._compile, self._run = self._load("redis", outside, *parts)
         self._collect = lua.globals()[b"collectgarbage"]
         self._kept_bytes: int = lua.get_memory_used()
 

@@ -50,9 +50,7 @@ def test_what_leads_outside_does_not_exist(redis, name):
         assert b"nonexistent global variable '%b'" % name.encode() in redis.eval(source)
 
 
-@pytest.mark.parametrize(
-    "name", ["cmsgpack", "struct", "getfenv", "setfenv", "cjson.new()", "redis.acl_check_cmd()"]
-)
+@pytest.mark.parametrize("name", ["getfenv", "setfenv", "redis.acl_check_cmd()"])
 def test_what_is_not_built_is_refused_by_name(redis, name):
     reply = redis.eval(f"return {name}")
     assert name.encode() in reply
@@ -74,6 +72,8 @@ def test_bytecode_is_never_loaded(redis):
         "string.len = nil",
         "redis.call = nil",
         "cjson.null = 1",
+        "cmsgpack.pack = nil",
+        "struct.pack = nil",
         "rawset(_G, 'leak', 1)",
         "rawset(string, 'len', 1)",
         "setmetatable(_G, nil)",
@@ -97,6 +97,32 @@ def test_a_script_leaves_nothing_for_the_next(redis, ending):
     )
     assert redis.eval(look) == before == b"*6\r\n" + b":0\r\n" * 5 + b":1\r\n"
     assert b"takes only" in redis.eval("collectgarbage('stop')")
+
+
+@pytest.mark.parametrize("ending", ["return 1", "error('x')"])
+def test_a_setting_of_cjson_lasts_until_the_end_of_its_script(redis, ending):
+    change, third = "cjson.encode_number_precision(2)", "return cjson.encode(1 / 3)"
+    assert redis.eval(f"{change} {third}") == b"$4\r\n0.33\r\n"
+    redis.eval(f"{change} {ending}")
+    assert redis.eval(third) == b"$16\r\n0.33333333333333\r\n"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "cmsgpack.pack, {big, big, big, big, big, big, big, big}",
+        "struct.pack, 'c0c0c0c0c0c0c0c0', big, big, big, big, big, big, big, big",
+    ],
+)
+def test_the_libraries_count_against_the_memory_limit(redis, call):
+    reply = redis.eval(f"local big = string.rep('x', 2^22) pcall({call}) return 1")
+    assert b"redis.script_bytes_max" in reply
+
+
+def test_a_length_in_a_message_reserves_no_memory(redis):
+    for code in (0xDB, 0xDD, 0xDF):
+        reply = redis("EVAL", "return cmsgpack.unpack(ARGV[1])", 0, bytes([code]) + b"\xff" * 4)
+        assert b"Missing bytes in input" in reply
 
 
 def test_a_seed_of_one_script_does_not_fix_the_numbers_of_the_next(redis):
