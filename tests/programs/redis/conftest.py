@@ -36,10 +36,11 @@ def empty_nodes(redis_nodes):
 
 
 def pytest_generate_tests(metafunc):
-    """The run with a kill is `slow`. The other two are marked `programs`."""
+    """The run with a kill is `slow`, unless the whole test is marked `programs`, like the other two."""
     if "server" in metafunc.fixturenames:
         others = [pytest.param(name, marks=pytest.mark.programs) for name in ("calm", "real-redis")]
-        killed = pytest.param("leader-killed", marks=pytest.mark.slow)
+        marks = () if metafunc.definition.get_closest_marker("programs") else pytest.mark.slow
+        killed = pytest.param("leader-killed", marks=marks)
         metafunc.parametrize("server", [killed, *others], indirect=True)
 
 

@@ -1,0 +1,68 @@
+// node bullmq.js features|stream HOST:PORT
+// Each scene ends by printing what it saw as JSON.
+
+const { once } = require("node:events");
+const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+
+const [scene, address] = process.argv.slice(2);
+const [host, port] = address.split(":");
+const options = { connection: { host, port: Number(port) } };
+
+// Prints "working" when its jobs are under way, and goes on after a line of input.
+async function features() {
+  const queue = new Queue("jobs", options);
+  const events = new QueueEvents("jobs", { ...options, lastEventId: "0-0" });
+  const seen = { order: [], progress: [] };
+  events.on("progress", ({ data }) => seen.progress.push(data));
+  const handlers = {
+    ranked: async (job) => void seen.order.push(job.opts.priority),
+    delayed: async (job) => job.processedOn - job.timestamp,
+    flaky: async (job) => {
+      if (job.attemptsMade < 2) throw new Error("not yet");
+      await job.updateProgress({ share: 0.5 });
+      return job.attemptsMade;
+    },
+    broken: async () => Promise.reject(new Error("never")),
+    square: async (job) => job.data.number ** 2,
+    sum: async (job) => Object.values(await job.getChildrenValues()).reduce((sum, each) => sum + each),
+  };
+  const ranked = await queue.addBulk([3, 1, 2097151, 2].map((priority) => ({ name: "ranked", opts: { priority } })));
+  const delayed = await queue.add("delayed", {}, { delay: 1000 });
+  const flaky = await queue.add("flaky", {}, { attempts: 3, backoff: { type: "exponential", delay: 200 } });
+  new Worker("jobs", (job) => handlers[job.name](job), options);
+  console.log("working");
+  await once(process.stdin, "data");
+
+  const children = [1, 2, 3].map((number) => ({ name: "square", queueName: "jobs", data: { number } }));
+  const flow = await new FlowProducer(options).add({ name: "sum", queueName: "jobs", children });
+  const broken = await queue.add("broken", {}, { attempts: 2 });
+  const end = (job) => job.waitUntilFinished(events).catch((error) => error.message);
+  [seen.delayed_ms, seen.retries, seen.sum, seen.failure] = await Promise.all([delayed, flaky, flow.job, broken].map(end));
+  await Promise.all(ranked.map(end));
+  while (seen.progress.length === 0) await once(events, "progress");
+  seen.counts = await queue.getJobCounts("completed", "failed", "active", "waiting", "delayed");
+  await queue.obliterate();
+  return seen;
+}
+
+// Adds and runs jobs until a line of input comes, and then finishes those that the queue has acknowledged.
+async function stream() {
+  const queue = new Queue("jobs", options);
+  const ran = [];
+  const worker = new Worker("jobs", async (job) => void ran.push(job.data.number), { ...options, concurrency: 4 });
+  let [acknowledged, completed, isAdding] = [0, 0, true];
+  worker.on("completed", () => completed++);
+  once(process.stdin, "data").then(() => (isAdding = false));
+  while (isAdding) {
+    await queue.add("record", { number: acknowledged });
+    acknowledged++;
+    while (acknowledged - completed > 20) await once(worker, "completed");
+  }
+  while (completed < acknowledged) await once(worker, "completed");
+  return { acknowledged, ran, counts: await queue.getJobCounts("completed", "failed", "active", "waiting") };
+}
+
+({ features, stream })[scene]().then((seen) => {
+  console.log(JSON.stringify(seen));
+  process.exit(0);
+});
