@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -58,6 +59,7 @@ def _server(port: RedisPort) -> Fields:
         "kvstore_version": __version__,
         "kvstore_node": port.backend.view.me,
         "redis_mode": "standalone",
+        "os": sys.platform.capitalize(),
         "arch_bits": 64,
         "run_id": port.run_id.hex(),
         "tcp_port": port.address.rpartition(":")[2],

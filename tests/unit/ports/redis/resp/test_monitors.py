@@ -1,5 +1,7 @@
 """INFO's figures about the node, SLOWLOG, CLIENT KILL, and the commands that are refused by name."""
 
+import platform
+
 import pytest
 
 from kvstore.base.runtime.usage import read_usage
@@ -35,6 +37,11 @@ def test_info_counts_commands_their_time_and_errors(node, client):
     assert 1 << 20 < int(fields["used_memory"]) <= int(fields["used_memory_peak"])
     assert float(fields["used_cpu_user"]) > 0
     assert b"cmdstat" not in client("INFO")
+
+
+def test_info_names_the_system(client):
+    """Without it Redisson assumes Windows, and misreads the lengths that `struct.pack` writes."""
+    assert f"\r\nos:{platform.system()}\r\n".encode() in client("INFO", "server")
 
 
 def test_the_slow_log_is_bounded_and_has_no_passwords(client, all_are_slow):
