@@ -6,19 +6,19 @@
 local host = ...
 local READ_ONLY = "Attempt to modify a readonly table"
 local INDEX_MAX, RESULTS_MAX = 2 ^ 30, 8000
-local proxies = {}
+local proxies, is_proxy = {}, {}
 
 local function refuse_write() error(READ_ONLY, 2) end
 
 local function protect(real)
   local proxy = setmetatable({}, {__index = real, __newindex = refuse_write, __metatable = false})
-  proxies[proxy] = true
+  proxies[#proxies + 1], is_proxy[proxy] = proxy, true
   return proxy
 end
 
 local function refusing_proxies(write)
   return function(target, ...)
-    if proxies[target] then error(READ_ONLY, 0) end
+    if is_proxy[target] then error(READ_ONLY, 0) end
     return write(target, ...)
   end
 end
@@ -115,7 +115,8 @@ for _, name in ipairs({"coroutine", "math", "string", "table"}) do globals[name]
 getmetatable("").__metatable = protect({__index = globals.string})
 
 local function clean()
-  for proxy in next, proxies do
+  for index = 1, #proxies do
+    local proxy = proxies[index]
     for key in next, proxy do rawset(proxy, key, nil) end
   end
 end
