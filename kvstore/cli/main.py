@@ -26,7 +26,7 @@ _COMMANDS = {
     "experiment": ("kvstore.cli.apps.experiment:experiment", "Manage experiments."),
     "gateway": ("kvstore.cli.apps.gateway:gateway", "Manage the API gateway's tokens."),
     "export": ("kvstore.cli.keys.export:export", "Export keys as JSON lines."),
-    "import": ("kvstore.cli.keys.export:import_", "Import keys from JSON lines."),
+    "import": ("kvstore.cli.keys.export:import_", "Import keys from JSON lines, etcd or Redis."),
     "backup": ("kvstore.cli.backup.commands:backup", "Create, verify and restore backups."),
     "mirror": ("kvstore.cli.backup.mirror:mirror", "Keep a standby cluster up to date."),
     "demo": ("kvstore.cli.demo.command:demo", "Run a temporary cluster on this machine."),

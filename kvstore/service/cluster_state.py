@@ -120,6 +120,8 @@ class RouteNode(msgspec.Struct, frozen=True, omit_defaults=True):
     client: str
     tls: bool = False
     """The node accepts `https://`."""
+    resp: str = ""
+    """The address of the node's Redis port, if it has one."""
 
 
 class Routes(msgspec.Struct, frozen=True):

@@ -140,6 +140,7 @@ class NodeView:
                 node,
                 self.client_address(node) or self._map.nodes[node].client,
                 node in self._node.tls_speakers,
+                self._map.nodes[node].resp,
             )
             for node in self._map.running()
         ]

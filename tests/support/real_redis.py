@@ -7,6 +7,9 @@ import tempfile
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
+
+from chaos.targets.local import free_ports
 
 WAIT_S = 60
 
@@ -60,20 +63,30 @@ class RespPeer:
 
 
 @contextmanager
-def real_redis():
-    """Yields a `RespPeer` of a new server, which keeps nothing on disk and listens on no port."""
+def real_redis(*options):
+    """Yields a `RespPeer` of a new server, which keeps nothing on disk and by default has no port."""
     # The path of a socket must be short, which pytest's directories are not.
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory, "socket"))
         flags = ["--port", "0", "--unixsocket", path, "--save", "", "--dir", directory]
         environment = os.environ | {"LC_ALL": "C"}  # SORT ALPHA follows the locale.
-        process = subprocess.Popen(["redis-server", *flags], stdout=subprocess.DEVNULL, env=environment)
+        process = subprocess.Popen(
+            ["redis-server", *flags, *options], stdout=subprocess.DEVNULL, env=environment
+        )
         try:
             with closing(_connect(path, process)) as peer:
                 yield peer
         finally:
             process.kill()
             process.wait()
+
+
+@contextmanager
+def listening_redis(*options, port_option="--port"):
+    """Yields the `peer`, `port` and `url` of a new server on the loopback device."""
+    [port] = free_ports(1)
+    with real_redis("--bind", "127.0.0.1", port_option, str(port), *options) as peer:
+        yield SimpleNamespace(peer=peer, port=port, url=f"redis://127.0.0.1:{port}")
 
 
 def _connect(path, process):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import cached_property, lru_cache
@@ -107,11 +109,28 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
             )
 
 
+class _FileOrUrl(click.File):
+    """Leaves a URL as text, even a wrong one: the error for a missing file would show its password."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        is_url = isinstance(value, str) and re.search("://|:.*@", value) and not os.path.exists(value)
+        return value if is_url else super().convert(value, param, ctx)
+
+
 @click.command("import", cls=Command)
-@click.argument("file", type=click.File("rb"), default="-")
+@click.argument("file", type=_FileOrUrl("rb"), default="-", metavar="[FILE|URL]")
 @click.option("--from-line", type=click.IntRange(1), default=1, metavar="N", help="Skip the lines before N.")
+@click.option(
+    "--database",
+    type=click.IntRange(0, 15),
+    metavar="N",
+    help="With a URL: the database to write to; default: the source's number.",
+)
+@click.option("--to", metavar="URL", help="With a URL: the Redis port to write to; default: any node's.")
 @pass_settings
-def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
+def import_(
+    settings: Settings, file: IO[bytes] | str, from_line: int, database: int | None, to: str | None
+) -> None:
     """Import the keys of FILE (default stdin): one JSON object per line, as written by `export` and `ls -o
     jsonl`. Existing keys of the same name are overwritten, and all others are kept. The same holds for rate
     limit policies, experiments and caches.
@@ -125,11 +144,26 @@ def import_(settings: Settings, file: IO[bytes], from_line: int) -> None:
     FILE may also be the output of `etcdctl get --prefix '' -w json`. Its keys are stored for the etcd port,
     with new revisions. Keys that have a lease are left out.
 
+    With a URL, redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], it copies that database of a running
+    Redis to the Redis port, with all types and times to live. The password may be in REDISCLI_AUTH instead.
+    Keys of the same name are replaced. Keys that cannot be copied are named on stderr, and the exit code is
+    1. After an interruption, repeat the command.
+
     \b
     Examples:
       kvctl import all.jsonl
+      kvctl import redis://old-redis:6379/0 --database 2
       echo '{"key": "user/1", "value": "ann", "ttl_ms": 60000}' | kvctl import
     """
+    if isinstance(file, str):
+        from kvstore.cli.keys.redis_import import command
+
+        if from_line > 1:
+            raise click.UsageError("--from-line does not apply to a Redis: import it again")
+        command.run(settings, file, to, database, settings.timeout(REQUEST_S))
+        return
+    if database is not None or to is not None:
+        raise click.UsageError("--database and --to apply only to the URL of a Redis")
     start = etcd_dump.start_of(file, LINE_BYTES_MAX)
     if etcd_dump.is_dump(start):
         if from_line > 1:

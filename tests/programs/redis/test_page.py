@@ -17,6 +17,7 @@ from tests.programs.redis import tasks
 from tests.programs.redis.servers import RedisNodes
 from tests.programs.running import WAIT_S, Program, eventually, output_of
 from tests.support.pages import ROOT, blocks_of
+from tests.support.real_redis import listening_redis
 from tests.support.redis_nodes import redis_cluster, url_of
 
 pytestmark = pytest.mark.slow
@@ -26,8 +27,9 @@ PAGE = "docs/guides/redis.md"
 
 
 def test_every_block_of_the_page_does_what_the_page_says(environment, tmp_path):  # noqa: F811
-    with redis_cluster(tmp_path / "nodes", nodes=1) as cluster:
+    with redis_cluster(tmp_path / "nodes", nodes=1) as cluster, listening_redis() as old:
         variables = {
+            "OLD_REDIS_URL": old.url,
             "KVCTL_ENDPOINTS": cluster.client["n1"],
             "REDIS_URL": url_of(cluster),
             "PATH": f"{environment['PATH']}{os.pathsep}{Path(sys.executable).parent}",

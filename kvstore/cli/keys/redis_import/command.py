@@ -1,0 +1,100 @@
+"""Finds and checks both sides, runs the copy, and reports its result."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from dataclasses import replace
+
+import click
+
+from kvstore.cli import exit_codes
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.keys.redis_import import urls
+from kvstore.cli.keys.redis_import.copying import Copier
+from kvstore.cli.keys.redis_import.source import REPEAT, Source
+from kvstore.cli.keys.redis_import.target import TEMPORARY_MS, Target, temporary_name
+from kvstore.cli.keys.redis_import.urls import Server
+from kvstore.cli.progress import Progress
+
+_DATABASES = range(16)
+
+
+def run(settings: Settings, url: str, to: str | None, database: int | None, timeout_s: float) -> None:
+    server = urls.parse(url, "the source")
+    if not server.password:
+        server = replace(server, password=os.fsencode(os.environ.get("REDISCLI_AUTH", "")))
+    named = None if to is None else urls.parse(to, "--to")
+    database = _database_of(server, named, database)
+    with closing(Source(server, timeout_s)) as source:
+        source.prepare()
+        count = source.key_count()
+        with closing(Target(_ports(settings, named), database, timeout_s)) as target:
+            target.retrying(_check_different, source, target)
+            settings.tell(
+                f"copying {count:,} key(s) from database {source.database} of {server} to database {database}"
+            )
+            if target.retrying(target.delete_leftovers):
+                settings.tell(
+                    f"database {database} has keys: those of the same name are replaced, others stay"
+                )
+            _copy(settings, source, target)
+
+
+def _database_of(source: Server, named: Server | None, option: int | None) -> int:
+    given = {option, None if named is None else named.database}
+    chosen = [each for each in given if each is not None] or [source.database or 0]
+    if len(chosen) > 1:
+        raise click.UsageError("--to and --database name different databases")
+    if chosen[0] not in _DATABASES:
+        raise click.UsageError(f"cannot import into database {chosen[0]}: give --database from 0 to 15")
+    return chosen[0]
+
+
+def _ports(settings: Settings, named: Server | None) -> list[Server]:
+    """Returns the Redis ports to try. What the URL of --to lacks comes from kvctl's settings."""
+    token = os.fsencode(settings.token() or "")
+    if named is not None:
+        if named.tls is not None and not named.has_tls_files:
+            named = replace(named, tls=settings.tls([f"https://{named}"]))
+        return [replace(named, password=named.password or token)]
+    nodes = settings.fetch("GET", "/v1/routes")["nodes"]
+    tls = settings.tls(settings.endpoint_list())
+    ports = [urls.parse(f"redis://{node['resp']}", "a node's `resp`") for node in nodes if node.get("resp")]
+    if not ports:
+        raise Failure(
+            "no node announces a Redis port",
+            next_step="give the nodes a `resp` in cluster.yaml, or name the port: --to redis://HOST:PORT",
+        )
+    return [replace(each, tls=tls, password=token) for each in ports]
+
+
+def _check_different(source: Source, target: Target) -> None:
+    """Addresses prove nothing, since every node and every balancer has its own. So this writes a key."""
+    name = temporary_name()
+    target.unfinished.append(name)
+    target.ask(b"SET", name, b"", b"PX", b"%d" % TEMPORARY_MS)
+    is_same = source.exchange([[b"EXISTS", name]]) == [1]
+    target.delete_unfinished()
+    if is_same:
+        raise Failure(
+            f"the source is the target itself: database {target.database} of this cluster", exit_codes.USAGE
+        )
+
+
+def _copy(settings: Settings, source: Source, target: Target) -> None:
+    with Progress("imported", is_quiet=settings.is_quiet) as progress:
+        copier = Copier(source, target, progress)
+        try:
+            for names in source.names():
+                copier.copy(names)
+        except KeyboardInterrupt:
+            progress.say(f"next: {REPEAT}")
+            raise
+    settings.show_on_request(
+        {"imported": progress.keys, "refused": copier.left_out_count, "left_out": copier.left_out}
+    )
+    settings.hint(progress.text())
+    if copier.left_out_count:
+        raise Failure(f"{copier.left_out_count} key(s) were left out, and {progress.keys:,} imported")

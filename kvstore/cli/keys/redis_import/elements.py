@@ -1,0 +1,205 @@
+"""How each type of key is read from the source as a series of elements, and written again.
+
+An element is a tuple of words: a value, a member, a field with its value, or a score with its member. An
+element of a stream is a whole command without its key."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, groupby
+from typing import Any, NamedTuple
+
+from kvstore.cli.keys.redis_import.connection import OVERSIZED, Error, Words, fields_of
+from kvstore.cli.keys.redis_import.source import Source
+
+Element = tuple[bytes, ...]
+
+ELEMENTS_AT_ONCE = 1000
+_LAST_ID = (1 << 128) - 1
+
+
+class Kind(NamedTuple):
+    """The commands for one type."""
+
+    length: bytes
+    whole: Words
+    """The command that reads all elements, and its arguments behind the key."""
+    write: bytes
+
+
+KINDS = {
+    b"string": Kind(b"STRLEN", [b"GET"], b"SET"),
+    b"hash": Kind(b"HLEN", [b"HGETALL"], b"HSET"),
+    b"set": Kind(b"SCARD", [b"SMEMBERS"], b"SADD"),
+    b"list": Kind(b"LLEN", [b"LRANGE", b"0", b"-1"], b"RPUSH"),
+    b"zset": Kind(b"ZCARD", [b"ZRANGE", b"0", b"-1", b"WITHSCORES"], b"ZADD"),
+}
+"""All types but streams, which no single command reads or writes."""
+
+
+class Changed(Exception):
+    """The key has changed while it was read."""
+
+
+class LeftOut(Exception):
+    """The key cannot be copied. The argument is the reason."""
+
+
+def of_reply(kind: bytes, reply: Any) -> list[Element]:
+    """Scores stay the source's text, which has all their digits."""
+    if kind == b"string":
+        return [] if reply is None else [(reply,)]
+    if kind == b"hash":
+        return list(zip(reply[::2], reply[1::2], strict=True))
+    if kind == b"zset":
+        return list(zip(reply[1::2], reply[::2], strict=True))
+    return list(zip(reply))
+
+
+def writes(kind: bytes, name: bytes, elements: Sequence[Element]) -> list[Words]:
+    """Returns the commands that add the elements to the key `name`."""
+    if kind == b"stream":
+        return [[*command.split(), name, *arguments] for command, *arguments in elements]
+    return [[KINDS[kind].write, name, *chain.from_iterable(elements)]]
+
+
+def fingerprint(kind: bytes, index: int, element: Element) -> int:
+    """Two readings of a key are equal if their sums of this are. The order counts only in a list: that of a
+    scan can differ although the key has not changed. So can the idle time at the end of an XCLAIM."""
+    if kind == b"stream" and element[0] == b"XCLAIM":
+        element = element[:-1]
+    # The hash of a tuple is almost linear in its items, so a sum would miss a swap. That of bytes is not.
+    return hash(b"%d" % hash((index if kind == b"list" else 0, element)))
+
+
+def read(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
+    """Yields the elements of a collection or stream of any size. Raises Changed or LeftOut."""
+    if kind == b"stream":
+        return _stream(source, name)
+    if kind in (b"hash", b"set"):
+        return _scanned(source, kind, name)
+    if kind in KINDS:
+        return _ranked(source, kind, name)
+    raise LeftOut(f"its type {kind.decode(errors='replace')!r} belongs to a module")
+
+
+def ask(source: Source, *words: bytes) -> Any:
+    return _checked(source.exchange([words])[0])
+
+
+def _checked(reply: Any) -> Any:
+    if not isinstance(reply, Error):
+        return reply
+    if reply.code in ("WRONGTYPE", "NOGROUP") or reply.text == "ERR no such key":
+        raise Changed
+    raise LeftOut(reply.text if reply is OVERSIZED else f"the source answers: {reply.text}")
+
+
+class _Pages:
+    """Asks for pages of up to `count_max` elements. They start small and shrink if the elements are large,
+    because the source builds each reply in its memory."""
+
+    def __init__(self, source: Source, count_max: int = ELEMENTS_AT_ONCE) -> None:
+        self._source = source
+        self._count_max = count_max
+        self._count = min(16, count_max)
+
+    def next(self, command: Callable[[Any, int], Words], position: Any) -> Any:
+        while (reply := self._source.exchange([command(position, self._count)])[0]) is OVERSIZED:
+            if self._count == 1:
+                break
+            self._count = self._count_max = max(1, self._count // 4)
+        self._count = min(2 * self._count, self._count_max)
+        return _checked(reply)
+
+
+def _scanned(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
+    def command(cursor: bytes, count: int) -> Words:
+        return [b"HSCAN" if kind == b"hash" else b"SSCAN", name, cursor, b"COUNT", b"%d" % count]
+
+    pages, cursor = _Pages(source), None
+    while cursor != b"0":
+        cursor, page = pages.next(command, cursor or b"0")
+        yield from of_reply(kind, page)
+
+
+def _ranked(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
+    def command(start: int, count: int) -> Words:
+        verb, _, _, *options = KINDS[kind].whole
+        return [verb, name, b"%d" % start, b"%d" % (start + count - 1), *options]
+
+    pages, start = _Pages(source), 0
+    while page := of_reply(kind, pages.next(command, start)):
+        yield from page
+        start += len(page)
+
+
+# Streams
+
+
+def _stream(source: Source, name: bytes) -> Iterator[Element]:
+    """Redis 6 reports no counts of added and read entries, and no highest deleted id."""
+    facts = fields_of(ask(source, b"XINFO", b"STREAM", name))
+    groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)] if facts[b"groups"] else []
+    for group in groups:
+        read_count = group.get(b"entries-read")
+        options = () if read_count is None else (b"ENTRIESREAD", b"%d" % read_count)
+        yield b"XGROUP CREATE", group[b"name"], group[b"last-delivered-id"], b"MKSTREAM", *options
+        for consumer in ask(source, b"XINFO", b"CONSUMERS", name, group[b"name"]):
+            yield b"XGROUP CREATECONSUMER", group[b"name"], fields_of(consumer)[b"name"]
+    yield from _entries_and_claims(source, name, [group[b"name"] for group in groups if group[b"pending"]])
+    length, last_id = facts[b"length"], facts[b"last-generated-id"]
+    if not length and not groups:
+        yield b"XADD", b"MAXLEN", b"0", b"0-1", b"", b""
+    added_count = facts.get(b"entries-added", length)
+    deleted_id = facts.get(b"max-deleted-entry-id", b"0-0")
+    # A stream that needs no XSETID can be copied below feature level 3.
+    is_plain = length and not groups and facts[b"last-entry"][0] == last_id
+    if not is_plain or added_count != length or deleted_id != b"0-0":
+        yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id
+
+
+def _entries_and_claims(source: Source, name: bytes, groups: list[bytes]) -> Iterator[Element]:
+    """An entry can be pending although it was deleted, but XCLAIM takes only one that exists. So such an
+    entry is added, claimed and removed again."""
+
+    def entries() -> Iterator[tuple[int, Element]]:
+        rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, b"+", b"COUNT", count])
+        for number, (id_, fields) in rows:
+            yield number, (b"XADD", id_, *fields)
+
+    def claims(group: bytes) -> Iterator[tuple[int, Element]]:
+        pages = _Pages(source, max(1, ELEMENTS_AT_ONCE // len(groups)))
+        rows = _rows(pages, lambda start, count: [b"XPENDING", name, group, start, b"+", count])
+        for number, (id_, consumer, idle_ms, deliveries) in rows:
+            options = b"FORCE", b"JUSTID", b"RETRYCOUNT", b"%d" % deliveries, b"IDLE", b"%d" % idle_ms
+            yield number, (b"XCLAIM", group, consumer, b"0", id_, *options)
+
+    is_empty = True
+    merged = heapq.merge(entries(), *map(claims, groups), key=lambda row: row[0])
+    for _, rows in groupby(merged, key=lambda row: row[0]):
+        commands = [command for _, command in rows]
+        if commands[0][0] == b"XADD":
+            is_empty = False
+            yield from commands
+        else:
+            id_ = commands[0][4]
+            yield b"XADD", id_, b"", b""
+            yield from commands
+            # Trimming, unlike XDEL, leaves the highest deleted id as it is.
+            yield (b"XTRIM", b"MAXLEN", b"0") if is_empty else (b"XDEL", id_)
+
+
+def _rows(pages: _Pages, command: Callable[[bytes, bytes], Words]) -> Iterator[tuple[int, Any]]:
+    """Yields rows that begin with an entry's id, each with that id as one number."""
+
+    def page_from(start: int, count: int) -> Words:
+        return command(b"%d-%d" % divmod(start, 1 << 64), b"%d" % count)
+
+    number = -1
+    while number < _LAST_ID and (page := pages.next(page_from, number + 1)):
+        for row in page:
+            ms, sequence = row[0].split(b"-")
+            number = int(ms) << 64 | int(sequence)
+            yield number, row

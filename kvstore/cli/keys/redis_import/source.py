@@ -1,0 +1,82 @@
+"""The Redis that is copied. It gets only reads: a read-only user may not use MULTI, WATCH or scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.failures import Failure
+from kvstore.cli.keys.redis_import.connection import Connection, Error, Unavailable, Words, fields_of
+from kvstore.cli.keys.redis_import.urls import Server
+
+KEYS_AT_ONCE = 500
+REPEAT = "repeat the command: it starts over, and doubles nothing"
+_IS_CLUSTER = "the source is a node of a Redis Cluster, which cannot be imported"
+
+
+class Source:
+    """A lost connection is not opened again: after a restart or a failover, the cursor of SCAN would skip
+    keys. All methods raise Failure."""
+
+    def __init__(self, server: Server, timeout_s: float) -> None:
+        self.server = server
+        self.database = server.database or 0
+        try:
+            self._connection = Connection(server, timeout_s)
+        except Unavailable as error:
+            raise Failure(f"cannot reach the source: {error}", exit_codes.UNAVAILABLE) from error
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def prepare(self) -> None:
+        """Checks what kind of server this is, and selects the database."""
+        # Every user may send HELLO, but not INFO.
+        hello, replication = self.exchange([[b"HELLO", b"2"], [b"INFO", b"replication"]])
+        facts = fields_of(hello) if isinstance(hello, list) else {}
+        if facts.get(b"mode") == b"cluster":
+            raise Failure(_IS_CLUSTER, exit_codes.USAGE)
+        if facts.get(b"mode") == b"sentinel":
+            raise Failure("the source is a Sentinel: name the Redis that it watches", exit_codes.USAGE)
+        if [int(each) for each in facts.get(b"version", b"").split(b".")[:2] if each.isdigit()] >= [7, 4]:
+            output.warn("deadlines of single fields of a hash (HEXPIRE) are not copied: such fields stay")
+        if isinstance(replication, bytes) and b"master_link_status:down" in replication:
+            output.warn("the source is a replica without a link to its master: its keys may be old")
+        if self.database:
+            self._require([b"SELECT", b"%d" % self.database])
+
+    def key_count(self) -> int:
+        return int(self._require([b"DBSIZE"]))
+
+    def names(self) -> Iterator[list[bytes]]:
+        """Yields the names of all keys, in pages. A name may come twice."""
+        cursor = None
+        while cursor != b"0":
+            cursor, names = self._require([b"SCAN", cursor or b"0", b"COUNT", b"%d" % KEYS_AT_ONCE])
+            yield names
+
+    def _require(self, words: Words) -> Any:
+        [reply] = self.exchange([words])
+        if isinstance(reply, Error):
+            exit_code = exit_codes.DENIED if reply.code == "NOPERM" else exit_codes.FAILURE
+            raise Failure(f"the source refuses {words[0].decode()}: {reply.text}", exit_code)
+        return reply
+
+    def exchange(self, commands: Sequence[Words]) -> list[Any]:
+        """Returns the replies, among them the errors that concern only one command."""
+        try:
+            replies = self._connection.exchange(commands)
+        except Unavailable as error:
+            raise Failure(f"lost the source: {error}", exit_codes.UNAVAILABLE, REPEAT) from error
+        for reply in replies:
+            if not isinstance(reply, Error):
+                continue
+            if reply.code in ("MOVED", "ASK", "CLUSTERDOWN"):
+                raise Failure(_IS_CLUSTER, exit_codes.USAGE)
+            if reply.code == "NOAUTH":
+                next_step = "put it in REDISCLI_AUTH, or in the URL: redis://USER:PASSWORD@HOST"
+                raise Failure("the source needs a password", exit_codes.DENIED, next_step)
+            if reply.code in ("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN"):
+                raise Failure(f"the source is not ready: {reply.text}", exit_codes.UNAVAILABLE, REPEAT)
+        return replies

@@ -1,0 +1,140 @@
+"""The database of the Redis port that receives the keys, at whichever node answers."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from kvstore.cli import exit_codes
+from kvstore.cli.failures import Failure
+from kvstore.cli.keys.redis_import.connection import Connection, Error, Unavailable, Words
+from kvstore.cli.keys.redis_import.source import REPEAT
+from kvstore.cli.keys.redis_import.urls import Server
+
+TEMPORARY_PREFIX = b"kvctl-import:"
+TEMPORARY_MS = 600_000
+"""The time to live of a temporary key, from its last write."""
+_TEMPORARY_NAMES = TEMPORARY_PREFIX + b"[0-9a-f]" * 32
+_ATTEMPTS_MAX = 5
+_PAUSE_S = 0.2
+
+_Result = TypeVar("_Result")
+
+
+def temporary_name() -> bytes:
+    """Each attempt needs a new name, because a write of an earlier attempt may still run."""
+    return TEMPORARY_PREFIX + secrets.token_hex(16).encode()
+
+
+class Target:
+    def __init__(self, servers: Sequence[Server], database: int, timeout_s: float) -> None:
+        """Raises Failure."""
+        self.database = database
+        self._servers = deque(servers)
+        self._timeout_s = timeout_s
+        self._connection: Connection | None = None
+        self.write_bytes_max = 0
+        self.unfinished: list[bytes] = []
+        """The temporary keys in use. They are deleted after a change of node."""
+        self._connect("check that the nodes run, or name the port: --to redis://HOST:PORT")
+
+    @property
+    def server(self) -> Server:
+        return self._servers[0]
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def _connect(self, next_step: str) -> None:
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            for _ in range(len(self._servers)):
+                self.close()
+                self._servers.rotate(-1)
+                try:
+                    self._connection = Connection(self.server, self._timeout_s)
+                    return self._prepare()
+                except Unavailable as error:
+                    problem = str(error)
+                except BaseException:
+                    self.close()
+                    raise
+            if time.monotonic() >= deadline:
+                self.close()
+                raise Failure(f"cannot use the Redis port: {problem}", exit_codes.UNAVAILABLE, next_step)
+            time.sleep(_PAUSE_S)
+
+    def _prepare(self) -> None:
+        about = self.ask(b"INFO", b"server")
+        if b"kvstore_version:" not in about:
+            raise Failure(f"{self.server} is not the Redis port of a kvstore node", exit_codes.USAGE)
+        self.write_bytes_max = int(self.ask(b"CONFIG", b"GET", b"proto-max-bulk-len")[1])
+        self.ask(b"SELECT", b"%d" % self.database)
+        # This is answered only if the database has a leader.
+        self.ask(b"EXISTS", TEMPORARY_PREFIX)
+        self.delete_unfinished()
+
+    def delete_unfinished(self) -> None:
+        if self.unfinished:
+            self.ask(b"DEL", *self.unfinished)
+            self.unfinished.clear()
+
+    def retrying(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Calls `work`, and again with the next node if one fails. It must be safe to repeat at any point."""
+        for _ in range(_ATTEMPTS_MAX):
+            try:
+                return work(*arguments)
+            except Unavailable as error:
+                problem = str(error)
+            self._connect(REPEAT)
+        raise Failure(f"the Redis port keeps failing: {problem}", exit_codes.UNAVAILABLE, REPEAT)
+
+    def delete_leftovers(self) -> bool:
+        """Deletes the temporary keys of interrupted imports. Returns whether other keys exist."""
+        cursor = None
+        while cursor != b"0":
+            cursor, names = self.ask(b"SCAN", cursor or b"0", b"MATCH", _TEMPORARY_NAMES, b"COUNT", b"1000")
+            if names:
+                self.ask(b"DEL", *names)
+        return self.ask(b"RANDOMKEY") is not None
+
+    def ask(self, *words: bytes) -> Any:
+        """Runs a command without which the import cannot go on."""
+        [reply] = self.run([[words]])
+        if isinstance(reply, Error):
+            raise Failure(f"{self.server} refuses {words[0].decode()}: {reply.text}")
+        return reply[0]
+
+    def run(self, transactions: Sequence[Sequence[Words]]) -> list[list[Any] | Error]:
+        """Runs the transactions in one pipeline. Returns for each its replies, or its first error.
+
+        Raises Unavailable, or Failure after an error that other keys would get too."""
+        assert self._connection is not None
+        blocks = [each if len(each) == 1 else [[b"MULTI"], *each, [b"EXEC"]] for each in transactions]
+        replies = iter(self._connection.exchange([words for block in blocks for words in block]))
+        results: list[list[Any] | Error] = []
+        for block in blocks:
+            own = [next(replies) for _ in block]
+            ran = own[-1] if len(block) > 1 and isinstance(own[-1], list) else own
+            error = next((each for each in ran if isinstance(each, Error)), None)
+            results.append(ran if error is None else self._of_one_key(error))
+        return results
+
+    def _of_one_key(self, error: Error) -> Error:
+        text = f"{self.server}: {error.text}"
+        error = Error(error.text.removeprefix("EXECABORT Transaction discarded because of: "))
+        if error.code in ("TRYAGAIN", "LOADING") or error.text.startswith(
+            ("ERR outcome unknown", "ERR max number of clients")
+        ):
+            raise Unavailable(text)
+        if error.code in ("NOAUTH", "NOPERM", "WRONGPASS"):
+            next_step = f"set KVCTL_TOKEN to the token of a user with the grant `redis {self.database}`"
+            raise Failure(text, exit_codes.DENIED, next_step)
+        if error.code in ("OOM", "READONLY"):
+            raise Failure(text, next_step=f"when the store takes writes again, {REPEAT}")
+        return error

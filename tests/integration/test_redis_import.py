@@ -1,0 +1,387 @@
+"""`kvctl import redis://…`, from a real redis-server to real nodes."""
+
+import json
+import random
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager
+
+import pytest
+
+from chaos.targets.local import free_ports
+from kvstore.base.config import split_address
+from kvstore.cli.keys.redis_import import connection, elements
+from kvstore.cli.keys.redis_import.source import Source
+from kvstore.cli.keys.redis_import.target import Target
+from tests.support.certificates import Certificates
+from tests.support.kvctl import run_kvctl
+from tests.support.real_redis import WAIT_S, RespPeer, listening_redis
+from tests.support.redis_nodes import redis_cluster, url_of
+
+pytestmark = pytest.mark.slow
+
+SECRET = "s3cr3t"
+
+
+class Peer:
+    """Returns replies without their types, and fails on an error."""
+
+    def __init__(self, peer):
+        self._peer = peer
+
+    def __call__(self, *words):
+        [reply] = self._peer.exchange([[w if isinstance(w, bytes) else str(w).encode() for w in words]])
+        return self._plain(reply)
+
+    def _plain(self, reply):
+        kind, content = reply
+        assert kind != "-", content
+        if isinstance(content, list):
+            return [self._plain(each) for each in content]
+        return int(content) if kind == ":" else content
+
+
+@contextmanager
+def announced_cluster(directory, **options):
+    """The nodes of a new cluster announce their ports a moment after these begin to answer."""
+    with redis_cluster(directory, **options) as cluster:
+
+        def is_announced():
+            tables = [cluster.get(name, "/v1/routes") for name in cluster.names]
+            return all("resp" in node for table in tables for node in table["nodes"])
+
+        cluster.wait_until(is_announced, WAIT_S, "a Redis port is not announced")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with announced_cluster(tmp_path_factory.mktemp("nodes"), nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def new(cluster):
+    with closing(RespPeer(split_address(cluster.redis["n1"]))) as peer:
+        Peer(peer)("FLUSHDB")
+        yield Peer(peer)
+
+
+@pytest.fixture
+def server():
+    with listening_redis("--repl-diskless-sync-delay", "0") as server:
+        yield server
+
+
+@pytest.fixture
+def old(server):
+    return Peer(server.peer)
+
+
+def import_(cluster, *arguments, exit_code=0):
+    result = run_kvctl("--endpoints", ",".join(cluster.client.values()), "import", *arguments, "-o", "json")
+    assert result.exit_code == exit_code, (result.stderr, result.exception)
+    assert SECRET not in result.stdout + result.stderr
+    return result
+
+
+def pairs(flat):
+    return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+def content(ask, name):
+    match ask("TYPE", name):
+        case b"string":
+            return ask("GET", name)
+        case b"hash":
+            return pairs(ask("HGETALL", name))
+        case b"set":
+            return set(ask("SMEMBERS", name))
+        case b"list":
+            return [
+                each for at in range(0, ask("LLEN", name), 50) for each in ask("LRANGE", name, at, at + 49)
+            ]
+        case b"zset":
+            return [
+                (member, float(score))
+                for member, score in pairs(ask("ZRANGE", name, 0, -1, "WITHSCORES")).items()
+            ]
+    facts = pairs(ask("XINFO", "STREAM", name))
+    found = [facts[each] for each in (b"last-generated-id", b"entries-added", b"max-deleted-entry-id")]
+    for group in map(pairs, ask("XINFO", "GROUPS", name)):
+        consumers = [each[:4] for each in ask("XINFO", "CONSUMERS", name, group[b"name"])]
+        pending = ask("XPENDING", name, group[b"name"], "-", "+", 10_000)
+        found += group, consumers, [(id_, owner, idle // 600_000, n) for id_, owner, idle, n in pending]
+    return found, ask("XRANGE", name, "-", "+")
+
+
+def assert_equal(old, new):
+    names = sorted(old("KEYS", "*"))
+    assert sorted(new("KEYS", "*")) == names
+    for name in names:
+        assert content(new, name) == content(old, name), name
+        deadline_ms, copied_ms = old("PEXPIRETIME", name), new("PEXPIRETIME", name)
+        assert copied_ms == -1 if deadline_ms == -1 else -1000 < copied_ms - deadline_ms < 600_000, name
+
+
+def fill(ask, seed):
+    dice = random.Random(seed)
+
+    def words(count):
+        return [dice.randbytes(dice.choice((0, 3, 8, 70))) for _ in range(count)]
+
+    def score():
+        return dice.choice(
+            ("inf", "-inf", "5e-324", 2**53 + 2, dice.random(), dice.uniform(-1e300, 1e300), 1)
+        )
+
+    for number, size in enumerate([*(dice.randint(1, 9) for _ in range(30)), 200, 2600]):
+        names = [b"%d\xff\r\n\0 %d" % (kind, number) for kind in range(5)]
+        ask("SET", names[0], dice.randbytes(size * 500))
+        ask("HSET", names[1], *words(2 * size))
+        ask("SADD", names[2], *words(size))
+        ask("RPUSH", names[3], *words(size))
+        ask("ZADD", names[4], *(word for member in words(size) for word in (score(), member)))
+        for name in dice.sample(names, 2):
+            ask("PEXPIRE", name, dice.randint(10**7, 10**10))
+    ask("SET", "", "")
+    ask("PFADD", "visitors", *words(50))
+    ask("SETBIT", "bits", 100_000, 1)
+
+
+def test_every_type_arrives_with_its_deadline_and_a_repetition_doubles_nothing(cluster, server, old, new):
+    fill(old, 1)
+    new("RPUSH", "bits", "of another type")
+    new("HSET", b"1\xff\r\n\0 0", "old", "field")
+    new("EXPIRE", "bits", 1000)
+    for _ in range(2):
+        result = import_(cluster, server.url)
+        assert json.loads(result.stdout) == {"imported": old("DBSIZE"), "refused": 0, "left_out": []}
+        assert "those of the same name are replaced" in result.stderr
+        assert_equal(old, new)
+
+
+def test_streams_keep_their_ids_groups_and_pending_entries(cluster, server, old, new):
+    for number in range(1, 1201):
+        old("XADD", "jobs", f"{number // 3}-{number}", "n", number, "n", b"\xff")
+    for group in ("all", b"\xff some", "none"):
+        old("XGROUP", "CREATE", "jobs", group, 0)
+    old("XREADGROUP", "GROUP", "all", "ann", "COUNT", 1100, "STREAMS", "jobs", ">")
+    old("XREADGROUP", "GROUP", b"\xff some", "bob", "COUNT", 20, "STREAMS", "jobs", ">")
+    old("XGROUP", "CREATECONSUMER", "jobs", "none", "idle")
+    old("XACK", "jobs", "all", "3-9")
+    old("XCLAIM", "jobs", "all", "cem", 0, "4-12", "IDLE", 3_600_000, "RETRYCOUNT", 7)
+    old("XTRIM", "jobs", "MAXLEN", 1195)
+    old("COPY", "jobs", "holes")
+    old("XDEL", "holes", "5-15", "400-1200")
+    old("EXPIRE", "holes", 10**6)
+    old("XADD", "emptied", "MAXLEN", 0, "7-7", "a", "b")
+    old("XADD", "plain", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
+    for name in ("only a group", "never used"):
+        old("XGROUP", "CREATE", name, "g", "$", "MKSTREAM")
+    old("XGROUP", "DESTROY", "never used", "g")
+    import_(cluster, server.url)
+    assert_equal(old, new)
+
+
+def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, old, new, monkeypatch):
+    monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1 << 20)
+    old("RPUSH", "heavy", *(b"%100000d" % number for number in range(100)))
+    import_(cluster, server.url)
+    assert_equal(old, new)
+
+
+def test_a_string_may_be_almost_as_large_as_a_command(cluster, server, old, new):
+    old("SET", "large", bytes(7 << 20), "EX", 10**6)
+    import_(cluster, server.url)
+    assert_equal(old, new)
+
+
+def test_what_cannot_be_copied_is_named_and_the_target_keeps_its_own(cluster, server, old, new, monkeypatch):
+    old("SETRANGE", "huge\x1b[2J", 9 << 20, "x")
+    old("SADD", b"member\xff", "short", bytes(20_000))
+    old("SET", "n" * 5000, "name")
+    old("RPUSH", "busy", *range(1500))
+    old("RPUSH", "settles", *range(1500))
+    old("SET", "module", "x")
+    new("SET", b"member\xff", "mine")
+    exchange, turns = Source.exchange, iter(range(3))
+
+    def meddling(self, commands):
+        if commands and tuple(commands[0][:3]) == (b"LRANGE", b"busy", b"0"):
+            old("LMOVE", "busy", "busy", "LEFT", "RIGHT")
+        if commands and tuple(commands[0][:3]) == (b"LRANGE", b"settles", b"0") and next(turns, 0):
+            old("LPOP", "settles")
+        replies = zip(commands, exchange(self, commands), strict=True)
+        return [b"ReJSON-RL" if list(words) == [b"TYPE", b"module"] else each for words, each in replies]
+
+    monkeypatch.setattr(Source, "exchange", meddling)
+    result = import_(cluster, server.url, exit_code=1)
+    reasons = {
+        each.get("key", "binary")[:6]: each["reason"] for each in json.loads(result.stdout)["left_out"]
+    }
+    expected = {"huge\x1b[": "too large", "binary": "16384", "nnnnnn": "4096", "busy": "changed"}
+    assert reasons.keys() == {*expected, "module"}
+    assert all(text in reasons[name] for name, text in expected.items()), reasons
+    assert "key module: its type 'ReJSON-RL' belongs to a module" in result.stderr
+    assert "\x1b" not in result.stderr
+    assert sorted(new("KEYS", "*")) == [b"member\xff", b"settles"]
+    assert new("GET", b"member\xff") == b"mine"
+    assert content(new, "settles") == content(old, "settles")
+
+
+def test_a_swap_of_two_elements_changes_the_fingerprint():
+    def total(*values):
+        return sum(elements.fingerprint(b"list", index, (value,)) for index, value in enumerate(values))
+
+    assert all(total(b"%d" % n, b"x") != total(b"x", b"%d" % n) for n in range(1000))
+
+
+def test_a_killed_import_leaves_no_half_key_and_can_be_repeated(cluster, server, old, new):
+    old("RPUSH", "long", *range(3500))
+    new("RPUSH", "long", "mine")
+    program = """if True:
+        import os
+        from kvstore.cli.keys.redis_import.copying import _Draft
+        from kvstore.cli.main import main
+        write = _Draft.write
+        _Draft.write = lambda *arguments: (write(*arguments), os.kill(os.getpid(), 9))
+        main()"""
+    command = [sys.executable, "-c", program, "import", server.url, "--to", url_of(cluster)]
+    assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
+    assert content(new, "long") == [b"mine"]
+    [temporary] = new("KEYS", "kvctl-import:*")
+    assert 0 < new("TTL", temporary) <= 600
+    import_(cluster, server.url)
+    assert_equal(old, new)
+
+
+def before_a_write(monkeypatch, command, number, action):
+    """Calls `action(target)` once, before the write with that number among those that have `command`."""
+    run, seen = Target.run, []
+
+    def interrupted(self, transactions):
+        if any(words[0] == command for each in transactions for words in each):
+            seen.append(command)
+            if len(seen) == number:
+                action(self)
+        return run(self, transactions)
+
+    monkeypatch.setattr(Target, "run", interrupted)
+    return seen
+
+
+@pytest.mark.parametrize(("command", "number"), [(b"RPUSH", 2), (b"RENAME", 1)])
+def test_a_key_starts_over_if_its_temporary_key_is_lost(
+    cluster, server, old, new, monkeypatch, command, number
+):
+    old("RPUSH", "long", *range(2500))
+    seen = before_a_write(monkeypatch, command, number, lambda _: new("FLUSHDB"))
+    import_(cluster, server.url)
+    assert len(seen) > number
+    assert_equal(old, new)
+
+
+def test_the_import_outlives_its_node_and_asks_for_a_repetition_without_nodes(
+    server, old, tmp_path, monkeypatch
+):
+    old("RPUSH", "long", *range(3500))
+    with announced_cluster(tmp_path, shards=1) as nodes:
+        alive = {address: name for name, address in nodes.redis.items()}
+
+        def kill(target):
+            nodes.kill(alive.pop(str(target.server)))
+
+        before_a_write(monkeypatch, b"RPUSH", 3, kill)
+        import_(nodes, server.url)
+        with closing(RespPeer(split_address(next(iter(alive))))) as peer:
+            assert_equal(old, Peer(peer))
+        before_a_write(monkeypatch, b"RPUSH", 2, lambda target: [nodes.kill(each) for each in alive.values()])
+        connect = Target._connect
+
+        def impatient(self, next_step):
+            self._timeout_s = 0.1 if self.write_bytes_max else self._timeout_s
+            connect(self, next_step)
+
+        monkeypatch.setattr(Target, "_connect", impatient)
+        assert "repeat the command" in import_(nodes, server.url, exit_code=6).stderr
+
+
+def test_a_lost_source_asks_for_a_repetition(cluster, server, old, new, monkeypatch):
+    old("RPUSH", "long", *range(3500))
+    before_a_write(monkeypatch, b"RPUSH", 1, lambda _: old("CLIENT", "KILL", "TYPE", "normal"))
+    assert "repeat the command" in import_(cluster, server.url, exit_code=6).stderr
+    assert not new("EXISTS", "long")
+
+
+def test_a_read_only_user_of_a_replica_with_tls_is_enough(cluster, server, old, new, tmp_path, monkeypatch):
+    old("SELECT", 5)
+    old("RPUSH", "long", *range(1500))
+    old("SET", "short", "x")
+    files = Certificates(tmp_path).node("old")
+    options = ["--tls-cert-file", files.certificate, "--tls-key-file", files.key, "--tls-auth-clients", "no"]
+    options += ["--replicaof", "127.0.0.1", str(server.port)]
+    with listening_redis(*options, port_option="--tls-port") as replica:
+        ask, deadline = Peer(replica.peer), time.monotonic() + WAIT_S
+        while b"master_link_status:up" not in ask("INFO", "replication"):
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        ask("ACL", "SETUSER", "reader", "on", f">{SECRET}/@", "+@read", "+select", "~*")
+        ask("ACL", "SETUSER", "default", "resetpass", ">other")
+        place = f"127.0.0.1:{replica.port}/5?ssl_ca_certs={files.ca}"
+        assert "needs a password" in import_(cluster, f"rediss://{place}", exit_code=5).stderr
+        assert "not accept" in import_(cluster, f"rediss://reader:{SECRET}@{place}", exit_code=5).stderr
+        assert "not trusted" in import_(cluster, f"rediss://{place.partition('?')[0]}", exit_code=1).stderr
+        import_(cluster, f"rediss://reader:{SECRET}%2F%40@{place}", "--database", "0")
+        assert_equal(old, new)
+        monkeypatch.setenv("REDISCLI_AUTH", f"{SECRET}/@")
+        import_(cluster, f"rediss://reader@{place}")
+        new("SELECT", 5)
+        assert_equal(old, new)
+
+
+def test_the_port_is_found_with_the_token_and_the_authority_of_kvctl(server, old, tmp_path, monkeypatch):
+    old("SET", "a", "b")
+    files = Certificates(tmp_path / "tls").node("n1")
+    tls = {"client": {"certificate": files.certificate, "key": files.key}, "allow_plain": True}
+    with announced_cluster(tmp_path / "nodes", nodes=1, shards=1, tls=tls) as nodes:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", f"https://{nodes.client['n1']}")
+        monkeypatch.setenv("KVCTL_CA", files.ca)
+        run_kvctl("role", "set", "mover", "redis 0")
+        token = run_kvctl("user", "add", "mover", "--role", "mover").stdout.strip()
+        assert run_kvctl("auth", "enable").exit_code == 0
+        monkeypatch.setenv("KVCTL_TOKEN", token)
+        for options in ([], ["--to", f"rediss://{nodes.redis['n1']}"]):
+            result = run_kvctl("import", server.url, "-o", "json", *options)
+            assert json.loads(result.stdout or "{}").get("imported") == 1, result.stderr
+        result = run_kvctl("import", server.url, "--database", "1")
+        assert (result.exit_code, "`redis 1`" in result.stderr) == (5, True)
+
+
+def test_wrong_servers_are_refused_by_name(cluster, server, new):
+    assert "the target itself" in import_(cluster, url_of(cluster), exit_code=2).stderr
+    assert new("DBSIZE") == 0
+    assert "not the Redis port" in import_(cluster, url_of(cluster), "--to", server.url, exit_code=2).stderr
+    with listening_redis("--cluster-enabled", "yes", "--cluster-port", str(*free_ports(1))) as node:
+        assert "Redis Cluster" in import_(cluster, node.url, exit_code=2).stderr
+    assert "Redis' protocol" in import_(cluster, f"redis://{cluster.client['n1']}", exit_code=6).stderr
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        [f"redis://ann:{SECRET}/x@127.0.0.1:1"],
+        [f"redis://127.0.0.1:1?{SECRET}=@127.0.0.1"],
+        [f"redis://127.0.0.1:1#{SECRET}@127.0.0.1"],
+        [f"valkey://:{SECRET}@127.0.0.1:1"],
+        [f"ann:{SECRET}@127.0.0.1:1"],
+        ["redis://127.0.0.1:1/16"],
+        ["redis://127.0.0.1:1", "--from-line", "2"],
+        ["redis://127.0.0.1:1", "--to", "redis://127.0.0.1:1/1", "--database", "2"],
+        ["-", "--database", "2"],
+    ],
+)
+def test_wrong_arguments_are_refused_without_showing_a_password(cluster, arguments):
+    import_(cluster, *arguments, exit_code=2)
