@@ -73,7 +73,7 @@ class _Ran(NamedTuple):
     arguments: Arguments
     outcome: Outcome
     before: dict[bytes, Record | None]
-    """The earlier record of each key that it wrote or tried to remove, in that order."""
+    """The earlier record of each key that it wrote, in that order."""
     records: Records
 
     def change(self, name: bytes) -> _Change:
@@ -126,8 +126,9 @@ class NotifyingDatabase(Database):
 
     def remove(self, name: bytes) -> bool:
         existed = super().remove(name)
-        if not existed and self._before is not None:
-            self._before.setdefault(name, None)
+        # A SET whose deadline has passed leaves only this trace. DEL's further absent keys leave none.
+        if not existed and self._before == {}:
+            self._before[name] = None
         return existed
 
     def drop_expired(self, name: bytes, value: bytes) -> None:

@@ -7,7 +7,7 @@ node confirms a subscription only when every holder of a lease has acknowledged 
 A node that lacks a lease does not count, unless the other node has been silent for `SILENT_TICKS`: then it
 counts without it. To end that, a subscription also needs the acknowledgement of each database's leader.
 
-Nothing here is stored, or belongs to a shard, so elections, splits and restores do not affect it.
+Nothing here is stored, or belongs to a shard, so elections and splits do not affect it.
 """
 
 from __future__ import annotations
