@@ -107,7 +107,6 @@ KEEPING = f"""
     memory|usage KEY; memory|usage hashes samples 0; memory|usage streams samples 0
     object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW
     pubsub|channels * | pubsub|numsub NEW* | watch KEYS
-    config|set notify-keyspace-events LARGEST
     pubsub|shardchannels * | pubsub|shardnumsub NEW* | spublish channel LARGEST
     multi; discard
 """
@@ -275,6 +274,19 @@ def copies_of_collections(redis):
     for family in FAMILIES[1:]:
         redis.items(family)
         redis([b"copy", family.encode(), b"copied", b"replace"])
+
+
+@CASES.add("config|set")
+def key_events(redis):
+    setting = [b"config|set", b"notify-keyspace-events"]
+    names = redis.fitting([b"event%d" % number] for number in count())
+    redis([*setting, b"AnKE" * (len(VALUE) // 4)])
+    try:
+        redis([b"mset", *(word for name in names[:20_000] for word in (name, b""))])
+        redis([b"del", *names])
+        redis([b"del", *names[:20_000]])
+    finally:
+        redis([*setting, b""])
 
 
 @CASES.add("subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe")

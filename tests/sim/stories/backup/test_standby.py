@@ -74,6 +74,7 @@ def test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports() -> Non
     assert "read-only standby" in etcd(standby, "Put", key=b"a").failure.text
     assert not etcd(standby, "Range", key=b"a").result().kvs
     assert standby.say(N2, "GET r") == bulk("v")
+    assert standby.say(N2, "PUBSUB NUMPAT") == b":0\r\n"
     for command in ("SET r 2", "DEL absent", "BLPOP list 0", "PUBLISH a b"):
         assert standby.say(N2, command).startswith(b"-READONLY ")
     assert standby.listed() == dict.fromkeys(NAMES, "1")

@@ -1,9 +1,13 @@
 """PUBLISH and PUBSUB count the subscribers of all nodes."""
 
+import math
+
 import pytest
 
 from kvstore.core.wire import peer
 from kvstore.ports.redis.service import census
+from kvstore.store import commands
+from kvstore.store.restore.ops import BeginRestore, EndRestore
 from tests.sim.stages.redis_channels import Client, subscriber
 from tests.sim.stages.redis_stages import RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3
@@ -107,6 +111,18 @@ def test_a_leader_that_had_given_up_on_a_node_must_learn_of_its_new_subscription
     script.hold(lambda source, _, message: source == N1 and isinstance(message, peer.SubscribersRequest))
     script.run(4.0)
     assert Client(script, N3)("SUBSCRIBE news").startswith("TRYAGAIN")
+
+
+def test_a_restore_disconnects_the_subscribers_and_later_ones_are_counted():
+    script = RedisScript()
+    client = subscriber(script, N3, "SUBSCRIBE news")
+    for op in (BeginRestore(b"backup", 1000), EndRestore(b"backup", True)):
+        script.process(N1).node.router.write(0, commands.encode(None, [op]), True, math.inf)
+        script.run(0.1)
+    assert client.received[0].startswith("ERR messages were lost")
+    assert (client.link.is_open, count(script)) == (False, b":0\r\n")
+    client = subscriber(script, N3, "SUBSCRIBE news")
+    assert (count(script), client.messages()) == (b":1\r\n", ["news m"])
 
 
 @pytest.mark.slow

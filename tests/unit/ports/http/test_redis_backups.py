@@ -4,6 +4,7 @@ import msgpack
 import pytest
 
 from kvstore.ports.redis.engine import layout
+from kvstore.store.redis.space import EVENT_SETTINGS
 from tests.support.api_node import ApiNode
 from tests.support.shares import few_rows
 from tests.unit.ports.http.restore_calls import REVISION, done, step
@@ -39,6 +40,10 @@ def backed_up(node):
 def test_a_backup_has_the_records_and_their_deadlines_but_no_published_message():
     node = restored([COLLECTION, STRING, PUBLISHED], [[STRING[0], b"\0a repeated step", None]])
     assert backed_up(node) == {COLLECTION[0]: (HEADER, True), STRING[0]: (STRING[1], False)}
+
+
+def test_a_backup_has_the_setting_for_key_events():
+    assert backed_up(restored([[EVENT_SETTINGS[3], b"1 xE", None]])) == {EVENT_SETTINGS[3]: (b"1 xE", False)}
 
 
 def test_a_client_that_knows_only_format_1_is_refused_while_there_are_records():
