@@ -16,6 +16,7 @@ _FRACTIONS = [
 _LENGTHS = [0, 1, 15, 16, 31, 32, 255, 256]
 _ODD = ["nil", "true", "false", "{}", "cjson.null", "type", "'7'", "' 0x10 '", "'text'", r"'a\0b'"]
 _OPTIONS = [*"bBhHlLTiIfdxcs <>!", "i1", "I2", "i3", "I5", "i7", "i8", "I16", "i0", "c0", "c3", "!2", "!4"]
+_OPTIONS += ["i9", "i13", "i16"]
 _WRONG_OPTIONS = ["z", "=", "3", "!3", "!0", "i33", "c99999999999", r"\0"]
 _SETTINGS = {
     "encode_max_depth": [1, 2, 2.5, "'3'", 0],
@@ -57,6 +58,7 @@ LARGE = [
             for count in (65535, 65536)
             for value in (f"string.rep('x', {count})", f"filled({count})", f"filled({count}, true)")
         ),
+        "{struct.unpack('dc0', struct.pack('d', 2^64))}",
         *(f"#cmsgpack.pack(unpack(filled({count})))" for count in (4000, 4001)),
         *(f"select('#', cmsgpack.unpack(string.rep('a', {count})))" for count in (7999, 8000)),
         *(f"#{{struct.unpack(string.rep('b', {count}), string.rep('a', 9000))}}" for count in (7997, 7998)),

@@ -217,6 +217,7 @@ local function instance(own)
     if select("#", ...) ~= 1 then calls.bad_argument(1, "expected 1 argument") end
     settings = own
     local text = calls.string((...), 1)
+    if #text >= 2 and find(sub(text, 1, 2), "%z") then fail("JSON parser does not support UTF-16 or UTF-32") end
     local value, at = decode(text, 1, 1, token(text, 1))
     local kind, start = token(text, at)
     if kind ~= "T_END" then expected("the end", kind, start) end

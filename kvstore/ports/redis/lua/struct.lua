@@ -44,16 +44,20 @@ local function check_control(option)
   if not find(" <>!", option, 1, true) then bad_argument(1, "invalid format option '" .. option .. "'") end
 end
 
--- A number beyond 64 bits becomes what x86 makes of it. The bytes beyond the eighth are 0.
+-- Returns the whole number that x86 makes of a number, as 64 bits without a sign.
+local function cast(number) return number >= 2 ^ 64 and 0 or number >= 2 ^ 63 and number or calls.integer(number) end
+
 local function integer_bytes(number, size)
-  number = number >= 2 ^ 64 and 0 or number >= 2 ^ 63 and number or calls.integer(number)
-  return rep("\0", size - 8) .. binary.integer_bytes(number, math.min(size, 8))
+  return rep("\0", size - 8) .. binary.integer_bytes(cast(number), math.min(size, 8))
 end
 
 local function read_number(bytes, kind)
   if kind == "float" then return binary.read_float(bytes, 1, #bytes) end
-  bytes = sub(bytes, -8)
-  return binary.read_integer(bytes, 1, #bytes, kind == "signed")
+  local size = kind == "signed" and (#bytes - 1) % 8 + 1 or 8
+  local above, kept = sub(bytes, -8, -size - 1), sub(bytes, -size)
+  -- Of an integer such as `i13`, Redis keeps 5 bytes, and takes any bit in the next 3 for a sign.
+  if find(above, "%Z") then kept = string.char(string.byte(kept) % 128 + 128) .. sub(kept, 2) end
+  return binary.read_integer(kept, 1, #kept, kind == "signed")
 end
 
 local struct = {}
@@ -106,7 +110,7 @@ function struct.unpack(...)
       value = sub(text, offset + 1, offset + size - 1)
     elseif kind == "chars" then
       if size == 0 then
-        size = calls.integer(tonumber(values[count]) or fail("format 'c0' needs a previous size"))
+        size = cast(tonumber(values[count]) or fail("format 'c0' needs a previous size"))
         count = count - 1
         need(size)
       end
