@@ -123,7 +123,8 @@ class Run:
         arguments = as_words(generator.arguments(draw, generator.name))
         command = COMMANDS[generator.name.encode()]
         if generator.may_spoil and "blocking" not in command.flags and draw.chance(0.08):
-            at = draw.randint(0, len(arguments))
+            # A range of names keeps its key. On another, whose scores differ, Redis' result is unspecified.
+            at = draw.randint(int("lex" in generator.name or b"bylex" in arguments), len(arguments))
             arguments[at : at + draw.randint(0, 1)] = draw.maybe(draw.choice(_NONSENSE), probability=0.7)
         words = [*as_words(name), *arguments]
         if generator.in_scripts and command.family != "scripts" and draw.chance(0.1):
