@@ -9,6 +9,7 @@ from kvstore.ports.redis.engine import consumer_groups, layout, tree
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.outcomes import Blocked, finish
 from kvstore.ports.redis.engine.replies import OK, TooLarge
+from kvstore.ports.redis.engine.stream import stream_of
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.engine.sweeps import sweep
 
@@ -21,8 +22,13 @@ class Queue(MemoryRedis):
     def __init__(self, size, value="v", **limits):
         super().__init__(**limits)
         self("xgroup create s g 0 mkstream")
-        for number in range(1, size + 1):
-            self(f"xadd s {number} f {value}")
+        # XADD would take minutes for a million entries.
+        for first in range(1, size + 1, 10_000):
+            stream, ids = stream_of(self.database, b"s"), range(first, min(first + 10_000, size + 1))
+            items = [(each << 64).to_bytes(16) + msgpack.encode([b"f", value.encode()]) for each in ids]
+            self.database.written_bytes, stream.last_id = 0, ids[-1] << 64
+            finish(stream.insert(stream.size, items))
+            finish(stream.save())
 
     def __call__(self, command):
         self.records.commit()
