@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.config import Config
-from kvstore.base.runtime.protocols import Runtime, Transport
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.extensions import registry
 from kvstore.node.meta.access import Access
 from kvstore.node.node import Node
@@ -24,8 +24,8 @@ PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 """The protocols beside HTTP."""
 
 
-def install(node: Node, transport: Transport, config: Config) -> tuple[Api, list[ClientProtocol]]:
-    view = NodeView(node, transport)
+def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
+    view = NodeView(node)
     control = ClusterControl(node, view)
     api, protocols = build_api(node.router, view, control, config, node.runtime, node.watches, node.access)
     for protocol in protocols:

@@ -103,7 +103,7 @@ class Server:
         self._engines = self._make_engines()
         self._node = self._make_node()
         node = self._node
-        api, protocols = install(node, self._links, config)
+        api, protocols = install(node, config)
         self._files_problem = ""
         self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())

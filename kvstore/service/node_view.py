@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET
 
 from kvstore.base.runtime.promises import Promise, sleep
-from kvstore.base.runtime.protocols import Transport
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 from kvstore.node.features import LEVELS
 from kvstore.node.health import PUT_ASIDE, Check
@@ -52,7 +51,7 @@ class Survey(NamedTuple):
 
 
 class NodeView:
-    def __init__(self, node: Node, transport: Transport) -> None:
+    def __init__(self, node: Node) -> None:
         self.me = node.me
         self.activity = node.activity.own
         self.activity_of_all = node.activity.ask_all
@@ -60,7 +59,6 @@ class NodeView:
         self.usage = node.process.usage
         self._node = node
         self._host = node.host
-        self._transport = transport
         self._config = node.config
         self._map = node.cluster_map
         self._terms: dict[ShardId, int] = {}
@@ -163,7 +161,7 @@ class NodeView:
         heard_at = self._node.heartbeats.heard_at.get(node)
         silence_s = self._config.timeouts.election_ms_max / 1000
         return (
-            self._transport.is_connected(node)
+            self._host.transport.is_connected(node)
             and heard_at is not None
             and self._host.runtime.now() - heard_at < silence_s
         )

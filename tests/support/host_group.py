@@ -104,7 +104,7 @@ class HostedNode:
         self.host = Host(name, peers, self.runtime, self.transport, self.log, settings, self.fatal.append)
         self.clocks = ShardClocks(self.runtime.now, self.host.replicas, self.host.write_down)
         self.heartbeats = NodeHeartbeats(self.host, self.clocks, StateHashes(self.host.replicas))
-        self.router = Router(self.host, self.clocks, self.transport, ShardMap(group.shard_count))
+        self.router = Router(self.host, self.clocks, ShardMap(group.shard_count))
         self.expiry = Expiry(self.host)
         self.lease_ends = LeaseEnds(self.host, self.router)
         self.files = SimFiles()

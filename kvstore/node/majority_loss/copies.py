@@ -20,7 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import Promise, gather
-from kvstore.base.runtime.protocols import Transport
 from kvstore.core.raft import membership
 from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.core.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
@@ -50,7 +49,6 @@ class Copies:
     def __init__(
         self,
         host: Host,
-        transport: Transport,
         router: Router,
         cluster_map: ClusterMap,
         tablets: Tablets,
@@ -61,7 +59,6 @@ class Copies:
         free_bytes: Callable[[], int | None],
     ) -> None:
         self._host = host
-        self._transport = transport
         self._router = router
         self._map = cluster_map
         self._tablets = tablets
@@ -86,7 +83,7 @@ class Copies:
     def ask(self, nodes: Sequence[NodeId]) -> Promise[dict[NodeId, peer.CopiesReply]]:
         """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
         found: dict[NodeId, peer.CopiesReply] = {}
-        able = [node for node in nodes if node == self._host.me or self._transport.is_connected(node)]
+        able = [node for node in nodes if self._router.is_connected(node)]
         number, promise = self._questions.collect(able, found)
         self._host.runtime.call_later(ANSWER_S, promise.resolve, found)
         for node in able:

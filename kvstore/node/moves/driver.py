@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.base.runtime.protocols import Transport
 from kvstore.core.raft import NotLeader, ProposalDropped
 from kvstore.core.raft.membership import Change
 from kvstore.core.wire import peer
@@ -57,9 +56,8 @@ class LearnerState(NamedTuple):
 class Moves:
     """Drives membership changes. `desired_nodes_of` may return stale data without harming safety."""
 
-    def __init__(self, host: Host, transport: Transport, desired_nodes_of: DesiredNodesOf) -> None:
+    def __init__(self, host: Host, desired_nodes_of: DesiredNodesOf) -> None:
         self._host = host
-        self._transport = transport
         self._desired_nodes_of = desired_nodes_of
         self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
@@ -181,7 +179,7 @@ class Moves:
         self._noticed[shard, damaged] = self._host.runtime.now()
 
     def is_connected(self, node: NodeId) -> bool:
-        return node == self._host.me or self._transport.is_connected(node)
+        return node == self._host.me or self._host.transport.is_connected(node)
 
     def is_live(self, replica: Replica, member: ReplicaId) -> bool:
         if member == replica.me:

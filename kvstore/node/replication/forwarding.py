@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 import msgspec
 
-from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.errors import (
     BY_CODE,
@@ -84,7 +84,6 @@ class Forwarder:
         self,
         host: Host,
         clocks: ShardClocks,
-        transport: Transport,
         leaders: KnownLeaders,
         dispatch: Callable[[Call], None],
         park: Callable[[Call], None],
@@ -92,7 +91,6 @@ class Forwarder:
     ) -> None:
         self._host = host
         self._clocks = clocks
-        self._transport = transport
         self._leaders = leaders
         self._dispatch = dispatch
         self._park = park
@@ -213,14 +211,16 @@ class Forwarder:
                 del self._forwards[number]
                 call.is_doubtful = call.is_doubtful or call.is_write
                 self._dispatch(call)
-            elif not self._transport.is_connected(node) and self._leaders.leader_node(call.shard) != node:
+            elif (
+                not self._host.transport.is_connected(node) and self._leaders.leader_node(call.shard) != node
+            ):
                 # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
                 del self._forwards[number]
                 call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
 
     def _is_lost(self, call: Call, node: NodeId) -> bool:
         """Whether the link to `node` is down, or another node leads the call's shard by now."""
-        if not self._transport.is_connected(node):
+        if not self._host.transport.is_connected(node):
             return True
         return self._leaders.leader_node(call.shard) not in (None, node)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import IndexReply, IndexRequest
 from kvstore.errors import WrongRoute
 from kvstore.node.replication.host import Host
@@ -46,9 +46,8 @@ class PendingRequest:
 
 
 class ReadIndexes:
-    def __init__(self, host: Host, transport: Transport, leaders: KnownLeaders) -> None:
+    def __init__(self, host: Host, leaders: KnownLeaders) -> None:
         self._host = host
-        self._transport = transport
         self._leaders = leaders
         self._asks: dict[int, PendingRequest] = {}
         self._next_id = host.runtime.rng.getrandbits(48)
@@ -61,7 +60,7 @@ class ReadIndexes:
         core = replica.core
         if replica.led_term is None:
             leader = None if core.leader is None else node_of(core.leader)
-            if leader is not None and self._transport.is_connected(leader):
+            if leader is not None and self._host.transport.is_connected(leader):
                 self._begin(replica, leader, [leader])
         elif core.partners and core.has_committed_in_term and not replica.reads.wants_lease:
             self._begin(replica, None, [node_of(partner) for partner in core.partners])

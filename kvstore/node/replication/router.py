@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.base.runtime.gathering import Waves
 from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.protocols import Transport
 from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import (
     DiskFull,
@@ -47,17 +46,9 @@ HELD_ANSWER_S = 0.5
 
 
 class Router:
-    def __init__(
-        self,
-        host: Host,
-        clocks: ShardClocks,
-        transport: Transport,
-        shard_map: ShardMap,
-        waits_max: int = 10_000,
-    ) -> None:
+    def __init__(self, host: Host, clocks: ShardClocks, shard_map: ShardMap, waits_max: int = 10_000) -> None:
         self._host = host
         self._clocks = clocks
-        self._transport = transport
         self._now = host.runtime.now
         self.shard_map = shard_map
         """The newest map that this node knows. A request plans with one map, and keeps it."""
@@ -71,10 +62,8 @@ class Router:
         self._parked: dict[ShardId, list[Call]] = {}
         """Calls that wait until their shard has a reachable leader."""
         self._waves: Waves[Call] = Waves(host, self.dispatch)
-        self.read_indexes = ReadIndexes(host, transport, self._leaders)
-        self._forwarder = Forwarder(
-            host, clocks, transport, self._leaders, self.dispatch, self._park, self._hear_sealed
-        )
+        self.read_indexes = ReadIndexes(host, self._leaders)
+        self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
@@ -267,7 +256,7 @@ class Router:
         return self._host.replicas.get(replica.shard) is replica and not self._host.is_stopped
 
     def is_connected(self, node: NodeId) -> bool:
-        return node == self._host.me or self._transport.is_connected(node)
+        return node == self._host.me or self._host.transport.is_connected(node)
 
     def led_term(self, shard: ShardId) -> Term | None:
         """The term in which this node leads the shard, or None."""
@@ -469,7 +458,7 @@ class Router:
 
     def _forward(self, call: Call) -> None:
         node = self.leader_node(call.shard)
-        if node is None or not self._transport.is_connected(node):
+        if node is None or not self._host.transport.is_connected(node):
             # A local replica will learn of the next leader. Without one, another node must be asked.
             replica = self._host.replicas.get(call.shard)
             node = self._any_node_for(call) if replica is None or replica.is_left_out else None
@@ -485,9 +474,9 @@ class Router:
         """Pick a connected node that may lead the shard or know its leader. If none of the shard's nodes is
         connected, a read goes to any peer. A write does not: if it got lost, its outcome would be unknown."""
         nodes = self.desired_nodes.get(call.shard, ())
-        connected = [node for node in nodes if self._transport.is_connected(node)]
+        connected = [node for node in nodes if self._host.transport.is_connected(node)]
         if nodes and connected in ([], [self._host.me]) and not call.is_write:
-            connected = [node for node in self._host.peers if self._transport.is_connected(node)]
+            connected = [node for node in self._host.peers if self._host.transport.is_connected(node)]
         return self._host.runtime.rng.choice(connected) if connected else None
 
     def _accept_forwarded(self, call: Call) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.protocols import Lane, Transport
+from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.questions import Questions
@@ -57,7 +57,6 @@ class Status:
     def __init__(
         self,
         host: Host,
-        transport: Transport,
         *,
         is_hosting: Callable[[], bool],
         troubles: Callable[[], tuple[tuple[str, str], ...]],
@@ -70,7 +69,6 @@ class Status:
         on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
         self._host = host
-        self._transport = transport
         self._is_hosting = is_hosting
         self._troubles = troubles
         self._min_level = min_level
@@ -115,7 +113,7 @@ class Status:
         """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
         raises the minimum feature level of its data directory to that level."""
         answers = {self._host.me: self.mine(with_measures=with_measures)}
-        wanted = {node for node in self._host.peers if self._transport.is_connected(node)}
+        wanted = {node for node in self._host.peers if self._host.transport.is_connected(node)}
         number, promise = self._questions.collect(wanted, answers)
         timer = self._host.runtime.call_later(ASK_S, promise.resolve, answers)
 

@@ -113,7 +113,7 @@ class Process:
         )
         # Only nodes can reach the simulated network, so peers need no authentication.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
-        self.api, (self.etcd, self.redis) = install(self.node, self.transport, config)
+        self.api, (self.etcd, self.redis) = install(self.node, config)
         self.redis.start_interpreter = lambda: SimInterpreter(self.runtime, lambda: cluster.lua_delay_s())
         self.etcd_port: Any = None
         """Made by the first call to it (`etcd_clients.py`)."""

@@ -32,7 +32,7 @@ def script() -> Script:
 
 def view_of(script: Script, name: NodeId = N1) -> NodeView:
     process = script.process(name)
-    return NodeView(process.node, process.transport)
+    return NodeView(process.node)
 
 
 def control_of(script: Script, name: NodeId = N1) -> ClusterControl:
@@ -102,7 +102,7 @@ class TestCluster:
     def test_a_frozen_node_is_down_although_its_connections_last(self, script: Script) -> None:
         script.process(N3).runtime.paused_until = script.world.now + 20.0
         script.run(4.0)
-        assert view_of(script)._transport.is_connected(N3)
+        assert view_of(script)._host.transport.is_connected(N3)
         row = wait(script, view_of(script).cluster())
         assert (row.health, row.nodes_down) == ("degraded", ["n3"])  # type: ignore[attr-defined]
         rows = {each.id: each.up for each in wait(script, view_of(script).nodes())}  # type: ignore[attr-defined]

@@ -13,7 +13,6 @@ from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, i
 def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
     return Status(
         node.host,
-        node.transport,
         is_hosting=lambda: is_hosting,
         troubles=tuple,
         min_level=int,
