@@ -242,9 +242,9 @@ class Features:
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises Unsupported if the command uses a feature above the current level."""
         if self.ops and not self.ops.isdisjoint(commands.parts_used(command)):
-            raise self._too_early("this write")
+            raise self.too_early("this write")
         if is_meta and self._holds_barred_key(command):
-            raise self._too_early("this record")
+            raise self.too_early("this record")
 
     def _holds_barred_key(self, command: bytes) -> bool:
         _identity, ops = commands.decode(command)
@@ -254,9 +254,9 @@ class Features:
     def check_query(self, name: str) -> None:
         """Raises Unsupported if the query is above the current level, so that other nodes may not know it."""
         if name in self.queries:
-            raise self._too_early("this read")
+            raise self.too_early("this read")
 
-    def _too_early(self, what: str) -> Unsupported:
+    def too_early(self, what: str) -> Unsupported:
         return Unsupported(
             f"{what} needs a later feature level than the cluster's, {self.level}: once all nodes are "
             "upgraded, run `kvctl cluster upgrade`"

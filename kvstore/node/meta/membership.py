@@ -6,16 +6,14 @@ node as removed once no shard's configuration includes it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import sleep
-from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import InvalidArgument, NodeRefused, NotFound
-from kvstore.node.features import Features, release_for
+from kvstore.node.features import release_for
 from kvstore.node.meta.cluster_map import (
     DEAD,
     DRAINING,
@@ -29,34 +27,30 @@ from kvstore.node.meta.cluster_map import (
     is_expected,
     node_key,
 )
+from kvstore.node.meta.observation import living_shards
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import lost_without
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 
 LOST_SHOWN: Final = 5
 ELECTION_POLL_S: Final = 0.1
 
 
 class Membership:
-    """Changes node records in the meta shard. `shards` returns the living shards, including the meta
-    shard."""
+    """Changes node records in the meta shard."""
 
     def __init__(
-        self,
-        cluster_map: ClusterMap,
-        records: MetaRecords,
-        status: Status,
-        runtime: Runtime,
-        features: Features,
-        shards: Callable[[], Sequence[ShardId]],
+        self, cluster_map: ClusterMap, host: Host, router: Router, records: MetaRecords, status: Status
     ) -> None:
         self._map = cluster_map
+        self._runtime = host.runtime
+        self._features = host.features
+        self._router = router
         self._records = records
         self._status = status
-        self._runtime = runtime
-        self._features = features
-        self._shards = shards
 
     async def expect(self, node: NodeId, token_sha256: str, deadline: float) -> None:
         """Reserve the id of a node that will start later. Until then, another call replaces its join token.
@@ -128,7 +122,7 @@ class Membership:
         statuses = await self._after_elections(deadline)
         if node in statuses:
             raise NodeRefused(f"{node} answers, so it can be drained: remove it without declaring it dead")
-        if lost := lost_without(node, self._shards(), statuses):
+        if lost := lost_without(node, living_shards(self._router), statuses):
             more = f"; {len(lost) - LOST_SHOWN} more" if len(lost) > LOST_SHOWN else ""
             raise NodeRefused(f"{'; '.join(lost[:LOST_SHOWN])}{more}: start the other nodes first")
         await self._change(node, DEAD, deadline, is_leaving=True)
@@ -138,7 +132,10 @@ class Membership:
         until = (self._runtime.now() + deadline) / 2
         while True:
             statuses = await self._status.ask_all()
-            if newest_leaders(statuses).keys() >= {*self._shards()} or self._runtime.now() >= until:
+            if (
+                newest_leaders(statuses).keys() >= {*living_shards(self._router)}
+                or self._runtime.now() >= until
+            ):
                 return statuses
             await sleep(self._runtime, ELECTION_POLL_S)
 

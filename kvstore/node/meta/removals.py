@@ -6,7 +6,8 @@ This check runs on the leader of the meta shard. The replicas are moved away by 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,8 +17,10 @@ from kvstore.core.raft import quorum
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
 from kvstore.node.meta.cluster_map import REMOVED, ClusterMap, decode_node, encode, node_key
+from kvstore.node.meta.observation import living_shards
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 
@@ -63,19 +66,13 @@ def _is_alive(shard: ShardId, replica: str, statuses: Mapping[NodeId, StatusRepl
 
 class Removals:
     def __init__(
-        self,
-        cluster_map: ClusterMap,
-        host: Host,
-        status: Status,
-        records: MetaRecords,
-        shards: Callable[[], Sequence[ShardId]],
+        self, cluster_map: ClusterMap, host: Host, router: Router, records: MetaRecords, status: Status
     ) -> None:
-        """`shards` returns the living shards, including the meta shard."""
         self._map = cluster_map
         self._host = host
-        self._status = status
+        self._shards = partial(living_shards, router)
         self._records = records
-        self._shards = shards
+        self._status = status
 
     def start(self) -> None:
         self._check_later()

@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from kvstore.base.config.settings import REPLICATION_MAX, PlacementSettings
 from kvstore.base.runtime.promises import sleep
-from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.placement import splits
 from kvstore.core.placement.balancer import Observation, shard_name
 from kvstore.core.placement.hashing import SHARDS_MAX
 from kvstore.core.wire.peer import StatusReply
-from kvstore.errors import InvalidArgument, NodeRefused, Unsupported
-from kvstore.node.features import SETTINGS_KEY, SPLITS_KEY, Features
+from kvstore.errors import InvalidArgument, NodeRefused
+from kvstore.node.features import SETTINGS_KEY, SPLITS_KEY
 from kvstore.node.meta.cluster_map import MEMBER, ClusterMap, decode_settings, decode_splits, encode
 from kvstore.node.meta.observation import observe
 from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import NodeId, ShardId
@@ -55,19 +55,18 @@ class Resizing:
     def __init__(
         self,
         cluster_map: ClusterMap,
+        host: Host,
         router: Router,
         records: MetaRecords,
         status: Status,
-        runtime: Runtime,
-        features: Features,
         settings: PlacementSettings,
     ) -> None:
         self._map = cluster_map
         self._router = router
         self._records = records
         self._status = status
-        self._runtime = runtime
-        self._features = features
+        self._runtime = host.runtime
+        self._features = host.features
         self._settings = settings
 
     async def set(
@@ -86,11 +85,7 @@ class Resizing:
         if shards is None and replication is None:
             raise InvalidArgument("nothing to change: expected shards, replication or both")
         if not self._features.may_split:
-            raise Unsupported(
-                f"changing {'replication' if shards is None else 'shards'} needs a later feature level than "
-                f"the cluster's, {self._features.level}: once all nodes are upgraded, run `kvctl cluster "
-                "upgrade`"
-            )
+            raise self._features.too_early(f"changing {'replication' if shards is None else 'shards'}")
         revision = 0
         if shards is not None and shards != "auto":
             await self._check_shards(shards, deadline)

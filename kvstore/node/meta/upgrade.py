@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import NotUpgradable
 from kvstore.node.boot.identity import DataDirectory
@@ -36,17 +36,12 @@ NAMED_MAX = 20
 
 class Upgrade:
     def __init__(
-        self,
-        host: Host,
-        directory: DataDirectory,
-        status: Status,
-        records: MetaRecords,
-        cluster_map: ClusterMap,
+        self, cluster_map: ClusterMap, host: Host, records: MetaRecords, status: Status, data: DataDirectory
     ) -> None:
         self._map = cluster_map
         self._host = host
         self._features = host.features
-        self._directory = directory
+        self._directory = data
         self._status = status
         self._records = records
         self._is_started = False
@@ -70,14 +65,11 @@ class Upgrade:
             runtime = self._host.runtime
             runtime.in_thread(lambda: self._directory.save_level(level), self._saved, lane="files")
 
-    def run(self, deadline: float) -> Promise[int]:
-        """Raise the level to the highest that this node supports, and resolve with the resulting level.
+    async def run(self, deadline: float) -> int:
+        """Raise the level to the highest that this node supports, and return the resulting level.
 
-        Fails with NotUpgradable, which lists the outdated or silent nodes or the conflicting keys, or with
-        NoLeader or OutcomeUnknown if a shard does not answer. A retry is safe."""
-        return spawn(self._run(deadline))
-
-    async def _run(self, deadline: float) -> int:
+        Raises: NotUpgradable, which lists the outdated or silent nodes or the conflicting keys;
+            NoLeader or OutcomeUnknown if a shard does not answer. A retry is safe."""
         features, runtime = self._features, self._host.runtime
         level = features.supported
         if features.level >= level:
@@ -95,9 +87,7 @@ class Upgrade:
                 break
             if runtime.now() + ASK_AGAIN_S > deadline:
                 raise _refusal(level, {}, open_nodes)
-            pause: Promise[None] = Promise()
-            runtime.call_later(ASK_AGAIN_S, pause.resolve, None)
-            await pause
+            await sleep(runtime, ASK_AGAIN_S)
         # Check again: a client may have written a reserved key while we waited for the nodes.
         await self._check_keys(level, deadline)
         await self._records.raise_level(level, deadline)
