@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 from kvstore.node.features import LEVELS
 from kvstore.node.health import PUT_ASIDE, Check
@@ -319,8 +319,7 @@ class NodeView:
     def stacks(self) -> Promise[dict[str, int]]:
         """How often each stack of this process is seen in the next second. Concurrent callers share it."""
         if self._stacks is None or self._stacks.is_done:
-            sampled = self._stacks = Promise()
-            self._host.runtime.in_thread(self._node.process.sample_stacks, sampled.settle, lane="stacks")
+            self._stacks = in_thread(self._host.runtime, self._node.process.sample_stacks, lane="stacks")
         return self._stacks
 
     def facts(self) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
+from logging import Logger
 from typing import Any, Generic, TypeVar
 
 from kvstore.base.runtime.protocols import Runtime
@@ -116,6 +117,22 @@ def sleep(runtime: Runtime, delay_s: float) -> Promise[None]:
     promise: Promise[None] = Promise()
     runtime.call_later(delay_s, promise.resolve, None)
     return promise
+
+
+def in_thread(runtime: Runtime, work: Callable[[], T], *, lane: str) -> Promise[T]:
+    promise: Promise[T] = Promise()
+    runtime.in_thread(work, promise.settle, lane=lane)
+    return promise
+
+
+def warn_on_error(log: Logger, what: str) -> Callable[[object, BaseException | None], None]:
+    """Return a `done` callback for work that may fail without harm. It logs `what` and the error."""
+
+    def done(_result: object, error: BaseException | None) -> None:
+        if error is not None:
+            log.warning("%s: %s", what, error)
+
+    return done
 
 
 def gather(promises: Iterable[Promise[T]]) -> Promise[list[T]]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvstore.base.runtime.promises import Promise, sleep, spawn
+from kvstore.base.runtime.promises import Promise, in_thread, sleep, spawn
 from kvstore.core.wal import Wal
 from kvstore.core.wire.peer import ReclaimReply, ReclaimRequest
 from kvstore.errors import Fatal, KvError, ShardSealed, Unsupported
@@ -156,8 +156,7 @@ class Reclaim:
 
     async def _work(self, request: ReclaimRequest) -> ReclaimReply:
         error = "" if request.compacted is None else await self._free(request.compacted)
-        used: Promise[int] = Promise()
-        self._runtime.in_thread(self._used_bytes, used.settle, lane="files")
+        used = in_thread(self._runtime, self._used_bytes, lane="files")
         free = await self._maintenance.measure()
         return ReclaimReply(request.id, await used, free or 0, self._maintenance.is_full, error[:1000])
 

@@ -9,12 +9,11 @@ whenever they have used a quarter of what was free, until a rewrite has dropped 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import Promise, in_thread, spawn
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
@@ -29,8 +28,6 @@ REST_S_MIN: Final = 1.0
 REST_TIMES: Final = 4
 """On a full disk, a pass over the tablets is followed by a rest this many times as long."""
 GROWTH_SHARE: Final = 0.25
-
-T = TypeVar("T")
 
 
 class _State(NamedTuple):
@@ -109,14 +106,14 @@ class Rewrites:
 
     async def rewrite(self, replica: Replica) -> str:
         """Flush and rewrite the replica's tablet. Return what went wrong, or ""."""
-        machine = replica.machine
+        machine, runtime = replica.machine, self._host.runtime
         state, start = _State.of(machine), b""
         try:
             if self._is_open(replica, machine):
-                await self._in_thread(machine.flush())
+                await in_thread(runtime, machine.flush(), lane="store")
             # In pieces, because the flushes of all tablets wait in the same thread. So does closing one.
             while self._is_open(replica, machine):
-                following = await self._in_thread(partial(machine.engine.rewrite, start))
+                following = await in_thread(runtime, partial(machine.engine.rewrite, start), lane="store")
                 if following is None:
                     break
                 start = following
@@ -130,8 +127,3 @@ class Rewrites:
 
     def _is_open(self, replica: Replica, machine: Machine) -> bool:
         return self._router.hosts(replica) and replica.machine is machine
-
-    def _in_thread(self, work: Callable[[], T]) -> Promise[T]:
-        promise: Promise[T] = Promise()
-        self._host.runtime.in_thread(work, promise.settle, lane="store")
-        return promise

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.base.runtime.promises import then
+from kvstore.base.runtime.promises import then, warn_on_error
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.files import Files, join, read_atomic
@@ -70,11 +70,10 @@ class AdminEntry:
                 raise error
             else:
                 audit("admin reset", "", self._path, subject=admin.name, tokens=sorted(admin.tokens))
-                self._runtime.in_thread(lambda: self._files.remove(self._path), self._removed, lane="files")
+                kept = f"{self._path} could not be removed, so the next start applies it again"
+                self._runtime.in_thread(
+                    lambda: self._files.remove(self._path), warn_on_error(log, kept), lane="files"
+                )
 
         deadline = self._runtime.now() + WRITE_S
         then(self._access.change(lambda held: held.with_admin(admin.name, admin.tokens), deadline), done)
-
-    def _removed(self, _result: object, error: BaseException | None) -> None:
-        if error is not None:
-            log.warning("%s could not be removed, so the next start applies it again: %s", self._path, error)

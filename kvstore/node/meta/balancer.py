@@ -18,7 +18,7 @@ from itertools import takewhile
 from typing import Final
 
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.base.runtime.promises import Promise, in_thread, spawn
 from kvstore.base.runtime.protocols import Timer
 from kvstore.core.placement import Member, Placement, ShardMap, plan_placement, splits
 from kvstore.core.placement.auto import MEMBER_S_MIN, auto_shards
@@ -271,7 +271,6 @@ class Balancer:
         if self._planned is not None and self._planned[0] == inputs:
             return self._planned[1]
         members, start, replication, virtual_nodes = inputs
-        planned: Promise[Placement] = Promise()
         work = partial(
             plan_placement,
             shard_map,
@@ -280,8 +279,7 @@ class Balancer:
             virtual_nodes=virtual_nodes,
             current=start,
         )
-        self._host.runtime.in_thread(work, planned.settle, lane="plan")
-        plan = await planned
+        plan = await in_thread(self._host.runtime, work, lane="plan")
         self._planned = inputs, plan
         return plan
 

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.core.raft.messages import Configuration
 from kvstore.core.wal import HardStateRecord, Key, Record, RecoveredReplica, ShardCreated, ShardDestroyed
 from kvstore.core.wire import peer
@@ -228,10 +229,7 @@ class Hosting:
                 opened.machine.close()
             self._tablets.remove_all_of(key)
 
-        def done(_result: object, error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("tablet of shard=%d %s could not be removed: %s", shard, incarnation, error)
-
+        done = warn_on_error(log, f"tablet of shard={shard} {incarnation} could not be removed")
         # Flushes and checkpoints run one at a time in the same thread ("store"), so all of them have finished
         # before this closes the state machine.
         self._host.runtime.in_thread(work, done, lane="store")

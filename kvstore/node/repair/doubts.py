@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.wal import Key, Recovered
 from kvstore.files import Files, join, read_atomic
@@ -56,8 +57,5 @@ class DoubtsFile:
     def write(self, doubtful: Mapping[Key, LogIndex]) -> None:
         content = packed(doubtful)
 
-        def done(_result: None, error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("%s could not be written: %s", self._path, error)
-
+        done = warn_on_error(log, f"{self._path} could not be written")
         self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, lane="files")

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import google_crc32c
 
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.core.wire import peer
@@ -393,10 +394,7 @@ class SnapshotReceiver:
             if fetch.owns_directory:
                 self._files.remove_tree(directory)
 
-        def removed(_result: object, error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("debris %s could not be removed: %s", directory, error)
-
+        removed = warn_on_error(log, f"debris {directory} could not be removed")
         self._runtime.in_thread(remove, removed, lane="files")
 
     def _successor(self, fetch: Fetch, source: NodeId, meta: SnapshotMeta) -> Fetch:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 import google_crc32c
 
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Transport
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.core.wire import peer
@@ -283,10 +284,7 @@ class SnapshotSender:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode([message]))
 
     def _remove(self, directory: str) -> None:
-        def removed(_result: object, error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("checkpoint %s could not be removed: %s", directory, error)
-
+        removed = warn_on_error(log, f"checkpoint {directory} could not be removed")
         self._runtime.in_thread(lambda: self._files.remove_tree(directory), removed, lane="files")
 
     def _idlest(self) -> Checkpoint | None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import Corrupt, DiskFull, Fatal
@@ -188,10 +189,7 @@ class Copy:
             for half in unused:
                 self._tablets.discard(half.directory)
 
-        def done(_result: None, error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("shard=%d its copy could not be removed: %s", self.parent.shard, error)
-
+        done = warn_on_error(log, f"shard={self.parent.shard} its copy could not be removed")
         if unused:
             self._host.runtime.in_thread(remove, done, lane=LANE)
 
