@@ -39,14 +39,3 @@ for _module in (
     "queues.apply",
 ):
     import_module(f"{__name__}.{_module}")
-
-__all__ = [
-    "CommandResult",
-    "Engine",
-    "Engines",
-    "Machine",
-    "MemoryEngines",
-    "RocksEngines",
-    "StoreLimits",
-    "read_snapshot_meta",
-]

@@ -16,20 +16,3 @@ from kvstore.base.config.errors import ConfigError
 from kvstore.base.config.reading import parse_config
 from kvstore.base.config.settings import Config, Limits, NodeConfig, Snapshot, describe_settings
 from kvstore.base.config.writing import as_tree, as_yaml
-
-__all__ = [
-    "AUTO",
-    "Config",
-    "ConfigError",
-    "Limits",
-    "NodeConfig",
-    "Snapshot",
-    "agreed_facts",
-    "as_text",
-    "as_tree",
-    "as_yaml",
-    "config_hash",
-    "describe_settings",
-    "parse_config",
-    "split_address",
-]

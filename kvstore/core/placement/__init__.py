@@ -8,5 +8,3 @@ its replicas really are. All functions are pure and give the same answer on ever
 from kvstore.core.placement.hashing import SHARDS_MAX, ShardMap, hash_tag, token_of
 from kvstore.core.placement.planner import Placement, plan_placement
 from kvstore.core.placement.ring import Member, Ring
-
-__all__ = ["SHARDS_MAX", "Member", "Placement", "Ring", "ShardMap", "hash_tag", "plan_placement", "token_of"]

@@ -33,5 +33,3 @@ from kvstore.core.raft.core import Core
 from kvstore.core.raft.refusals import NotLeader, ProposalDropped
 from kvstore.core.raft.restored import NO_SNAPSHOT, Restored
 from kvstore.core.raft.settings import RaftSettings
-
-__all__ = ["NO_SNAPSHOT", "Core", "NotLeader", "ProposalDropped", "RaftSettings", "Restored"]

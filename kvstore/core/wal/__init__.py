@@ -37,20 +37,3 @@ from kvstore.core.wal.record import (
 from kvstore.core.wal.replay import Recovered, RecoveredReplica
 from kvstore.core.wal.segment_files import WalSettings
 from kvstore.core.wal.wal import Wal
-
-__all__ = [
-    "ClockRecord",
-    "Entries",
-    "HardStateRecord",
-    "Key",
-    "Quarantined",
-    "Record",
-    "Recovered",
-    "RecoveredReplica",
-    "ShardCreated",
-    "ShardDestroyed",
-    "SnapshotInstalled",
-    "Truncate",
-    "Wal",
-    "WalSettings",
-]
