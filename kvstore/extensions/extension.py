@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from kvstore.base.runtime.metrics import Family, Metrics, Number
+from kvstore.base.runtime.metrics import Family, Number
 from kvstore.node.replication.calls import Shortcut
 from kvstore.ports.http.documents import document_routes
 from kvstore.ports.http.routes import Route, bound
@@ -50,9 +50,9 @@ class Extension(NamedTuple, Generic[S]):
     """For each type of peer message, a function that takes the extension's service and returns the handler
     for such messages (`Router.on_unlogged`)."""
 
-    def install(self, core: Service, metrics: Metrics) -> list[Route]:
+    def install(self, core: Service) -> list[Route]:
         """Build the extension on one node, before the node starts. Returns its routes."""
-        backend = core.backend
+        backend, metrics = core.backend, core.backend.metrics
         documents = Documents(backend, self.documents)
         service = core.extensions[self.documents.prefix] = self.service(backend, documents)
         for op_code, shortcut in self.shortcuts.items():

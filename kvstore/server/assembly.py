@@ -5,12 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.config import Config
-from kvstore.base.runtime.protocols import Runtime
 from kvstore.extensions import registry
-from kvstore.node.meta.access import Access
 from kvstore.node.node import Node
-from kvstore.node.replication.router import Router
-from kvstore.node.watch import Watches
 from kvstore.ports.etcd.protocol import EtcdProtocol
 from kvstore.ports.http.dispatch import Api
 from kvstore.ports.protocol import ClientProtocol
@@ -26,26 +22,16 @@ PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 
 def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
     view = NodeView(node)
-    control = ClusterControl(node, view)
-    api, protocols = build_api(node.router, view, control, config, node.runtime, node.watches, node.access)
+    backend = Backend(config, node.runtime, node.router, view, node.access, node.watches)
+    api, protocols = build_api(backend, ClusterControl(node, view))
     for protocol in protocols:
         protocol.attach(node)
     return api, protocols
 
 
-def build_api(
-    router: Router,
-    view: NodeView,
-    control: ClusterControl,
-    config: Config,
-    runtime: Runtime,
-    watches: Watches,
-    access: Access,
-) -> tuple[Api, list[ClientProtocol]]:
-    id_prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
-    service = Service(Backend(config, runtime, router, view, access, watches), control)
-    metrics = service.backend.metrics
-    protocols: list[ClientProtocol] = [each(service.backend) for each in PROTOCOLS]
+def build_api(backend: Backend, control: ClusterControl) -> tuple[Api, list[ClientProtocol]]:
+    service = Service(backend, control)
+    protocols: list[ClientProtocol] = [each(backend) for each in PROTOCOLS]
     routes = [route for protocol in protocols for route in protocol.routes]
-    routes += [route for extension in registry.EXTENSIONS for route in extension.install(service, metrics)]
-    return Api(service, metrics, id_prefix, routes), protocols
+    routes += [route for extension in registry.EXTENSIONS for route in extension.install(service)]
+    return Api(service, routes), protocols

@@ -65,6 +65,8 @@ class Backend:
         self.lease_grants = LeaseGrants(router, access, view)
         self.turns = Turns(runtime)
         self.answers = AnswerBudget(config.limits)
+        self.id_prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
+        """Begins the ids that this process gives to requests that have none."""
         self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
         self._fresh_count = 0
 

@@ -20,6 +20,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
+from kvstore.service.backend import Backend
 from kvstore.store.commands import decode
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId
@@ -110,7 +111,7 @@ async def main() -> None:
         watches = Watches(router, {}, runtime, 1)  # type: ignore[arg-type]
         access = access_on(router, runtime)
         cluster = StubCluster(router.shard_map)
-        api, _ = build_api(router, cluster, cluster, config_of(), runtime, watches, access)  # type: ignore[arg-type]
+        api, _ = build_api(Backend(config_of(), runtime, router, cluster, access, watches), cluster)  # type: ignore[arg-type]
         server = HttpServer(api.handle, body_limit=api.body_limit)
         await server.start("127.0.0.1", 0)
         connection = Connection(server)

@@ -37,6 +37,7 @@ from kvstore.node.replication.router import Router
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
+from kvstore.service.backend import Backend
 from kvstore.service.cluster_state import (
     AddedNodeRow,
     ClusterRow,
@@ -704,9 +705,8 @@ class ApiNode:
             config.limits.watchers_max,
         )
         self.access = access_on(self.router, self.runtime)
-        self.api, (self.etcd, self.redis) = build_api(
-            self.router, self.view, self.view, config, self.runtime, self.watches, self.access
-        )  # type: ignore[arg-type]
+        backend = Backend(config, self.runtime, self.router, self.view, self.access, self.watches)
+        self.api, (self.etcd, self.redis) = build_api(backend, self.view)  # type: ignore[arg-type]
 
     def ask(
         self, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None, **more: str

@@ -12,7 +12,6 @@ from kvstore import __version__
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import JSON, Headers, Request, Response
 from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
-from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.http import (
     backup,
     batch,
@@ -80,19 +79,16 @@ class _Path(NamedTuple):
 
 
 class Api:
-    """The HTTP API of one node. For a request without KV-Request-Id it generates an id that begins with
-    `id_prefix`, which must be unique to this process."""
+    """The HTTP API of one node. It generates an id for each request without KV-Request-Id."""
 
-    def __init__(
-        self, service: Service, metrics: NodeMetrics, id_prefix: str, more_routes: Iterable[Route] = ()
-    ) -> None:
+    def __init__(self, service: Service, more_routes: Iterable[Route] = ()) -> None:
         backend = service.backend
         self.service = service
-        self.metrics = metrics
+        self.metrics = backend.metrics
         self.now: Any = backend.runtime.now
         self.request_s = backend.config.timeouts.request_s
         self._access = backend.access
-        self._id_prefix = id_prefix.encode()
+        self._id_prefix = backend.id_prefix.encode()
         self._id_count = 0
         self._document: bytes | None = None
         described = Route(
