@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.base.runtime.promises import then, warn_on_error
+from kvstore.base.runtime.promises import sleep, warn_on_error
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import KvError
 from kvstore.files import Files, join, read_atomic
@@ -43,37 +43,25 @@ def leave(files: Files, data: str, admin: NewAdmin) -> None:
     files.write_atomic(join(data, FILE), seal(MAGIC, _encode(admin)))
 
 
-class AdminEntry:
-    """Adds the admin user that `kvctl auth reset` has saved, if any, and retries until that succeeds."""
-
-    def __init__(self, access: Access, runtime: Runtime, files: Files, data: str) -> None:
-        self._access = access
-        self._runtime = runtime
-        self._files = files
-        self._path = join(data, FILE)
-
-    def start(self) -> None:
-        if not self._files.exists(self._path):
-            return
-        body = unseal(MAGIC, read_atomic(self._files, self._path))
-        if body is None:
-            log.warning("%s is damaged and ignored: run `kvctl auth reset` again", self._path)
-            return
-        self._enter(_decode(body))
-
-    def _enter(self, admin: NewAdmin) -> None:
-        def done(_: object, error: BaseException | None) -> None:
-            if isinstance(error, KvError):
-                log.info("the new administrator has not been added yet: %s", error)
-                self._runtime.call_later(RETRY_S, self._enter, admin)
-            elif error is not None:
-                raise error
-            else:
-                audit("admin reset", "", self._path, subject=admin.name, tokens=sorted(admin.tokens))
-                kept = f"{self._path} could not be removed, so the next start applies it again"
-                self._runtime.in_thread(
-                    lambda: self._files.remove(self._path), warn_on_error(log, kept), lane="files"
-                )
-
-        deadline = self._runtime.now() + WRITE_S
-        then(self._access.change(lambda held: held.with_admin(admin.name, admin.tokens), deadline), done)
+async def add_saved_admin(access: Access, runtime: Runtime, files: Files, data: str) -> None:
+    """Add the admin user that `kvctl auth reset` has saved, if any, and retry until that succeeds."""
+    path = join(data, FILE)
+    if not files.exists(path):
+        return
+    body = unseal(MAGIC, read_atomic(files, path))
+    if body is None:
+        log.warning("%s is damaged and ignored: run `kvctl auth reset` again", path)
+        return
+    admin = _decode(body)
+    while True:
+        try:
+            await access.change(
+                lambda held: held.with_admin(admin.name, admin.tokens), runtime.now() + WRITE_S
+            )
+            break
+        except KvError as error:
+            log.info("the new administrator has not been added yet: %s", error)
+        await sleep(runtime, RETRY_S)
+    audit("admin reset", "", path, subject=admin.name, tokens=sorted(admin.tokens))
+    done = warn_on_error(log, f"{path} could not be removed, so the next start applies it again")
+    runtime.in_thread(lambda: files.remove(path), done, lane="files")

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 
-from kvstore.base.runtime.promises import spawn
+from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import detach
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
@@ -98,7 +100,7 @@ class MetaRecords:
         missing. Retries until it succeeds."""
         if self._announced != (node, record, founding, level):
             self._announced = node, record, founding, level
-            self._try_to_announce()
+            detach(self._write_announcement())
 
     def announce_again(self) -> None:
         """Call this if the meta shard may have lost what was announced."""
@@ -106,27 +108,19 @@ class MetaRecords:
         if announced is not None:
             self.announce(*announced)
 
-    def _try_to_announce(self) -> None:
+    async def _write_announcement(self) -> None:
+        """Retry until the announcement is written, or a newer one has replaced it."""
         announced = self._announced
         assert announced is not None, "there is something to announce"
-
-        async def write() -> None:
-            node, record, founding, level = announced
+        node, record, founding, level = announced
+        while self._announced is announced:
             deadline = self._runtime.now() + WRITE_S
-            await self.raise_level(level, deadline)
-            for key, value in founding.items():
-                await self.create(key, value, deadline)
-            await self.replace(node_key(node), lambda stored: merge_announcement(stored, record), deadline)
-
-        def done(error: BaseException | None) -> None:
-            if isinstance(error, KvError):
+            try:
+                await self.raise_level(level, deadline)
+                for key, value in founding.items():
+                    await self.create(key, value, deadline)
+                await self.replace(node_key(node), partial(merge_announcement, reported=record), deadline)
+                return
+            except KvError as error:
                 log.info("this node's record is not written yet: %s", error)
-                self._runtime.call_later(RETRY_S, again)
-            elif error is not None:
-                raise error
-
-        def again() -> None:
-            if self._announced is announced:
-                self._try_to_announce()
-
-        spawn(write()).on_done(lambda outcome: done(outcome.error))
+            await sleep(self._runtime, RETRY_S)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.base.runtime.promises import spawn
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.turns import detach
 from kvstore.core.raft import quorum
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
@@ -75,24 +77,15 @@ class Removals:
         self._status = status
 
     def start(self) -> None:
-        self._check_later()
+        detach(self._check_periodically())
 
-    def _check_later(self) -> None:
-        if not self._host.is_stopped:
-            self._host.runtime.call_later(CHECK_S, self._check)
-
-    def _check(self) -> None:
-        meta = self._host.replicas.get(META_SHARD)
-        going = self._map.going()
-        if meta is None or meta.led_term is None or not going:
-            self._check_later()
-            return
-        spawn(self._finish(going)).on_done(lambda done: self._checked(done.error))
-
-    def _checked(self, error: BaseException | None) -> None:
-        if error is not None and not isinstance(error, KvError):
-            raise error
-        self._check_later()
+    async def _check_periodically(self) -> None:
+        while not self._host.is_stopped:
+            await sleep(self._host.runtime, CHECK_S)
+            meta, going = self._host.replicas.get(META_SHARD), self._map.going()
+            if meta is not None and meta.led_term is not None and going:
+                with suppress(KvError):
+                    await self._finish(going)
 
     async def _finish(self, going: list[NodeId]) -> None:
         """Mark the empty nodes among `going` as removed. Raises: KvError; the next check tries again."""
