@@ -9,6 +9,7 @@ those of others, so a change of address needs neither an edited seed list nor a 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import PROTOCOL, AddressBook, Hello, NodeAddress
@@ -75,87 +76,70 @@ class Addresses:
         return {address.node: address.peer for address in self.all() if address.node != but}
 
 
+@dataclass(eq=False)
 class Handshake:
     """Builds our Hello and validates those of peers. `cluster_id` is set once this node is a member.
     `is_known` returns whether the configuration file or the cluster map names a node. `member_at` and
     `locks_out` are those of the cluster map."""
 
-    def __init__(
-        self,
-        cluster: str,
-        node: NodeId,
-        epoch: int,
-        config_hash: bytes,
-        addresses: Addresses,
-        is_known: Callable[[NodeId], bool],
-        is_removed: Callable[[NodeId], bool],
-        features: Features | None = None,
-        speaks_tls: bool = False,
-        member_at: Callable[[NodeId], int] = lambda node: 0,
-        locks_out: Callable[[NodeId, int], bool] = lambda node, member_at: True,
-    ) -> None:
-        self.cluster_id: bytes | None = None
-        self._cluster = cluster
-        self.node = node
-        self._epoch = epoch
-        self._config_hash = config_hash
-        self._addresses = addresses
-        self._is_known = is_known
-        self.is_removed = is_removed
-        self._features = features or Features()
-        self._speaks_tls = speaks_tls
-        self._member_at = member_at
-        self._locks_out = locks_out
+    cluster: str
+    node: NodeId
+    epoch: int
+    config_hash: bytes
+    addresses: Addresses
+    is_known: Callable[[NodeId], bool]
+    is_removed: Callable[[NodeId], bool]
+    features: Features = field(default_factory=Features)
+    speaks_tls: bool = False
+    member_at: Callable[[NodeId], int] = lambda node: 0
+    locks_out: Callable[[NodeId, int], bool] = lambda node, member_at: True
+    cluster_id: bytes | None = None
 
     def hello(self, lane: Lane) -> Hello:
-        address = self._addresses.get(self.node)
+        address = self.addresses.get(self.node)
         assert address is not None, "a node announces its own address before it dials"
         return Hello(
             PROTOCOL,
-            self._cluster,
+            self.cluster,
             self.cluster_id,
             self.node,
-            self._epoch,
+            self.epoch,
             lane,
-            self._config_hash,
+            self.config_hash,
             address,
-            self._features.level,
-            self._features.supported,
-            self._features.release,
-            self._speaks_tls,
-            self._member_at(self.node),
+            self.features.level,
+            self.features.supported,
+            self.features.release,
+            self.speaks_tls,
+            self.member_at(self.node),
         )
 
     def is_own(self, hello: Hello) -> bool:
         """Whether this process has dialled itself. That happens if it now uses another node's former
         address."""
-        return (hello.node, hello.epoch) == (self.node, self._epoch)
+        return (hello.node, hello.epoch) == (self.node, self.epoch)
 
     def refusal_of_caller(self, theirs: Hello) -> str | None:
         """Like `refusal`, for incoming links: also refuses removed nodes. Outgoing links to removed nodes
         stay allowed, so that those nodes learn of their removal."""
-        if (
-            self.cluster_id
-            and self.is_removed(theirs.node)
-            and self._locks_out(theirs.node, theirs.member_at)
-        ):
-            return f"node {theirs.node} was removed from cluster {self._cluster!r}: its id never comes back"
+        if self.cluster_id and self.is_removed(theirs.node) and self.locks_out(theirs.node, theirs.member_at):
+            return f"node {theirs.node} was removed from cluster {self.cluster!r}: its id never comes back"
         return self.refusal(theirs)
 
     def refusal(self, theirs: Hello) -> str | None:
         """The reason for refusing a link with the sender of `theirs`, or None if there is none."""
         if theirs.protocol != PROTOCOL:
             return f"node {theirs.node} speaks peer protocol {theirs.protocol}, this node {PROTOCOL}"
-        if theirs.cluster != self._cluster:
-            return f"node {theirs.node} belongs to cluster {theirs.cluster!r}, this node to {self._cluster!r}"
+        if theirs.cluster != self.cluster:
+            return f"node {theirs.node} belongs to cluster {theirs.cluster!r}, this node to {self.cluster!r}"
         if theirs.cluster_id and self.cluster_id and theirs.cluster_id != self.cluster_id:
             return (
-                f"node {theirs.node} belongs to another cluster of the name {self._cluster!r}: its id is "
+                f"node {theirs.node} belongs to another cluster of the name {self.cluster!r}: its id is "
                 f"{theirs.cluster_id.hex()}, this node's {self.cluster_id.hex()}"
             )
         if theirs.node == self.node:
             return f"another process calls itself {self.node}"
-        if not theirs.cluster_id and not self._is_known(theirs.node):
+        if not theirs.cluster_id and not self.is_known(theirs.node):
             add = f": `kvctl node add {theirs.node}` says how to add it" if self.cluster_id else ""
             return f"node {theirs.node} is not known to this node{add}"
         if theirs.lane not in Lane.__members__.values():
@@ -163,7 +147,7 @@ class Handshake:
         return self._problem_with_release(theirs)
 
     def _problem_with_release(self, theirs: Hello) -> str | None:
-        mine, release = self._features, theirs.release or LEVELS[0].release
+        mine, release = self.features, theirs.release or LEVELS[0].release
         if theirs.supported < mine.level:
             return (
                 f"node {theirs.node} runs release {release}, and the cluster is at feature level "

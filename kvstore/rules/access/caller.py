@@ -3,37 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from kvstore.rules.access.grants import EVERYTHING, Rights, printable, required_grant
 
 
+@dataclass(slots=True, eq=False, repr=False)  # a repr would show the token
 class Caller:
     """A user and its rights. Each check calls `refuse` with the caller and the missing grant if the rights do
     not suffice. `refuse` raises, except in the mode `observe`."""
 
-    __slots__ = ("address", "authorization", "certificate_name", "is_observed", "name", "refuse", "rights")
-
-    def __init__(
-        self,
-        name: str,
-        rights: Rights,
-        refuse: Callable[[Caller, str], None],
-        *,
-        address: str = "",
-        authorization: str | None = None,
-        certificate_name: str = "",
-        is_observed: bool = False,
-    ) -> None:
-        self.name = name
-        """The user's name; empty if the request is not authenticated."""
-        self.rights = rights
-        self.refuse = refuse
-        self.address = address
-        self.authorization = authorization
-        self.certificate_name = certificate_name
-        self.is_observed = is_observed
-        """The cluster is in the mode `observe`: missing grants are logged, but no request is refused."""
+    name: str
+    """The user's name; empty if the request is not authenticated."""
+    rights: Rights
+    refuse: Callable[[Caller, str], None]
+    _: KW_ONLY
+    address: str = ""
+    authorization: str | None = None
+    certificate_name: str = ""
+    is_observed: bool = False
+    """The cluster is in the mode `observe`: missing grants are logged, but no request is refused."""
 
     def read(self, key: bytes) -> None:
         if not self.rights.may_read(key):

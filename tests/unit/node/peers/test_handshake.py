@@ -150,8 +150,8 @@ def test_peers_are_everybody_but_me() -> None:
 def test_a_removed_caller_is_accepted_only_if_its_removal_is_superseded() -> None:
     def with_map(node: NodeId, revision: int) -> Handshake:
         handshake = handshake_of(node, b"a" * 16)
-        handshake._member_at = lambda _: revision
-        handshake._locks_out = lambda _, member_at: member_at <= revision
+        handshake.member_at = lambda _: revision
+        handshake.locks_out = lambda _, member_at: member_at <= revision
         return handshake
 
     assert "was removed" in with_map(N1, 7).refusal_of_caller(with_map(N4, 7).hello(Lane.CONTROL))
