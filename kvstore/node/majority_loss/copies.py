@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.base.runtime.promises import Promise, gather
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.core.raft import membership
 from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.core.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
@@ -95,25 +95,15 @@ class Copies:
     def take(self, nodes: Sequence[NodeId], order: peer.TakeCopy, deadline: float) -> Promise[list[None]]:
         """Orders the node of the successor to promote its copy, and any other of `nodes` to set its copy
         aside. Fails with Unavailable or OutcomeUnknown; repeating the call is safe."""
-        return gather([self._take(node, order, deadline) for node in nodes])
+        return gather([spawn(self._take(node, order, deadline)) for node in nodes])
 
-    def _take(self, node: NodeId, order: peer.TakeCopy, deadline: float) -> Promise[None]:
-        promise: Promise[None] = Promise()
-
-        def give_up() -> None:
-            promise.fail(OutcomeUnknown(f"{node} has not answered in time; asking again is safe"))
-
-        def arrived(_node: NodeId, reply: peer.CopyTaken) -> None:
-            timer.cancel()
-            if reply.error:
-                promise.fail(Unavailable(f"{node}: {reply.error}", retry_after=1))
-            else:
-                promise.resolve(None)
-
-        number = self._orders.open(promise, arrived)
-        timer = self._host.runtime.call_later(max(0.0, deadline - self._host.runtime.now()), give_up)
+    async def _take(self, node: NodeId, order: peer.TakeCopy, deadline: float) -> None:
+        runtime = self._host.runtime
+        silence = OutcomeUnknown(f"{node} has not answered in time; asking again is safe")
+        number, answered = self._orders.expect(runtime, max(0.0, deadline - runtime.now()), silence)
         self._host.send_control(node, replace(order, id=number))
-        return promise
+        if error := (await answered).error:
+            raise Unavailable(f"{node}: {error}", retry_after=1)
 
     def _on_request(self, node: NodeId, request: peer.CopiesRequest) -> None:
         if not self._hosting.is_open:

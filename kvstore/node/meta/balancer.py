@@ -12,7 +12,7 @@ a leader change can delay a replacement or an automatic split.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from itertools import takewhile
 from typing import Final
@@ -74,7 +74,7 @@ class Balancer:
         router: Router,
         splitter: Splitter,
         hand_over: Callable[[ShardId, NodeId], None],
-        rebuild: Callable[[NodeId, ShardId, ReplicaId], Promise[ReplicaId]],
+        rebuild: Callable[[NodeId, ShardId, ReplicaId], Awaitable[ReplicaId]],
         settings: PlacementSettings,
     ) -> None:
         """`rebuild` asks a shard's leader to replace a lost replica by a new one on the same node."""

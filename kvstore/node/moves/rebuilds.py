@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.errors import BY_CODE, KvError, NoLeader, OutcomeUnknown
@@ -42,32 +41,19 @@ class Rebuilds:
             }
         )
 
-    def ask(self, leader: NodeId, shard: ShardId, lost: ReplicaId) -> Promise[ReplicaId]:
-        """Ask the leader to replace `lost`. Resolves with the new replica's id, possibly before it commits.
+    async def ask(self, leader: NodeId, shard: ShardId, lost: ReplicaId) -> ReplicaId:
+        """Ask the leader to replace `lost`. Returns the new replica's id, possibly before it commits.
 
-        Fails with the errors of `steps.replacement`, or with OutcomeUnknown on a timeout. A retry is safe."""
-        promise: Promise[ReplicaId] = Promise()
+        Raises: as `steps.replacement`; OutcomeUnknown on a timeout. A retry is safe."""
         if leader == self._host.me:
-            try:
-                promise.resolve(self.begin(shard, lost))
-            except KvError as error:
-                promise.fail(error)
-            return promise
-
-        def give_up() -> None:
-            promise.fail(OutcomeUnknown(f"leader {leader} did not answer; asking again is safe"))
-
-        def arrived(_node: NodeId, reply: peer.RebuildReply) -> None:
-            timer.cancel()
-            if reply.replica is not None:
-                promise.resolve(reply.replica)
-            else:
-                promise.fail(BY_CODE.get(reply.error or "", OutcomeUnknown)(reply.detail))
-
-        number = self._questions.open(promise, arrived)
-        timer = self._host.runtime.call_later(ASK_S, give_up)
+            return self.begin(shard, lost)
+        silence = OutcomeUnknown(f"leader {leader} did not answer; asking again is safe")
+        number, answered = self._questions.expect(self._host.runtime, ASK_S, silence)
         self._host.post(leader, Lane.CONTROL, peer.RebuildRequest(number, shard, lost))
-        return promise
+        reply = await answered
+        if reply.replica is None:
+            raise BY_CODE.get(reply.error or "", OutcomeUnknown)(reply.detail)
+        return reply.replica
 
     def _on_request(self, node: NodeId, request: peer.RebuildRequest) -> None:
         try:

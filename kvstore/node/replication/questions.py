@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Runtime
 from kvstore.types import NodeId
 
 
@@ -16,7 +17,7 @@ Reply = TypeVar("Reply", bound=_Reply)
 
 
 class Questions(Generic[Reply]):
-    """The open requests of one kind. The owner sends them, and settles their promises when time is up."""
+    """The open requests of one kind. The owner sends them."""
 
     def __init__(self) -> None:
         self._open: dict[int, Callable[[NodeId, Reply], None]] = {}
@@ -33,9 +34,16 @@ class Questions(Generic[Reply]):
         until.on_done(close)
         return number
 
+    def expect(self, runtime: Runtime, timeout_s: float, silence: Exception) -> tuple[int, Promise[Reply]]:
+        """Return the id for a request to one node, and a promise of its reply, which fails with `silence`."""
+        promise = Promise[Reply]()
+        timer = runtime.call_later(timeout_s, promise.fail, silence)
+        promise.on_done(lambda _: timer.cancel())
+        return self.open(promise, lambda _, reply: promise.resolve(reply)), promise
+
     def collect(self, nodes: Iterable[NodeId], replies: dict[NodeId, Any]) -> tuple[int, Promise[Any]]:
         """Return the id for a request to `nodes`, and a promise of `replies`, to which theirs are added.
-        The last reply resolves it."""
+        The last reply resolves it, or else the owner when time is up."""
         promise, waited = Promise[Any](), set(nodes)
 
         def on_reply(node: NodeId, reply: Reply) -> None:
