@@ -300,7 +300,7 @@ class Boot:
         )
         found = [Directory(node, self._heard[node].directory) for node in others]
         found.append(Directory(self._me, self.identity.directory))
-        directories = tuple(sorted(found, key=_node))
+        directories = tuple(sorted(found, key=lambda each: each.node))
         if (
             newest is not None
             and newest.config_hash == self._config_hash
@@ -381,7 +381,3 @@ class Boot:
             if heard.facts.get(name) != self._facts.get(name)
         ]
         return "its cluster.yaml differs: " + "; ".join(differing) if differing else None
-
-
-def _node(directory: Directory) -> NodeId:
-    return directory.node

@@ -40,7 +40,6 @@ class BootRunner:
         on_fatal: Callable[[BaseException], None],
         *,
         prepare: Callable[[DirectoryIdentity, Callable[[], None]], None] = lambda identity, go_on: go_on(),
-        tick_s: float = TICK_S,
     ) -> None:
         self._boot = boot
         self._directory = directory
@@ -49,7 +48,6 @@ class BootRunner:
         self._on_member = on_member
         self._on_fatal = on_fatal
         self._prepare = prepare
-        self._tick_s = tick_s
         self._is_stopped = False
         self._has_announced = False
         self._logged_reasons: list[str] = []
@@ -83,7 +81,7 @@ class BootRunner:
         if waiting_for != self._logged_reasons:
             self._logged_reasons = waiting_for
             log.info("first boot waits for: %s", "; ".join(waiting_for) or "nothing")
-        self._runtime.call_later(self._tick_s, self._tick)
+        self._runtime.call_later(TICK_S, self._tick)
 
     def _drain(self) -> None:
         while self._boot.has_ready():
