@@ -129,7 +129,7 @@ class WriteBatch:
         self.pause_at = self.slice_work = slice_work
         """The value of `work` at which the current slice is used up."""
         self._olds: list[bytes] = []
-        """The record keys of the large old versions in `writes`."""
+        """The record keys of the large old versions and the parts in `writes`."""
         self._ahead_bytes: dict[bytes, int] = {}
         """The sizes of the records of the current entry that were written ahead."""
         self.limits = limits
@@ -311,6 +311,29 @@ class WriteBatch:
             self.others = []
         self._first_revision = self.revision + 1
         return logged
+
+    def close_part(self, ordinal: int) -> None:
+        """Writes the changes so far as the part of their revision that begins at `ordinal`. Each change gets
+        a version marker that names the part. Readers ignore the parts of a revision that the tablet has not
+        reached, so all but the first are written ahead."""
+        changes, revision = self.changes, self.revision
+        markers = dict.fromkeys(
+            (keys.marker(key, revision) for key in changes[::CHANGE_FIELDS]), keys.number(ordinal)
+        )
+        self.writes.update(markers)
+        changes[2] &= ~SAME_REVISION
+        others = [*markers, *(each for each in self.others if each not in markers)]
+        part = keys.change_part(revision, ordinal)
+        record = self.writes[part] = records.pack_change(self.clock_ms, revision, others, changes)
+        if ordinal:
+            self._olds.append(part)
+        self.work += len(markers) + len(record) // BYTES_PER_WORK
+        self.changes, self.others, self._first_revision = [], [], revision + 1
+
+    def later_parts(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
+        """Scans the parts of a revision but the first."""
+        for key, record in self.scan(keys.change_part(revision, 1), keys.change(revision + 1)):
+            yield key, (self.engine.get(key) or b"") if record is _WRITTEN_AHEAD else record
 
     def skip_to(self, revision: int) -> None:
         """Advances the revision to at least `revision`, and marks all earlier revisions as compacted."""

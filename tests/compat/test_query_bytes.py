@@ -8,7 +8,7 @@ from kvstore.store import commands
 from kvstore.store.counters.queries import Counters
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.queries import EtcdPage, EtcdRead, EtcdState
+from kvstore.store.etcd.queries import EtcdGrowth, EtcdPage, EtcdRead, EtcdState
 from kvstore.store.kv.queries import (
     Changes,
     Clock,
@@ -84,6 +84,7 @@ SENT = [
     (UsedLeases(b"l"), ("standby_leases", b"l")),
     (EtcdRead(RANGE), ("etcd", RANGE)),
     (EtcdPage(RANGE, 1), ("etcd_page", RANGE, 1)),
+    (EtcdGrowth(b"a", b"b", 1, 0, 1), ("etcd_growth", b"a", b"b", 1, 0, 1)),
     (EtcdState(), ("etcd_state",)),
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),

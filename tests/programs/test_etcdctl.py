@@ -1,5 +1,8 @@
 """Debian's etcdctl."""
 
+import re
+import subprocess
+
 import pytest
 
 from tests.programs.clients import Etcdctl
@@ -58,3 +61,17 @@ def test_etcdctl_does_its_daily_work(store):
     etcdctl("compaction", str(etcdctl.revision()))
     with pytest.raises(Failed, match="required revision has been compacted"):
         etcdctl("get", "/app/a", f"--rev={first}")
+
+
+@pytest.mark.programs
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("check", ["datascale", "perf"])
+def test_etcdctls_checks_run_to_their_end_and_clean_up(nodes, check):
+    """The verdict of `perf` depends on the machine, so it is only printed: run this with `-s`."""
+    nodes.heal()
+    command = ["etcdctl", f"--endpoints={nodes.follower()}", "check", check, "--load=s"]
+    output = subprocess.run(command, capture_output=True, text=True, timeout=240).stdout
+    print(*re.findall(r"(?:PASS|FAIL|Slowest|Stddev).*", output), sep="\n")
+    assert ("PASS: Approximate system memory" if check == "datascale" else "Stddev") in output
+    assert "ERROR" not in output
+    assert Etcdctl(nodes.addresses).keys("/etcdctl-check") == []

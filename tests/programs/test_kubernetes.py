@@ -2,6 +2,7 @@
 
 import json
 import re
+from base64 import b64encode
 from functools import partial
 from urllib.parse import quote
 
@@ -12,6 +13,7 @@ from chaos.targets.local import free_ports
 from tests.programs import installed
 from tests.programs.clients import Etcdctl
 from tests.programs.running import Failed, Program, eventually, output_of
+from tests.programs.stores import post
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(900)]
 
@@ -105,3 +107,25 @@ def test_kubectl_creates_watches_pages_and_deletes(store, kubectl):
         r"^apiserver_watch_cache_consistent_read_total\{(.*)\}", run("get", "--raw", "/metrics"), re.M
     )
     assert store.is_real or any('"configmaps"' in each and 'success="true"' in each for each in reads)
+
+
+@pytest.fixture
+def large_maps(store):
+    """Stores 135 ConfigMaps of 1 MB, more than `etcd.answer_bytes_max`, before the API server starts."""
+    for number in range(135):
+        names = {"name": f"m{number}", "namespace": "default", "labels": {"number": str(number)}}
+        item = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": names, "data": {"text": "x" * 10**6}}
+        fields = {"key": f"/registry/configmaps/default/m{number}", "value": json.dumps(item)}
+        encoded = {name: b64encode(text.encode()).decode() for name, text in fields.items()}
+        post(store.follower, "/v3/kv/put", encoded)
+
+
+@pytest.mark.usefixtures("large_maps")
+def test_the_api_server_loads_a_resource_whose_page_exceeds_the_limit_of_answers(store, kubectl):
+    """It fills its cache by Ranges of 10,000 keys."""
+    store.disturb()
+    query = f"{MAPS}?resourceVersion=0&labelSelector=number=99"
+    listed = json.loads(eventually(lambda: output_of(*kubectl, "get", "--raw", query)))
+    assert [item["metadata"]["name"] for item in listed["items"]] == ["m99"]
+    metrics = output_of(*kubectl, "get", "--raw", "/metrics")
+    assert re.search(r'^apiserver_watch_cache_initializations_total\{.*"configmaps"', metrics, re.M)

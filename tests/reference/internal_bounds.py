@@ -131,7 +131,7 @@ ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHE
 base.runtime.open_files: CONNECTIONS_MIN
 base.runtime.stacks: DEPTH_MAX
 service.batch: HISTORY_READS_MAX
-ports.etcd.service.ranges: COUNTS_MAX
+ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
 ports.etcd.service.space: GATHERED_OPS_MAX
 service.locks: _ENTER_TRIES_MAX
 service.overview: INTERVAL_S_MAX INTERVAL_S_MIN

@@ -335,8 +335,17 @@ GROUPS = {
         ),
         ("their wait", "ports.etcd.large_requests:WAIT_S_MAX", "an error"),
         ("large reads that a node runs at once", "ports.etcd.service.reading:RUNNING_MAX", "the others wait"),
-        ("the answer to a Range", "etcd.answer_bytes_max", "an error"),
+        (
+            "the answer to a Range that is sorted, in a Txn, or sent as JSON",
+            "etcd.answer_bytes_max",
+            "an error",
+        ),
         ("its keys; more if that setting is raised", "ports.etcd.service.ranges:KEYS_MAX", "an error"),
+        (
+            "the answer to any other Range",
+            "ports.etcd.handlers.kv:MESSAGE_BYTES_MAX",
+            "an error; use RangeStream",
+        ),
         (
             "requests and unread answers of a node; at least twice `etcd.answer_bytes_max`",
             "limits.answers_bytes_max",
@@ -347,9 +356,16 @@ GROUPS = {
             "ports.etcd.transport.http2:CROWDED_WRITE_S",
             ENDED,
         ),
-        ("keys that one request deletes", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
+        ("keys that one request deletes", "store.etcd.evaluation:LARGE_DELETED_KEYS_MAX", "an error"),
+        ("the same below feature level 3", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
+        ("the names of these keys", "store.etcd.evaluation:DELETED_NAME_BYTES_MAX", "an error"),
         (
-            "keys that a request that writes, or the compares of any, may read, replace or delete",
+            "the time of a request that deletes a range",
+            "ports.etcd.service.keys:RANGE_DELETE_S_MAX",
+            "status 14; the keys may still be deleted",
+        ),
+        (
+            "keys that a request that writes, or the compares of any, may read, replace or return",
             "store.etcd.evaluation:READ_KEYS_MAX",
             "an error",
         ),

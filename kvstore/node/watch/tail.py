@@ -6,6 +6,8 @@ nothing for a slow reader: it leaves the feed, and later reads the same changes 
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 
 PREV_BYTES_MAX: Final = 16 << 20
 """A revision is handed over whole, so its changes lose their replaced versions beyond this size."""
+UNPREPARED_COUNT: Final = 500
+"""Further events of a batch are prepared as they arrive, so that handing them over takes little time."""
 
 
 class Outlet(Protocol):
@@ -49,8 +53,16 @@ class Tail:
     """A `watcher.Listener`. It counts as one of the node's watches until it is closed."""
 
     def __init__(
-        self, watches: Watches, interest: Interest, reader: Reader, outlet: Outlet, *, wants_prev: bool
+        self,
+        watches: Watches,
+        interest: Interest,
+        reader: Reader,
+        outlet: Outlet,
+        *,
+        wants_prev: bool,
+        prepare: Callable[[Event], object] | None = None,
     ) -> None:
+        self._prepare = prepare
         self.interest = interest
         self.wants_prev = wants_prev
         self.not_live_count = 0
@@ -100,6 +112,8 @@ class Tail:
         if self._reader.wants(event):
             self._batch.append(event if event.prev is None else self._bounded(event))
             self._watches.touched[self] = None
+            if len(self._batch) > UNPREPARED_COUNT and self._prepare is not None:
+                self._prepare(self._batch[-1])
 
     def _bounded(self, event: Event) -> Event:
         if event.revision != self._prev_revision:
@@ -110,8 +124,9 @@ class Tail:
     def flush(self) -> None:
         batch, self._batch = self._batch, []
         if batch and batch[-1].revision >= (unfinished := revision_of(self._subscription.position)):
-            self._batch = [event for event in batch if event.revision >= unfinished]
-            del batch[-len(self._batch) :]
+            count = bisect_left(batch, unfinished, key=attrgetter("revision"))
+            self._batch, batch = batch, batch[:count]
+            del self._batch[:count]
             self._watches.holding[self] = None
         if batch and self._outlet.is_backed_up:
             self._pause(batch[0].revision)

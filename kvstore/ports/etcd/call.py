@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
@@ -43,6 +43,15 @@ class Channel(Protocol):
 
     def finish(self, last: Message | None, failure: Status | None) -> None:
         """End the call. A unary call has either a `last` message or a `failure`."""
+
+
+@runtime_checkable
+class PieceChannel(Protocol):
+    """A channel that can send a unary answer while it is being made. `finish` then has no `last`."""
+
+    def begin_message(self, byte_count: int) -> None: ...
+
+    def send_piece(self, piece: bytes) -> None: ...
 
 
 class Port(Protocol):
@@ -141,6 +150,10 @@ class EtcdCall:
     def has_room(self) -> bool:
         return self._channel.has_room
 
+    @property
+    def pieces(self) -> PieceChannel | None:
+        return self._channel if isinstance(self._channel, PieceChannel) else None
+
     def take_request(self) -> Message:
         """Decode the single request of a method that does not stream its requests. Raises: Status."""
         request = self._channel.take()
@@ -215,6 +228,15 @@ class EtcdCall:
             self._on_wake.append(lambda: self.on_drain(callback))
         else:
             callback()
+
+    async def drained(self) -> None:
+        """Wait until more of a long answer may be sent, or the call has ended."""
+        if self.method.is_open_ended:
+            promise: Promise[None] = Promise()
+            self.on_drain(lambda: promise.resolve(None))
+            await promise
+        while self.is_open and self._channel.is_backed_up:
+            await self._woken()
 
     async def receive(self) -> Message | None:
         """Return the client's next message, or None after its last one or the end of the call. A client that

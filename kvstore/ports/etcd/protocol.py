@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from kvstore.node.node import Node
 from kvstore.ports.etcd.import_route import routes
+from kvstore.ports.etcd.probe_paths import PROBE_PATHS
 from kvstore.ports.http.routes import bound
 from kvstore.service.backend import Backend
 
@@ -21,7 +22,7 @@ class EtcdProtocol:
     clients: ClassVar[str] = "etcd's clients"
     tls_protocols: ClassVar[tuple[str, ...]] = ("http/1.1", "h2")
     """gRPC clients do not connect without `h2`. If it came first, curl would send its JSON over HTTP/2."""
-    plain_paths: ClassVar[frozenset[str]] = frozenset({"/health"})
+    plain_paths: ClassVar[frozenset[str]] = PROBE_PATHS | {"/health"}
     required_from_level: ClassVar[int] = 0
 
     def __init__(self, backend: Backend) -> None:

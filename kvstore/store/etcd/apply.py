@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from kvstore.store.etcd import tree
@@ -23,6 +25,9 @@ from kvstore.store.ops import applies
 from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
+
+PART_CHANGES: Final = 500
+"""A large tree that deletes more keys logs its changes in parts of this many. It is part of the format."""
 
 
 @applies(EtcdOpen)
@@ -50,23 +55,33 @@ def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result | Steps[Result]:
 
 
 def _apply_tree(batch: WriteBatch, op: EtcdTxn) -> Steps[Result]:
-    evaluation = Evaluation(batch, is_large=isinstance(op, EtcdLargeTxn | EtcdLargeShrink))
+    is_large = isinstance(op, EtcdLargeTxn | EtcdLargeShrink)
+    evaluation = Evaluation(batch, is_large=is_large)
     result = yield from evaluation.steps(op.root)
     if result[0] != OK:
         return result
+    has_parts = is_large and evaluation.deleted_count > PART_CHANGES
+    if has_parts:
+        batch.close_changes()
     batch.share_revision(True)
-    for key, head in evaluation.writes.items():
+    for ordinal, (key, head) in enumerate(evaluation.writes.items()):
         if batch.spend():
             yield
         if head is None:
-            mvcc.remove(batch, key, CHANGE_DELETE, evaluation.deleted[key])
-            continue
-        value, attributes = records.value_and_attributes(head)
-        if attributes.lease is not None:
-            attachments.register_at_home(batch, attributes.lease[8:])
-        mvcc.write_head(batch, key, batch.head(keys.HEAD + key), value, attributes)
+            mvcc.remove(batch, key, CHANGE_DELETE, evaluation.kept.get(key))
+        else:
+            _put(batch, key, head)
+        if has_parts and ((ordinal + 1) % PART_CHANGES == 0 or ordinal + 1 == len(evaluation.writes)):
+            batch.close_part(ordinal - ordinal % PART_CHANGES)
     batch.share_revision(False)
     return result
+
+
+def _put(batch: WriteBatch, key: bytes, head: bytes) -> None:
+    value, attributes = records.value_and_attributes(head)
+    if attributes.lease is not None:
+        attachments.register_at_home(batch, attributes.lease[8:])
+    mvcc.write_head(batch, key, batch.head(keys.HEAD + key), value, attributes)
 
 
 @applies(EtcdCompact)

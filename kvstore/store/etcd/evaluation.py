@@ -39,8 +39,13 @@ READ_BYTES_MAX: Final = 8 << 20
 VISITED_BYTES_MAX: Final = 1 << 30
 """In a *large* tree, the values that are only compared, replaced or deleted count against this limit instead
 of `READ_BYTES_MAX`. They take time and disk space, but do not stay in memory."""
+LARGE_DELETED_KEYS_MAX: Final = 250_000
+DELETED_NAME_BYTES_MAX: Final = 64 << 20
+"""A large tree may delete this many keys, with names of this size together. They count as read only if they
+are returned. The bounds are those of the one atomic write, which holds every name and cannot pause."""
 KEPT_BYTES_MAX: Final = 2048
-"""A deleted key's record is kept in memory up to this size. A larger one is read again when needed."""
+"""The records of the first `DELETED_KEYS_MAX` deleted keys are kept in memory up to this size. Others are
+read again when needed."""
 SCAN_COST: Final = 32
 """Beginning to read a range counts as reading this many keys."""
 
@@ -99,8 +104,9 @@ class Evaluation:
         self._read_page = read_page
         self.writes: dict[bytes, bytes | None] = {}
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
-        self.deleted: dict[bytes, bytes | None] = {}
-        """The last head of each deleted key, or None if that is large."""
+        self.kept: dict[bytes, bytes] = {}
+        """The last heads of some deleted keys."""
+        self.deleted_count = self._deleted_name_bytes = 0
         self._put_keys: list[bytes] = []
         """The keys that the tree has put, sorted."""
         self._read_keys = self._read_bytes = self._visited_bytes = 0
@@ -229,21 +235,32 @@ class Evaluation:
         return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
 
     def _delete(self, delete: Delete) -> Steps[Packed]:
-        found: dict[bytes, bytes | None] = {}
         prevs: list[Packed] = []
+        count_before = self.deleted_count
+        count_max = LARGE_DELETED_KEYS_MAX if self._is_large else DELETED_KEYS_MAX
         for key, head in self._heads(delete.key, delete.range_end, is_copied=delete.prev_kv):
-            if len(self.deleted) + len(found) == DELETED_KEYS_MAX:
-                raise Refusal(TOO_MUCH, "deleted keys", DELETED_KEYS_MAX)
+            if self.deleted_count == count_max:
+                raise Refusal(TOO_MUCH, "deleted keys", count_max)
             if key in self.writes:
                 raise Refusal(WRITTEN_TWICE)
-            found[key] = head if len(head) <= KEPT_BYTES_MAX else None
+            self.writes[key] = None
+            self.deleted_count += 1
+            if len(head) <= KEPT_BYTES_MAX and self.deleted_count <= DELETED_KEYS_MAX:
+                self.kept[key] = head
             if delete.prev_kv:
                 prevs.append(row_of(key, head))
+            elif self._is_large:
+                self._count_as_deleted(len(key) - len(PREFIX))
             if self._tablet.spend():
                 yield
-        self.deleted.update(found)
-        self.writes.update(dict.fromkeys(found))
-        return [self._revision, len(found), prevs]
+        return [self._revision, self.deleted_count - count_before, prevs]
+
+    def _count_as_deleted(self, name_bytes: int) -> None:
+        """Moves a key that has been counted as read to the limit of deleted names."""
+        self._count(-1, -name_bytes)
+        self._deleted_name_bytes += name_bytes
+        if self._deleted_name_bytes > DELETED_NAME_BYTES_MAX:
+            raise Refusal(TOO_MUCH, "bytes in the names of deleted keys", DELETED_NAME_BYTES_MAX)
 
     def _range(self, request: Range) -> Steps[Packed]:
         if self._read_page is not None:

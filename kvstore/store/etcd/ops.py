@@ -82,13 +82,13 @@ class EtcdShrink(EtcdTxn, frozen=True, tag=ETCD_SHRINK):
 
 
 class EtcdLargeTxn(EtcdTxn, frozen=True, tag=ETCD_LARGE_TXN):
-    """An `EtcdTxn` with a higher limit for the values that it only compares, replaces or deletes."""
+    """An `EtcdTxn` with higher limits for the keys that it deletes, and for values that it does not copy."""
 
     SPEC = Spec(level=3, copies=True)
 
 
 class EtcdLargeShrink(EtcdShrink, frozen=True, tag=ETCD_LARGE_SHRINK):
-    """An `EtcdShrink` with the higher limit of `EtcdLargeTxn`."""
+    """An `EtcdShrink` with the higher limits of `EtcdLargeTxn`."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
 

@@ -5,18 +5,23 @@ None of them waits for a prepared transaction, because no such transaction can w
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation, floor_of
 from kvstore.store.etcd.pages import Pages
+from kvstore.store.etcd.space import stored_range
 from kvstore.store.format import keys
-from kvstore.store.format.records import Meta, key_space_of
+from kvstore.store.format.records import Meta, key_space_of, unpack_changes
 from kvstore.store.kv import history
+from kvstore.store.kv.changes import records_from
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields, Result
+
+GROWTH_WORK: Final = 5000
+"""The changes, and the KiB of their records, that one `EtcdGrowth` reads: a few milliseconds."""
 
 
 @since_level(2)
@@ -49,6 +54,43 @@ class EtcdPage(Query[tree.RangeResponse], frozen=True, tag="etcd_page"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         return Pages(engine, meta).read(tree.Range(*self.request[1:]), history.readable(meta, self.revision))
+
+
+class Growth(Fields):
+    key_count: int
+    """The keys created minus the keys deleted."""
+    revision: int
+    ordinal: int
+    """The first change that was not read. At the end, `revision` is above `until`."""
+
+
+@since_level(3)
+class EtcdGrowth(Query[Growth], frozen=True, tag="etcd_growth"):
+    """Reads from the change log how the number of keys in a range has changed, from `revision` through
+    `until`. `ordinal` is 0, or that of an earlier answer."""
+
+    READS_KEYS = True
+    key: bytes
+    range_end: bytes
+    revision: Unsigned
+    ordinal: Unsigned
+    until: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        history.readable(meta, self.until)
+        # A restore and a standby's full copy write keys without changes, and then compact through there.
+        history.readable(meta, self.revision - 1)
+        start, end = stored_range(self.key, self.range_end)
+        count = work = 0
+        for first_revision, first, record in records_from(engine, self.revision, self.ordinal, self.until):
+            if work >= GROWTH_WORK:
+                return Growth(count, first_revision, first or 0).as_list()
+            changes = unpack_changes(first_revision, record)
+            work += len(changes) + len(record) // 1024
+            for revision, key, replaced, is_deletion, _ in changes:
+                if start <= key < end and self.revision <= revision <= self.until:
+                    count += (not is_deletion) - bool(replaced)
+        return Growth(count, self.until + 1, 0).as_list()
 
 
 class State(Fields):

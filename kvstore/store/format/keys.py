@@ -17,8 +17,9 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `g` epoch, batch, place, key | a row that a mirror has staged (`standby/apply.py`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
+| `c` revision, ordinal | a *part* of the changes of one large revision, from that change on |
 | `o` revision, key | a replaced version that is too large for its change record |
-| `v` escaped key, complement of revision | empty; a version marker (`records.MARK_EVERY`) |
+| `v` escaped key, complement of revision | a version marker (`records.MARK_EVERY`); may name a part |
 | `s` session | a session (`records.SessionHeader`) |
 | `r` length of session, session, sequence | the stored results of one request |
 | `e` due clock, session | empty; when to check whether the session has expired |
@@ -135,6 +136,16 @@ def old(revision: int, key: bytes) -> bytes:
 
 def change(first_revision: int) -> bytes:
     return CHANGE + number(first_revision)
+
+
+def change_part(revision: int, ordinal: int) -> bytes:
+    return change(revision) + number(ordinal)
+
+
+def change_place(record_key: bytes) -> tuple[int, int | None]:
+    """The first revision of a change record, and the ordinal at which it begins if it is a part."""
+    ordinal = record_key[9:]
+    return int.from_bytes(record_key[1:9], "big"), int.from_bytes(ordinal, "big") if ordinal else None
 
 
 def staged(mark: bytes, place: int, key: bytes) -> bytes:

@@ -2,7 +2,8 @@
 
 A slice ends at the first boundary between revisions after it has examined `limit` changes or collected
 `bytes` of values. So all changes of one op arrive together, unless they are larger than `BYTES_MAX` and the
-reader has passed the option `ordinal`. That matters with `prev`, since one op may replace a gigabyte.
+reader has passed the option `ordinal`. That matters with `prev`, since one op may replace a gigabyte. A
+revision that is logged in parts (from feature level 3) always arrives in slices of at most one part.
 
 The log of a shard that was made by a split has blanks, with an empty key, for the changes of the other child.
 They are never returned, but they count among the changes of their revision.
@@ -49,18 +50,23 @@ def read(
     if from_revision > newest:
         return [[], from_revision]
     limit = min(options.get("limit") or LIMIT_MAX, LIMIT_MAX)
-    changes, following = _complete_revisions(engine, newest, from_revision, limit)
+    ordinal = options.get("ordinal")
+    changes, following, first = _slice(engine, newest, from_revision, ordinal or 0, limit)
+    neighbours, end = _neighbours(changes), [following]
+    if first is not None:
+        ordinal, count = ordinal or 0, _change_count(engine, following - 1)
+        neighbours = [(at, count - 1 - at) for at in range(first, first + len(changes))]
+        if first + len(changes) < count:
+            end = [following - 1, first + len(changes)]
     wanted = _chosen(changes, options)
     reader = _Values(engine, record_at, changes)
     bytes_left = min(options.get("bytes") or BYTES_MAX, BYTES_MAX)
     with_prev = options.get("prev", False)
-    neighbours = _neighbours(changes)
     events: list[Any] = []
     revision = revision_bytes = 0
-    ordinal = options.get("ordinal")
     for at in wanted:
         change = changes[at]
-        if ordinal and at < ordinal and change.revision == from_revision:
+        if ordinal and neighbours[at][0] < ordinal and change.revision == from_revision:
             continue
         if change.revision != revision:
             if bytes_left <= 0:
@@ -78,29 +84,44 @@ def read(
         item = None if record is None else records.item(record)
         prev = None if old is None else records.item(old)
         events.append([revision, change.kind, change.key, item, prev, *neighbours[at]])
-    return [events, following]
+    return [events, *end]
 
 
-def _complete_revisions(
-    engine: Engine, newest: int, from_revision: int, limit: int
-) -> tuple[list[Change], int]:
-    """Returns about `limit` changes, starting at `from_revision`, and the revision that follows them."""
-    changes: list[Change] = []
-    for change in _log(engine, from_revision):
-        if len(changes) >= limit and change.revision != changes[-1].revision:
-            return changes, change.revision
-        changes.append(change)
-    return changes, newest + 1
-
-
-def _log(engine: Engine, from_revision: int) -> Iterator[Change]:
-    # The last record that begins at or before `from_revision` contains that revision.
-    earlier = engine.scan(keys.CHANGE, keys.change(from_revision + 1), reverse=True)
+def records_from(
+    engine: Engine, revision: int, ordinal: int, last: int
+) -> Iterator[tuple[int, int | None, bytes]]:
+    """Yields the change records from the one with this change through the revision `last`, each after its
+    `keys.change_place`. `last` must not be above the tablet's revision: later parts may be written ahead."""
+    # The last record that begins at or before the change contains it.
+    earlier = engine.scan(keys.CHANGE, keys.change_part(revision, ordinal) + b"\x00", reverse=True)
     start, _ = next(earlier, (keys.CHANGE, b""))
-    for key, record in engine.scan(start, keys.CHANGE_END):
-        for change in records.unpack_changes(int.from_bytes(key[1:], "big"), record):
+    for key, record in engine.scan(start, keys.change(last + 1)):
+        yield *keys.change_place(key), record
+
+
+def _slice(
+    engine: Engine, newest: int, from_revision: int, ordinal: int, limit: int
+) -> tuple[list[Change], int, int | None]:
+    """Returns about `limit` changes in whole revisions, or else one part. Also returns the revision that
+    follows them, and the ordinal at which the part begins."""
+    changes: list[Change] = []
+    for first_revision, first, record in records_from(engine, from_revision, ordinal, newest):
+        if first is not None and first_revision >= from_revision:
+            if changes:
+                return changes, first_revision, None
+            return records.unpack_changes(first_revision, record), first_revision + 1, first
+        for change in records.unpack_changes(first_revision, record):
+            if len(changes) >= limit and change.revision != changes[-1].revision:
+                return changes, change.revision, None
             if change.revision >= from_revision:
-                yield change
+                changes.append(change)
+    return changes, newest + 1, None
+
+
+def _change_count(engine: Engine, revision: int) -> int:
+    """The number of changes of a revision that is logged in parts."""
+    key, last = next(engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True))
+    return (keys.change_place(key)[1] or 0) + records.unpack_change_head(last).change_count
 
 
 def _chosen(changes: list[Change], options: ChangeOptions) -> list[int]:

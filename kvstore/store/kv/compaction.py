@@ -9,6 +9,9 @@ A change record is deleted when the next one is older than `history_ms` or more 
 `CompactHistory` puts a blank change behind it if it is large. In the shard of etcd's key space, a record must
 also be below the floor that etcd's clients have set, or be beyond the limits of that key space.
 
+The first part of a revision that is logged in parts stands for all of them. The others are deleted before it,
+a few with each entry, and the revision counts as compacted as soon as one is gone.
+
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
 so an abandoned backup does not block compaction for long. A pin with a name can also be released.
 
@@ -46,6 +49,7 @@ CHANGES_PER_ENTRY: Final = 64
 """An entry compacts this many changes plus twice the number that it made, so compaction keeps up with any
 load."""
 CHANGES_PER_OP: Final = 1000
+_PARTS_PER_STEP: Final = 4
 _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
 """The most change records that are cached as they are written, so that compaction need not read them again.
@@ -61,6 +65,7 @@ _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 _decode_named_pins = msgspec.msgpack.Decoder(NamedPins).decode
 
 Get = Callable[[bytes], bytes | None]
+Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 
 
 class _Record(msgspec.Struct, gc=False):
@@ -69,9 +74,15 @@ class _Record(msgspec.Struct, gc=False):
     head: ChangeHead
 
     @property
+    def has_parts(self) -> bool:
+        return len(self.key) > len(keys.CHANGE) + 8
+
+    @property
     def is_large(self) -> bool:
         head = self.head
-        return head.change_count > CHANGES_PER_ENTRY or any(key.startswith(keys.OLD) for key in head.others)
+        if self.has_parts or head.change_count > CHANGES_PER_ENTRY:
+            return True
+        return any(key.startswith(keys.OLD) for key in head.others)
 
 
 class _Holds(NamedTuple):
@@ -150,7 +161,7 @@ class Compaction:
         known = list(islice(self._oldest, 2))
         if len(known) < 2:
             start = known[0].key if known else keys.CHANGE
-            known = list(islice(_records(engine.scan(start, keys.CHANGE_END)), 2))
+            known = list(islice(_records(engine.scan, start), 2))
         if not known or (len(known) == 1 and not known[0].is_large):
             return False
         return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, 0)
@@ -166,11 +177,13 @@ class Compaction:
             oldest, following = self._oldest[0], self._oldest[1]
             if not self._holds.is_due(oldest, following, batch, batch.limits, through):
                 return False
+            # After a restore, `compacted` may already be above the remaining records.
+            batch.compacted = max(batch.compacted, following.first_revision)
+            if oldest.has_parts and _delete_parts(batch, oldest.first_revision):
+                return True
             for other in oldest.head.others:
                 writes[other] = None
             writes[oldest.key] = None
-            # After a restore, `compacted` may already be above the remaining records.
-            batch.compacted = max(batch.compacted, following.first_revision)
             budget -= oldest.head.change_count
             self._oldest.popleft()
         return True
@@ -183,7 +196,7 @@ class Compaction:
             if last.head.last_revision == batch.revision:
                 return False
             start = last.key + b"\x00"
-        found = _records(batch.scan(start, keys.CHANGE_END))
+        found = _records(batch.scan, start)
         self._oldest.extend(islice(found, _RECORDS_AHEAD - len(self._oldest)))
         return len(self._oldest) >= 2
 
@@ -193,9 +206,25 @@ def _apply_compact(batch: WriteBatch, op: CompactHistory) -> Result:
     return batch.compaction.catch_up(batch, op.through).as_list()
 
 
-def _records(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[_Record]:
-    for key, record in pairs:
-        yield _Record(key, int.from_bytes(key[1:], "big"), records.unpack_change_head(record))
+def _delete_parts(batch: WriteBatch, revision: int) -> bool:
+    """Deletes some parts of a revision. Returns False if only the first was left."""
+    parts = list(islice(batch.later_parts(revision), _PARTS_PER_STEP))
+    for key, record in parts:
+        batch.writes.update(dict.fromkeys((*records.unpack_change_head(record).others, key)))
+    return bool(parts)
+
+
+def _records(scan: Scan, start: bytes) -> Iterator[_Record]:
+    """Of a revision's parts, yields only the first."""
+    while True:
+        for key, record in scan(start, keys.CHANGE_END):
+            revision, ordinal = keys.change_place(key)
+            if ordinal:
+                start = keys.change(revision + 1)
+                break
+            yield _Record(key, revision, records.unpack_change_head(record))
+        else:
+            return
 
 
 def _is_beyond(revision: int, since_ms: int, now: WriteBatch | Meta, limits: StoreLimits | KeySpace) -> bool:

@@ -146,17 +146,21 @@ class Reader:
         return None
 
     def _replaced_at(self, key: bytes, revision: int) -> Replaced:
-        known = next((each for each in self._known if each.covers(revision)), None)
-        if known is None:
-            found = next(self._engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True), None)
-            if found is not None:
-                known = Replacements(int.from_bytes(found[0][1:], "big"), found[1])
-                self._known.appendleft(known)
-                self.cost += _SEEK_COST + min(len(found[1]) // _RECORD_BYTES_PER_COST, _RECORD_COST_MAX)
-        changes = {} if known is None else known.at(revision)
-        if key not in changes:
-            raise Corrupt(f"no change of key {key!r} at revision {revision}")
-        return changes[key]
+        for known in self._known:
+            if key in (changes := known.at(revision)):
+                return changes[key]
+        engine = self._engine
+        for record_key, last in islice(engine.scan(keys.CHANGE, keys.change(revision + 1), reverse=True), 1):
+            first_revision, ordinal = keys.change_place(record_key)
+            record: bytes | None = last
+            if ordinal is not None:
+                record = engine.get(keys.change(revision) + (engine.get(keys.marker(key, revision)) or b""))
+            if record is not None:
+                self._known.appendleft(Replacements(first_revision, record))
+                self.cost += _SEEK_COST + min(len(record) // _RECORD_BYTES_PER_COST, _RECORD_COST_MAX)
+                if key in (changes := self._known[0].at(revision)):
+                    return changes[key]
+        raise Corrupt(f"no change of key {key!r} at revision {revision}")
 
 
 def _heads(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:

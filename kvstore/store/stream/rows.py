@@ -21,6 +21,7 @@ from kvstore.store.format.records import (
     unpack_head,
 )
 from kvstore.store.kv import history
+from kvstore.store.kv.changes import records_from
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.redis.space import PREFIXES as DATABASES
@@ -90,7 +91,7 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
         skip, ahead, until = frozenset(self.skip), frozenset(self.ahead), self.until
         found: dict[bytes, _Change] = {}
         work, following = 0, None
-        for change in _log(engine, (self.revision, self.ordinal)):
+        for change in _log(engine, (self.revision, self.ordinal), last):
             revision, ordinal, key, kind = change
             if revision > last:
                 break
@@ -104,17 +105,15 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
         return sorted(wanted), following
 
 
-def _log(engine: Engine, start: Place) -> Iterator[_Change]:
-    # The last record that begins at or before the revision contains it.
-    first, _ = next(engine.scan(keys.CHANGE, keys.change(start[0] + 1), reverse=True), (keys.CHANGE, b""))
-    for record_key, record in engine.scan(first, keys.CHANGE_END):
+def _log(engine: Engine, start: Place, last: int) -> Iterator[_Change]:
+    for first_revision, first, record in records_from(engine, *start, last):
         flat = records.unpack_flat_changes(record)
-        revision, ordinal = int.from_bytes(record_key[1:], "big") - 1, 0
+        revision, ordinal = first_revision - 1, 0
         for key, kind in zip(flat[::CHANGE_FIELDS], flat[2::CHANGE_FIELDS], strict=True):
             if kind & SAME_REVISION:
                 ordinal += 1
             else:
-                revision, ordinal = revision + 1, 0
+                revision, ordinal = revision + 1, first or 0
             if revision > start[0] or (revision, ordinal) >= start:
                 yield revision, ordinal, key, kind & CHANGE_KIND
 

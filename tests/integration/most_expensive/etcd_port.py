@@ -109,10 +109,14 @@ def nested(kind, requests):
     return [{"request_txn": {"success": some}} for some in pieces(operations, width)]
 
 
-@CASES.add("Range")
+@CASES.add("Range", "RangeStream")
 def ranges(etcd):
     keys = etcd.keys()
-    etcd("Range", **ALL, refused="answer_bytes_max" if len(keys) > IN_AN_ANSWER else None)
+    refused = "answer_bytes_max" if len(keys) > IN_AN_ANSWER else None
+    etcd("Range", **ALL, sort_target=SortTarget.MOD, refused=refused)
+    assert len(etcd("Range", **ALL, limit=2 * IN_AN_ANSWER).kvs) == min(len(keys), 2 * IN_AN_ANSWER)
+    with etcd.stream("RangeStream", ALL) as responses:
+        assert sum(len(each.range_response.kvs) for each in responses) == len(keys)
     revision = etcd("Put", key=b"later").header.revision - 1
     most = ALL | {"limit": IN_AN_ANSWER}
     for options in ({"revision": revision}, {"sort_target": SortTarget.VALUE}):

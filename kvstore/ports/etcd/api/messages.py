@@ -76,6 +76,7 @@ TABLE: Final[dict[str, dict[str, Field]]] = {
         max_create_revision=INT,
     ),
     "RangeResponse": _response(kvs=["KeyValue"], more=BOOL, count=INT),
+    "RangeStreamResponse": _fields(range_response="RangeResponse"),
     "PutRequest": _fields(
         key=BYTES, value=BYTES, lease=INT, prev_kv=BOOL, ignore_value=BOOL, ignore_lease=BOOL
     ),

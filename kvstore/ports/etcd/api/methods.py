@@ -36,11 +36,13 @@ class Method(NamedTuple):
 
 
 def _method(
-    full_name: str, *paths: str, messages: str = "", streams: str = "", waits: bool = False
+    full_name: str, *paths: str, messages: str = "", takes: str = "", streams: str = "", waits: bool = False
 ) -> Method:
-    """Declare a method. `messages` is the prefix of its message names, if that is not its own name."""
+    """Declare a method. `messages` is the prefix of its message names, if that is not its own name, and
+    `takes` that of its request alone."""
     name = full_name.partition("/")[2]
-    request, response = (getattr(pb, f"{messages or name}{part}") for part in ("Request", "Response"))
+    request = getattr(pb, f"{takes or messages or name}Request")
+    response = getattr(pb, f"{messages or name}Response")
     json_paths = tuple(f"/v3/{path}" for path in paths)
     is_stream = bool(streams)
     return Method(
@@ -52,6 +54,7 @@ METHODS: Final = {
     method.name: method
     for method in (
         _method("etcdserverpb.KV/Range", "kv/range"),
+        _method("etcdserverpb.KV/RangeStream", takes="Range", streams="responses"),
         _method("etcdserverpb.KV/Put", "kv/put"),
         _method("etcdserverpb.KV/DeleteRange", "kv/deleterange"),
         _method("etcdserverpb.KV/Txn", "kv/txn"),

@@ -7,7 +7,6 @@ from typing import Final
 from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status
 
 _INSTEAD: Final = (
-    ("KV/RangeStream", None, "use Range with a limit"),
     ("Cluster/MemberAdd", "cluster/member/add", "use `kvctl node add`"),
     ("Cluster/MemberRemove", "cluster/member/remove", "use `kvctl node rm`"),
     ("Cluster/MemberUpdate", "cluster/member/update", "restart the node with its new addresses"),
@@ -27,10 +26,8 @@ _INSTEAD: Final = (
 def advice_for(path: str) -> str | None:
     """Return what to use instead of an unsupported method, or None if etcd has no such path either."""
     for grpc, json, advice in _INSTEAD:
-        if path.startswith(f"/etcdserverpb.{grpc}") or (json and path.startswith(f"/v3/{json}")):
+        if path.startswith(f"/etcdserverpb.{grpc}") or path.startswith(f"/v3/{json}"):
             return advice
-    if path.startswith(("/metrics", "/livez", "/readyz")):
-        return "ask for it on the client port"
     return "use API v3" if path.startswith("/v2/") else None
 
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
-from kvstore.errors import KeyNotFound
+from kvstore.errors import KeyNotFound, TooLarge
 from kvstore.ports.etcd.api.large_messages import LARGE_BYTES
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Handlers
-from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status
+from kvstore.ports.etcd.call import EtcdCall, PieceChannel
 from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.service.keys import STEP_OPS
+from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
-from kvstore.store.etcd import tree
+from kvstore.store.etcd import selection, tree
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed
 
@@ -21,6 +24,10 @@ handlers = Handlers()
 
 ROWS_PER_STEP: Final = 1000
 BYTES_PER_STEP: Final = 1 << 21
+CHUNK_BYTES: Final = 1 << 20
+"""A message of a RangeStream has at most this much, unless it has a single key."""
+MESSAGE_BYTES_MAX: Final = 2047 << 20
+"""Protobuf's limit is 2 GiB, for the keys and the header together."""
 _ROW_BYTES: Final = 24
 """The approximate bytes that a row's revisions, version and lease add to a message."""
 _OPERANDS: Final = dict(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))
@@ -35,8 +42,36 @@ _RESPONSE_FIELDS: Final[dict[type, str]] = {
 
 @handlers.add("Range")
 async def range_(call: EtcdCall, request: Message) -> Message:
-    with _reading(call) as reading:
-        return await _run(call, _range(request), reading, is_serializable=request.serializable)
+    root = _range(request)
+    try:
+        with _reading(call) as reading:
+            return await _run(call, root, reading, is_serializable=request.serializable)
+    except TooLarge:
+        channel = call.pieces
+        if channel is None or not selection.is_in_key_order(root):
+            raise
+    cursor = await call.service.keys.cursor(call, root, is_serializable=request.serializable)
+    await _send_in_pieces(call, channel, cursor)
+    return None
+
+
+@handlers.add("RangeStream")
+async def range_stream(call: EtcdCall, request: Message) -> None:
+    """As in etcd, only the last message has the header, `more` and `count`."""
+    root = _range(request)
+    checks.check(root, 1)
+    if not selection.is_in_key_order(root):
+        raise Status(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    if selection.has_filters(root):
+        raise Status(UNIMPLEMENTED, "RangeStream does not support revision filters")
+    cursor = await call.service.keys.cursor(call, root, is_serializable=request.serializable)
+
+    def send(chunk: Message, is_last: bool) -> None:
+        if is_last:
+            chunk.MergeFrom(_summary(call, cursor))
+        call.send(pb.RangeStreamResponse(range_response=chunk))
+
+    await _each_chunk(call, cursor, send)
 
 
 @handlers.add("Put")
@@ -84,6 +119,55 @@ async def _run(
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:
         await call.port.held.admit(call.answer_bytes, reading.sleep)
     return answer
+
+
+# ---- ranges of any size --------------------------------------------------------------------------
+
+
+async def _send_in_pieces(call: EtcdCall, channel: PieceChannel, cursor: RangeCursor) -> None:
+    """Sends one RangeResponse without holding it. Its length comes first, so the range is read twice, at the
+    same revision. Protobuf merges messages that are concatenated."""
+    byte_count = 0
+
+    def measure(chunk: Message, _: bool) -> None:
+        nonlocal byte_count
+        byte_count += chunk.ByteSize()
+        if byte_count > MESSAGE_BYTES_MAX:
+            raise TooLarge("the answer does not fit into one message of 2 GiB: use RangeStream, or a limit")
+
+    await _each_chunk(call, cursor, measure)
+    summary = _summary(call, cursor).SerializeToString()
+    channel.begin_message(len(summary) + byte_count)
+    channel.send_piece(summary)
+    await _each_chunk(call, cursor.again(), lambda chunk, _: channel.send_piece(chunk.SerializeToString()))
+
+
+async def _each_chunk(call: EtcdCall, cursor: RangeCursor, take: Callable[[Message, bool], None]) -> None:
+    """Hands over RangeResponses with only keys, no faster than the client reads, and says which is the last.
+    Only that one may be empty."""
+    while not cursor.is_done:
+        await call.drained()
+        with _reading(call) as reading:
+            _hand_over(await cursor.next(reading), take, cursor.is_done)
+
+
+def _hand_over(rows: list[Packed], take: Callable[[Message, bool], None], is_last: bool) -> None:
+    chunk, byte_count = pb.RangeResponse(), 0
+    for key, value, create, mod, version, lease in rows:
+        row_bytes = len(key) + len(value) + _ROW_BYTES
+        if byte_count and byte_count + row_bytes > CHUNK_BYTES:
+            take(chunk, False)
+            chunk, byte_count = pb.RangeResponse(), 0
+        chunk.kvs.add(
+            key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease
+        )
+        byte_count += row_bytes
+    if rows or is_last:
+        take(chunk, is_last)
+
+
+def _summary(call: EtcdCall, cursor: RangeCursor) -> Message:
+    return pb.RangeResponse(header=call.header(cursor.newest), more=cursor.has_more, count=cursor.count)
 
 
 # ---- requests ------------------------------------------------------------------------------------

@@ -87,6 +87,9 @@ class _Sink:
     def created(self, watch_id: int, revision: int) -> None:
         self._send(watch_id, revision, created=True)
 
+    def prepare(self, watch: Watch, event: Event) -> None:
+        _encoded(event, watch.shows_prev(event))
+
     def events(self, watch: Watch, events: list[Event], revision: int) -> None:
         pieces = [_encoded(event, watch.shows_prev(event)) for event in events]
         self._call.port.count_events(sum(map(len, pieces)))

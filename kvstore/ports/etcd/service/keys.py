@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
 from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.service.checks import require_read, require_write
+from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found, Ranges
 from kvstore.ports.etcd.service.reading import Line, MustWait, Reading
 from kvstore.ports.etcd.service.space import Space
@@ -34,6 +35,8 @@ from kvstore.store.ops import Packed
 SMALL_VALUE_BYTES: Final = 4096
 STEP_OPS: Final = 16
 """A Txn may yield to the event loop after each this many operations. A smaller one never yields."""
+RANGE_DELETE_S_MAX: Final = 30.0
+"""A request that deletes a range waits this long for the shard, because a large one takes seconds."""
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
 
@@ -74,6 +77,9 @@ class Keys:
             return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
             reading.may_wait = False
+            if Delete in kinds and _deletes_a_range(root):
+                wait_s = min(context.timeout_s or RANGE_DELETE_S_MAX, RANGE_DELETE_S_MAX)
+                deadline = max(deadline, context.started_s + wait_s)
             result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
             return await self._answer(root, result, reading)
         query = EtcdRead(tree.packed(root))
@@ -83,6 +89,22 @@ class Keys:
         self._guard.authenticate_again(context)
         await self._check_requests(context, root, reading)
         return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
+
+    async def cursor(self, context: Context, request: Range, *, is_serializable: bool) -> RangeCursor:
+        """Begins to read a range whose rows are wanted in the order of their keys."""
+        checks.check(request, self._txn_ops_max)
+        await self._check_requests(context, request, None)
+        deadline = self._backend.runtime.now() + self._backend.config.timeouts.request_s
+        await self._space.open(deadline)
+        # This learns the newest revision, and checks the wanted one.
+        query = EtcdRead(tree.packed(Range(request.key, revision=request.revision, count_only=True)))
+        newest = (await self._read(query, deadline, is_serializable)).revision
+
+        def authorize() -> None:
+            self._guard.authenticate_again(context)
+            self._authorize(context.caller, request)
+
+        return RangeCursor(self._ranges, request, newest, authorize)
 
     async def compact(self, context: Context, revision: int) -> int:
         """Returns the newest revision. The caller must be allowed to write all keys, as all lose history."""
@@ -167,6 +189,10 @@ class Keys:
         if len(ran.responses) >= STEP_OPS:
             await reading.pause()
         return TxnResponse(ran.succeeded, [await self._complete(*pair, reading) for pair in pairs])
+
+
+def _deletes_a_range(root: Tree) -> bool:
+    return any(isinstance(each, Delete) and each.range_end for each in tree.walk(root))
 
 
 def _is_small_put(root: Tree) -> bool:

@@ -219,6 +219,9 @@ class _Changes:
         finally:
             over.resolve(None)
 
+    def prepare(self, watch: Watch, event: Event) -> None:
+        pass
+
     def events(self, watch: Watch, events: list[Event], revision: int) -> None:
         self._next.resolve(events[0])
 

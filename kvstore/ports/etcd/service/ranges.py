@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import heapq
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.errors import Overloaded, RevisionInFuture, TooLarge
+from kvstore.errors import Compacted, Overloaded, RevisionInFuture, TooLarge
 from kvstore.ports.etcd.service.reading import Reading
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Backend
 from kvstore.store.etcd import selection
-from kvstore.store.etcd.queries import EtcdPage
+from kvstore.store.etcd.queries import EtcdGrowth, EtcdPage
 from kvstore.store.etcd.tree import Range, RangeResponse, packed
 from kvstore.store.ops import Packed
+from kvstore.store.queries import A, Query
 
 COUNTS_MAX: Final = 256
 ROW_BYTES: Final = 200
@@ -26,6 +27,10 @@ KEYS_MAX: Final = 1 << 20
 """An answer may have this many keys, since tiny keys take far more memory than their bytes. If
 `etcd.answer_bytes_max` is raised, it may have one key for each 128 bytes."""
 SORTED_AT_ONCE: Final = 10_000
+REVISIONS_PER_KEY: Final = 10
+REVISIONS_MIN: Final = 10_000
+"""A count is brought up to date from the change log, unless so many revisions have passed, for each of its
+keys and at least, that reading the keys is likely to be quicker."""
 
 
 class Found(Struct, frozen=True):
@@ -47,23 +52,26 @@ class Ranges:
         """Caches the key counts of recent long ranges and of their unread rests, by revision, key and range
         end. Every answer includes the count of its whole range, which would otherwise be recounted for each
         concurrent client and for each page."""
+        self._latest: dict[tuple[bytes, bytes], tuple[int, int]] = {}
+        """The revision and the result of the latest count of recent long ranges."""
         self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
 
     async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
         """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
         read."""
         revision = request.revision if request.revision > 0 else first.revision
-        known = self._counts.get((revision, request.key, request.range_end))
-        rows, count, rest = list(first.rows), first.count, first.rest
+        rows, count, rest, may_derive = list(first.rows), first.count, first.rest, True
         self._hold(reading, _bytes_of(rows), len(rows))
         while rest is not None:
             is_complete = selection.is_complete(request, rows)
-            if is_complete and known is not None:
-                count = known
-                break
+            if is_complete and may_derive:
+                may_derive, known = False, await self.known_count(request, revision, reading)
+                if known is not None:
+                    count = known
+                    break
             await reading.before_page()
             wanted = replace(request, key=rest, count_only=is_complete)
-            page = await self._page(wanted, revision, reading.deadline)
+            page = await self.page(wanted, revision, reading.deadline)
             count, rest = count + page.count, page.rest
             rows += page.rows
             left_out = selection.trim(request, rows)
@@ -71,21 +79,49 @@ class Ranges:
         if len(rows) > SORTED_AT_ONCE and not selection.is_in_key_order(request):
             rows = await _sorted_in_steps(request, rows, reading)
         rows, has_more = selection.finish(request, rows)
-        if first.rest is not None and len(request.key + request.range_end) <= self._bounds_bytes_max:
-            self._note_count((revision, request.key, request.range_end), count)
-            if has_more and selection.is_in_key_order(request) and not selection.has_filters(request):
-                self._note_count((revision, rows[-1][0] + b"\x00", request.range_end), count - len(rows))
+        if first.rest is not None:
+            self.note(request, revision, count, rows[-1][0] if has_more else None, len(rows))
         return Found(first.revision, rows, count, has_more)
 
-    def _note_count(self, counted: tuple[int, bytes, bytes], count: int) -> None:
-        self._counts[counted] = count
-        if len(self._counts) > COUNTS_MAX:
-            del self._counts[next(iter(self._counts))]
+    def note(self, request: Range, revision: int, count: int, last: bytes | None, row_count: int) -> None:
+        """Remembers the count of a long range. `last` is the last key of an answer that has more."""
+        key, range_end = request.key, request.range_end
+        if len(key + range_end) > self._bounds_bytes_max:
+            return
+        is_next_page = (revision, key, range_end) in self._counts and (key, range_end) not in self._latest
+        if not is_next_page and revision >= self._latest.get((key, range_end), (0, 0))[0]:
+            _remember(self._latest, (key, range_end), (revision, count))
+        _remember(self._counts, (revision, key, range_end), count)
+        if last is not None and selection.is_in_key_order(request) and not selection.has_filters(request):
+            _remember(self._counts, (revision, last + b"\x00", range_end), count - row_count)
 
-    async def _page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
-        query = EtcdPage(packed(request), revision)
+    async def known_count(self, request: Range, revision: int, reading: Reading) -> int | None:
+        """Returns the count of a range if that needs no reading of its keys: it is remembered, or follows
+        from an earlier one and the changes since."""
+        key, range_end = request.key, request.range_end
+        known = self._counts.get((revision, key, range_end))
+        if known is not None or (key, range_end) not in self._latest:
+            return known
+        since, count = self._latest[key, range_end]
+        is_near = 0 <= revision - since <= max(REVISIONS_MIN, REVISIONS_PER_KEY * count)
+        if not is_near or not self._backend.router.may_ask(EtcdGrowth):
+            return None
+        place = since + 1, 0
         try:
-            # Any replica that has the revision gives the same page.
+            while place[0] <= revision:
+                await reading.before_page()
+                growth = await self._read(EtcdGrowth(key, range_end, *place, revision), reading.deadline)
+                count, place = count + growth.key_count, (growth.revision, growth.ordinal)
+        except Compacted:
+            return None
+        return count
+
+    async def page(self, request: Range, revision: int, deadline: float) -> RangeResponse:
+        return await self._read(EtcdPage(packed(request), revision), deadline)
+
+    async def _read(self, query: Query[A], deadline: float) -> A:
+        try:
+            # Any replica that has the revision gives the same answer.
             return await self._space.read(query, deadline, "stale")
         except RevisionInFuture:
             return await self._space.read(query, deadline)
@@ -108,6 +144,13 @@ class Ranges:
         reading.after_page()
         if byte_count > SMALL_BYTES and reading.foreign_bytes >= backend.limits.answers_bytes_max:
             raise Overloaded("this node holds too many bytes of answers", limit="answers_bytes_max")
+
+
+def _remember(cache: dict[Any, Any], key: object, value: object) -> None:
+    cache.pop(key, None)
+    cache[key] = value
+    if len(cache) > COUNTS_MAX:
+        del cache[next(iter(cache))]
 
 
 async def _sorted_in_steps(request: Range, rows: list[Packed], reading: Reading) -> list[Packed]:

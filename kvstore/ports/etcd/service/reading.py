@@ -167,6 +167,13 @@ class Reading:
         await self._line.wait(self)
         self._check()
 
+    async def enter(self) -> None:
+        """Takes a place among the large reads, before anything is read. Raises: ReadTimeout."""
+        await self._backend.turns.next()
+        self._check()
+        if not self._line.try_enter(self):
+            await self.wait()
+
     def _claim(self, *, is_long: bool) -> None:
         """A short read needs no place in the line while memory is plentiful."""
         backend = self._backend

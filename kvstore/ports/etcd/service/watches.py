@@ -7,6 +7,7 @@ to which everything has been sent, and beyond which nothing has.
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.runtime.promises import Promise, sleep
@@ -56,6 +57,9 @@ class Sink(Outlet, Protocol):
     """Receives what a stream sends. `revision` is the one for the message's header."""
 
     def created(self, watch_id: int, revision: int) -> None: ...
+
+    def prepare(self, watch: Watch, event: Event) -> object:
+        """May do ahead what `events` will do with this event."""
 
     def events(self, watch: Watch, events: list[Event], revision: int) -> None: ...
 
@@ -252,7 +256,9 @@ class Watch:
     def begin(self, backend: Backend, revision: int, newest: int) -> None:
         start, wanted = self._start, self.wanted
         interest = Interest(None, _common_prefix(start, self._end)) if wanted.range_end else Interest(start)
-        self.tail = Tail(backend.watches, interest, self, self._stream.sink, wants_prev=wanted.has_prev)
+        sink = self._stream.sink
+        prepare = partial(sink.prepare, self)
+        self.tail = Tail(backend.watches, interest, self, sink, wants_prev=wanted.has_prev, prepare=prepare)
         self.tail.begin(revision, newest)
 
     def shows_prev(self, event: Event) -> bool:

@@ -71,7 +71,7 @@ class GrpcConnection:
 
 
 class _Channel:
-    """Implements `call.Channel` and `http2.Receiver`."""
+    """Implements `call.Channel`, `call.PieceChannel` and `http2.Receiver`."""
 
     __slots__ = ("_call", "_connection", "_head", "_is_started", "_stream")
 
@@ -194,6 +194,12 @@ class _Channel:
 
     def send(self, message: Message) -> None:
         self._send((_framed(message),))
+
+    def begin_message(self, byte_count: int) -> None:
+        self._send((_PREFIX.pack(0, byte_count),))
+
+    def send_piece(self, piece: bytes) -> None:
+        self._stream.send(None, (piece,))
 
     def finish(self, last: Message | None, failure: Status | None) -> None:
         call, self._call = self._call, None

@@ -1,4 +1,4 @@
-"""etcd's API as JSON over HTTP/1.1: `POST /v3/...`, `GET /version` and `GET /health`.
+"""etcd's API as JSON over HTTP/1.1: `POST /v3/...`, `GET /version`, and the routes for monitoring.
 
 The body of a streaming method holds all its requests, one object after the other. Each response is one chunk,
 with `{"result": ...}` and a newline. A large answer of any other method is sent in chunks too.
@@ -7,10 +7,11 @@ with `{"result": ...}` and a newline. A large answer of any other method is sent
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import Final
 
 from kvstore.base.http.messages import JSON, BodyStream, Headers, Request, Response, reason_of
-from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.promises import Promise, then
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import Denied, KvError, TooLarge
 from kvstore.ports.etcd.api import not_built, status
@@ -21,6 +22,8 @@ from kvstore.ports.etcd.api.status import Status, over_limit, request_too_large
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.handlers.health import problems_of
+from kvstore.ports.etcd.probe_paths import PROBE_PATHS
+from kvstore.ports.etcd.transport import monitoring
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
@@ -61,6 +64,11 @@ class JsonApi:
                 request.respond(Response(405, JSON + b"Allow: POST\r\n", _failure(problem).body))
             elif path in ("/version", "/health") and request.method in ("GET", "HEAD"):
                 request.respond(self._health() if path == "/health" else _version())
+            elif path in PROBE_PATHS and request.method in ("GET", "HEAD"):
+                then(monitoring.probe(self._port.service, request.target), partial(_respond, request))
+            elif path == "/metrics" and request.method in ("GET", "HEAD"):
+                self._refuse_foreign_pages(request.headers)
+                then(monitoring.metrics(self._port.service, request), partial(_respond, request))
             elif not_built.advice_for(path):
                 raise not_built.refusal(path)
             else:
@@ -79,14 +87,18 @@ class JsonApi:
         code = status.UNAVAILABLE if error.retryable else status.INVALID_ARGUMENT
         return Response(error.http_status, JSON, _failure(Status(code, f"kvstore: {error}")).body)
 
-    def _call(self, method: Method, request: Request) -> None:
-        port, headers = self._port, request.headers
+    def _refuse_foreign_pages(self, headers: Headers) -> None:
+        port = self._port
         try:
             refuse_cross_origin(headers)
             if "Origin" in headers and port.service.backend.access.is_open:
                 refuse_rebinding(headers, (), port.service.backend.config.browser_hosts)
         except Denied as error:
             raise Status(status.PERMISSION_DENIED, f"kvstore: {error}") from None
+
+    def _call(self, method: Method, request: Request) -> None:
+        port, headers = self._port, request.headers
+        self._refuse_foreign_pages(headers)
         token = headers.get("Authorization") or headers.get("Grpc-Metadata-Token")
         timeout = headers.get("Grpc-Timeout")
         channel = _Channel(port, request)
@@ -272,6 +284,10 @@ class _LargeAnswer:
             self._held.change(-self.held_bytes)
             self.held_bytes = 0
             self._call_soon(self._drained.resolve, None)
+
+
+def _respond(request: Request, response: Response | None, error: BaseException | None) -> None:
+    request.respond(_failure(status.status_of(error)) if response is None else response)
 
 
 def _version() -> Response:

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from kvstore.ports.etcd.service.reading import Line
 from kvstore.service.identities import Identities
+from kvstore.store.kv import changes
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/etcd/test_writes.py::"
@@ -31,4 +32,16 @@ def etcd_write_resent_without_identity() -> Iterator[None]:
 )
 def etcd_read_never_leaves_the_line() -> Iterator[None]:
     with patch.object(Line, "leave"):
+        yield
+
+
+@planted(
+    0,
+    "a watch takes the first part of a large delete for its whole revision",
+    shown_by="tests/sim/stories/etcd/test_watches.py::"
+    "test_a_large_delete_and_a_range_stream_outlast_a_crash_and_a_split",
+    sign="the events are not whole",
+)
+def etcd_watch_ends_with_the_first_part() -> Iterator[None]:
+    with patch.object(changes, "_change_count", lambda *_: 0):
         yield

@@ -3,10 +3,13 @@ these show."""
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.store.etcd import apply, pages
 from tests.sim.stages.script import Script
 from tests.sim.stages.split_stages import hosted
 from tests.support.etcd_calls import LocalCall
@@ -97,4 +100,47 @@ def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -
     revision = cluster.call(min(strict.keys() - cut_off), "Put", key=b"a").header.revision
     cluster.mend()
     cluster.run_until(lambda: all(revisions_of(each) == [revision] for each in patient), 12.0, "they go on")
+    cluster.check()
+
+
+@pytest.mark.slow
+@patch.object(apply, "PART_CHANGES", 4)
+@patch.object(pages, "PAGE_COST_MAX", 10)
+def test_a_large_delete_and_a_range_stream_outlast_a_crash_and_a_split() -> None:
+    cluster = Cluster()
+    name, leader, everything = cluster.outsider, cluster.leader(), {"key": b"k", "range_end": b"l"}
+    names = [b"k%02d" % number for number in range(30)]
+    revision = cluster.call(
+        name, "Txn", success=[{"request_put": {"key": key}} for key in names]
+    ).header.revision
+    watches = [cluster.watch(each, **everything) for each in cluster.names if each != leader]
+    watches[0].is_backed_up = True
+
+    def stall(_) -> None:
+        listing.is_backed_up = len(listing.messages) == 1
+
+    request = METHODS["RangeStream"].request(**everything)
+    listing = LocalCall(cluster.ports[name], "RangeStream", request, on_message=stall)
+    cluster.run_until(lambda: listing.is_backed_up, 1.0, "the stream has begun")
+    delete = LocalCall(cluster.ports[name], "DeleteRange", METHODS["DeleteRange"].request(**everything))
+    cluster.cut(leader, name)
+    cluster.run_until(
+        lambda: cluster.replica(leader).machine.revision > revision, 1.0, "the keys are deleted"
+    )
+    cluster.cut_power(leader)
+    cluster.mend()
+    cluster.start(leader)
+    cluster.run_until(lambda: delete.is_ended, 20.0, "the delete is answered")
+    assert (delete.result().deleted, delete.result().header.revision) == (30, revision + 1)
+    cluster.split(2, name)
+    watches[0].drain()
+    listing.drain()
+    cluster.run(2.0)
+    for watch in watches:
+        messages = [
+            [(each.kv.key, each.kv.mod_revision) for each in message.events] for message in watch.messages
+        ]
+        assert messages == [[(key, revision + 1) for key in names]], "the events are not whole"
+    assert (listing.is_ended, listing.failure) == (True, None)
+    assert [each.key for message in listing.messages for each in message.range_response.kvs] == names
     cluster.check()

@@ -9,12 +9,14 @@ from random import Random
 import pytest
 
 from kvstore.base.config import Limits
+from kvstore.base.config.settings import EtcdSettings
 from kvstore.ports.etcd import dispatch, large_requests
 from kvstore.ports.etcd.api.messages import pb
-from kvstore.ports.etcd.api.methods import Handler
+from kvstore.ports.etcd.api.methods import METHODS, Handler
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frame_meter, grpc, http2
 from kvstore.ports.etcd.transport.grpc import GrpcConnection
+from kvstore.store.etcd import pages
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
@@ -98,7 +100,6 @@ def test_calls_are_answered_however_their_bytes_arrive(node):
     ("sent", "code", "text"),
     few_rows(
         [
-            (unary(1, "/etcdserverpb.KV/RangeStream", GET), 12, "RangeStream is not supported: use Range"),
             (unary(1, "/etcdserverpb.Auth/UserAdd", GET), 12, "UserAdd is not supported: use `kvctl user`"),
             (unary(1, "/other/é%", GET), 12, "/other/%C3%83%C2%A9%25 is not supported"),
             (unary(1, "Put", PUT, content_type="application/json"), 3, "expected a POST of application/grpc"),
@@ -558,3 +559,50 @@ def test_calls_go_on_after_the_clients_goaway(node):
     assert [peer.status(each) for each in (1, 3, 5)] == [(0, "")] * 3
     assert peer.messages(1, pb.LeaseKeepAliveResponse)[0].ID == 7
     assert (peer.goaways, peer.is_closed) == ([], False)
+
+
+# ---- ranges of any size --------------------------------------------------------------------------
+
+
+def large_range(monkeypatch):
+    monkeypatch.setattr(pages, "PAGE_COST_MAX", 50)
+    node = EtcdNode(etcd=EtcdSettings(answer_bytes_max=100_000))
+    for number in range(60):
+        node.call("Put", key=b"k%02d" % number, value=bytes(20_000))
+    return node, pb.RangeRequest(key=b"k", range_end=b"l", limit=55)
+
+
+@pytest.mark.parametrize("method", ["Range", "RangeStream"])
+def test_a_range_beyond_the_limit_is_sent_at_one_revision_as_fast_as_it_is_read(monkeypatch, method):
+    node, request = large_range(monkeypatch)
+    peer = Peer(node, window=1000)
+    peer.send(unary(1, method, request))
+    revision = node.call("DeleteRange", key=b"k", range_end=b"l").header.revision - 1
+    while "grpc-status" not in peer.fields[1]:
+        assert 0 < peer.held.total < 200_000
+        assert not node.etcd.service.keys.line.running
+        peer.send(credit(1, 50_000))
+    whole = pb.RangeResponse()
+    for each in peer.messages(1, METHODS[method].response):
+        whole.MergeFrom(getattr(each, "range_response", each))
+    assert (peer.fields[1]["grpc-status"], peer.held.total) == ("0", 0)
+    assert (whole.header.revision, whole.count, whole.more) == (revision, 60, True)
+    assert [(each.key, len(each.value)) for each in whole.kvs] == [(b"k%02d" % n, 20_000) for n in range(55)]
+
+
+@pytest.mark.parametrize("method", ["Range", "RangeStream"])
+def test_a_long_answer_is_read_no_further_once_its_client_has_left(monkeypatch, method):
+    node, request = large_range(monkeypatch)
+    peer = Peer(node, window=1000)
+    peer.send(unary(1, method, request))
+    node.router.calls.clear()
+    peer.send(reset(1))
+    assert (node.router.calls, peer.held.total, node.etcd.service.keys.line.running) == ([], 0, {})
+
+
+def test_an_answer_that_fits_into_no_message_is_refused_by_name(monkeypatch):
+    node, request = large_range(monkeypatch)
+    monkeypatch.setattr("kvstore.ports.etcd.handlers.kv.MESSAGE_BYTES_MAX", 500_000)
+    peer = Peer(node)
+    peer.send(unary(1, "Range", request))
+    assert "use RangeStream" in peer.fields[1]["grpc-message"]

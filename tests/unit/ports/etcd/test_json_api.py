@@ -17,11 +17,12 @@ from kvstore.ports.etcd.api.messages import TABLE, pb
 from kvstore.ports.etcd.api.methods import METHODS, Handler
 from kvstore.ports.etcd.api.status import Status, status_of
 from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.probe_paths import PROBE_PATHS
 from kvstore.ports.etcd.transport import json_api
 from kvstore.ports.etcd.transport.json_api import JsonApi
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
 from tests.support.api_node import Reply
-from tests.support.etcd_calls import EtcdNode
+from tests.support.etcd_calls import EtcdNode, secured_etcd
 from tests.support.shares import few_rows
 from tests.support.users import add_user, set_mode, token_of
 
@@ -291,8 +292,38 @@ def test_no_document_makes_a_method_fail_by_a_bug(caplog):
     assert {200, 400} <= statuses
 
 
-@pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz?verbose", "/readyz/serializable_read"])
-def test_probes_and_scrapes_are_told_where_to_go(path):
-    reply = ask(EtcdNode(), path, method="GET")
-    assert (reply.status, reply.content["code"]) == (501, 12)
-    assert "on the client port" in reply.content["message"]
+def probed(node, path, **headers):
+    reply = ask(node, path, method="GET", **headers)
+    return reply.status, reply.response.body.decode()
+
+
+def test_probes_answer_as_etcds_do_and_write_nothing():
+    node = secured_etcd()
+    node.router.calls.clear()
+    assert {probed(node, path) for path in PROBE_PATHS} == {(200, "ok\n")}
+    assert {kind for kind, *_ in node.router.calls} == {"stale", "linearizable"}
+    assert probed(node, "/livez?verbose") == (200, "[+]serializable_read ok\nok\n")
+    assert probed(node, "/readyz/other")[0] == 404
+
+
+def test_a_node_without_a_leader_is_alive_but_not_ready(monkeypatch):
+    node = EtcdNode()
+    read = node.etcd.service.space.read
+
+    def only_stale(query, deadline, consistency):
+        if consistency != "stale":
+            raise errors.NoLeader("secret")
+        return read(query, deadline, consistency)
+
+    monkeypatch.setattr(node.etcd.service.space, "read", only_stale)
+    code, text = probed(node, "/readyz")
+    assert (code, text.count("[+]"), "secret" in text) == (503, 3, False)
+    assert "[-]linearizable_read failed" in text
+    assert probed(node, "/readyz?exclude=linearizable_read") == probed(node, "/livez") == (200, "ok\n")
+
+
+def test_metrics_need_their_grant_while_authentication_is_on():
+    assert "kv_etcd_call_duration_seconds" in probed(EtcdNode(), "/metrics")[1]
+    node = secured_etcd(scraper=["metrics"], reader=["etcd-read"])
+    codes = [probed(node, "/metrics", Authorization=token_of(name))[0] for name in ("scraper", "reader")]
+    assert (probed(node, "/metrics")[0], *codes) == (401, 200, 403)

@@ -49,7 +49,11 @@ class Snapshot:
         if machine.revision == self._followed_to:
             return
         for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
-            for revision, key, _, _, old in records.unpack_changes(int.from_bytes(record_key[1:]), record):
+            first_revision, ordinal = keys.change_place(record_key)
+            if ordinal is not None:
+                # Only changes of etcd's keys are logged in parts.
+                continue
+            for revision, key, _, _, old in records.unpack_changes(first_revision, record):
                 if key != BLANK_KEY and key not in self._replaced:
                     self._replaced[key] = revision if old is True else old or None
                     if self._differing is not None:

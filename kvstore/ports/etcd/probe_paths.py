@@ -1,0 +1,13 @@
+"""The paths of etcd's probes. This module needs no extra, so that the protocol can import it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+CHECKS: Final = {
+    "/livez": ("serializable_read",),
+    "/readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner"),
+}
+PROBE_PATHS: Final = frozenset(
+    path for root, names in CHECKS.items() for path in (root, *(f"{root}/{name}" for name in names))
+)

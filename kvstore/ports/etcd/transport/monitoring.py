@@ -1,0 +1,79 @@
+"""`GET /livez`, `/readyz` and `/metrics`, in etcd's form.
+
+The probes need no credentials, so they say only which check fails, and write nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import parse_qs
+
+from kvstore.base.http.messages import Request, Response
+from kvstore.base.runtime.metrics import CONTENT_TYPE
+from kvstore.errors import KvError, Unauthenticated
+from kvstore.ports.etcd.handlers.health import level_problem, problems_of
+from kvstore.ports.etcd.probe_paths import CHECKS
+from kvstore.ports.etcd.service.service import Etcd
+from kvstore.ports.etcd.transport.metadata import credentials_of
+from kvstore.rules.access.caller import UNRESTRICTED
+from kvstore.store.etcd.queries import EtcdState
+
+READS_S: Final = 2.0
+"""The time for the reads of one probe."""
+_NO_STORE: Final = b"Cache-Control: no-store\r\n"
+_TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n" + _NO_STORE
+
+
+async def probe(service: Etcd, target: str) -> Response:
+    """The path of `target` is one of `PROBE_PATHS`."""
+    path, _, query = target.partition("?")
+    options = parse_qs(query, keep_blank_values=True)
+    kind, _, only = path[1:].partition("/")
+    names = [only] if only else [each for each in CHECKS[path] if each not in options.get("exclude", ())]
+    deadline = service.backend.runtime.now() + READS_S
+    report, is_ok = "", True
+    for name in names:
+        problem = _liveness(service) if kind == "livez" else await _readiness(service, name, deadline)
+        report += f"[-]{name} failed: {problem}\n" if problem else f"[+]{name} ok\n"
+        is_ok &= not problem
+    if not is_ok:
+        return Response(503, _TEXT, f"{report}\n".encode())
+    return Response(200, _TEXT, f"{report if 'verbose' in options else ''}ok\n".encode())
+
+
+def _liveness(service: Etcd) -> str:
+    """Reads no key: the keys may be on other nodes, whose failure is no reason to restart this one."""
+    failed = (each.name for each in service.backend.view.liveness() if not each.is_ok)
+    return "; ".join(f"the check {name!r} fails" for name in failed)
+
+
+async def _readiness(service: Etcd, name: str, deadline: float) -> str:
+    backend = service.backend
+    if name == "non_learner":
+        return "; ".join(problems_of(backend))
+    if name == "data_corruption":
+        is_corrupt = any(each.name == "state_hash" and each.is_warning for each in backend.view.readiness())
+        return "alarm activated: CORRUPT" if is_corrupt else ""
+    if problem := level_problem(backend):
+        return problem
+    consistency = "stale" if name == "serializable_read" else "linearizable"
+    try:
+        await service.space.read(EtcdState(), deadline, consistency)
+    except KvError:
+        return "the shard of the keys does not answer"
+    return ""
+
+
+async def metrics(service: Etcd, request: Request) -> Response:
+    """The node's metrics, for the same callers as on the client port."""
+    backend = service.backend
+    credentials = credentials_of(request.headers.get("Authorization"), request.client_name, request.address)
+    try:
+        caller = await backend.access.authenticate(credentials)
+        if caller is not UNRESTRICTED:
+            backend.guard.admit(caller)
+        caller.use("metrics")
+    except KvError as error:
+        challenge = b"WWW-Authenticate: Bearer\r\n" if isinstance(error, Unauthenticated) else b""
+        return Response(error.http_status, _TEXT + challenge, f"{error}\n".encode(errors="replace"))
+    return Response(200, CONTENT_TYPE + _NO_STORE, backend.metrics.exposition())
