@@ -43,6 +43,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.ports.etcd.transport.grpc",
         "kvstore.ports.etcd.transport.http2",
         "kvstore.ports.etcd.transport.json_api",
+        "kvstore.ports.etcd.transport.monitoring",
         "kvstore.ports.etcd.api.not_built",
         "kvstore.ports.etcd.transport.outbox",
         "kvstore.ports.etcd.listener",
