@@ -19,6 +19,7 @@ from kvstore.client.aio.client import AsyncClient
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.following import AsyncBackgroundWatch
 from kvstore.client.steps import run_async
+from kvstore.errors import KvError
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ class AsyncLimiter(BaseLimiter):
         file: where the policies are saved, for a process that starts during an outage.
         without_policies: what a check does in an outage if no policies were ever seen: "open" admits the
             request, and "closed" rejects it. By default it raises Unavailable."""
+
+    _check_errors = (KvError, TimeoutError)
 
     def __init__(
         self,

@@ -33,6 +33,8 @@ class BaseLimiter:
     _lock: AbstractContextManager[Any] = nullcontext()
     """Guards `_limits` if threads share the limiter. It is never held during I/O."""
     _has_policies: threading.Event | asyncio.Event
+    _check_errors: tuple[type[Exception], ...] = (KvError,)
+    """What `_combine` raises if a check fails. Any other error is the program's, and is no outage."""
 
     def __init__(
         self, driver: BaseDriver, file: FilePath | None, without_policies: WithoutPolicies | None
@@ -78,7 +80,7 @@ class BaseLimiter:
                 return verdict
         try:
             answer = yield self._combine(codec.pack({**kind.fields, "cost": cost}), limit_s)
-        except (KvError, TimeoutError) as error:
+        except self._check_errors as error:
             if self._limits.contact.is_refusal(error):
                 raise
             with self._lock:

@@ -120,6 +120,20 @@ def test_a_cluster_that_still_boots_is_an_outage_for_a_limiter_with_a_fallback(c
         until(lambda: check(user="ann").policy == "api")
 
 
+def test_a_timeout_of_the_program_is_no_outage(cluster, monkeypatch):
+    """Programs raise TimeoutError from the handler of SIGALRM, wherever they happen to wait."""
+
+    def interrupted(*_):
+        raise TimeoutError("the program's own")
+
+    cluster.put_policy("api", {"by": "user", "rate": "3/hour"})
+    with Client(*cluster.endpoints) as kv:
+        limiter = Limiter(kv)
+        monkeypatch.setattr(limiter._coalescer, "combine", interrupted)
+        with pytest.raises(TimeoutError, match="own"):
+            limiter.check(user="ann")
+
+
 def test_another_choice_is_refused():
     with Client("127.0.0.1:1") as kv, pytest.raises(InvalidArgument, match="without_policies must be"):
         Limiter(kv, without_policies="local")
