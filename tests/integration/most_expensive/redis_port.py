@@ -104,7 +104,6 @@ KEEPING = f"""
     client|setname LABEL | client|setinfo lib-name LABEL | config|get ** | info everything keyspace
     command | command|info get* | command|docs get* | client|list | quit
     client|kill type master | slowlog|get -1 | latency|history x | latency|histogram x* | latency|reset x*
-    memory|usage KEY; memory|usage hashes samples 0; memory|usage streams samples 0
     object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW
     pubsub|channels * | pubsub|numsub NEW* | watch KEYS
     pubsub|shardchannels * | pubsub|shardnumsub NEW* | spublish channel LARGEST
@@ -303,6 +302,13 @@ def subscriptions(redis):
         redis([end])
         for _ in names[1:]:
             redis.peer.read()
+
+
+@CASES.add("memory|usage")
+def memory_usage(redis):
+    for family in FAMILIES[1:]:
+        redis.items(family)
+        assert redis([b"memory|usage", family.encode(), b"samples", b"0"])
 
 
 @CASES.add("select")

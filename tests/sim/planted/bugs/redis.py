@@ -21,6 +21,7 @@ from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.execution.snapshot import Snapshot
+from kvstore.ports.redis.service.key_counts import KeyCounts
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.origin import script_store, sender
@@ -324,4 +325,21 @@ def redis_undone_write_sends_events() -> Iterator[None]:
         overlay._effects.pop()
 
     with patch.object(Overlay, "notify", beyond_undo):
+        yield
+
+
+@planted(
+    0,
+    "INFO counts a database's keys only once",
+    shown_by="tests/sim/stories/redis/test_monitors.py::"
+    "test_only_an_info_that_names_the_keyspace_counts_every_time",
+    sign="an old count is shown",
+)
+def redis_key_counts_never_age() -> Iterator[None]:
+    recent = KeyCounts.recent
+
+    def only_uncounted(counts, databases):
+        return recent(counts, [each for each in databases if each not in counts.last])
+
+    with patch.object(KeyCounts, "recent", only_uncounted):
         yield

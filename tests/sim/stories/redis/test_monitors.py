@@ -50,20 +50,21 @@ def test_info_counts_keys_and_their_times_to_live_over_pages(script, monkeypatch
     client.send("SELECT 3", *(f"SADD s{n} a b" for n in range(8)), "SET a 1 EX 100", "SET b 1 EX 300")
     client.send("SET gone 1 PX 1")
     script.run(0.01)
-    [(name, line)] = keyspace(client("INFO")).items()
+    [(name, line)] = keyspace(client("INFO", "keyspace")).items()
     counts, _, ttl_ms = line.partition(",avg_ttl=")
     assert (name, counts) == ("db3", "keys=10,expires=2")
     assert 190_000 < int(ttl_ms) <= 200_000
 
 
-def test_only_an_info_that_names_the_keyspace_counts_every_time(script):
+def test_only_an_info_that_names_the_keyspace_counts_every_time():
+    script = RedisScript()
     client = client_of(script)
     assert keyspace(client("INFO")) == {}
     client("SET", "a", 1)
     with patch.object(CountRedisKeys, "answer", side_effect=AssertionError):
         assert keyspace(client("INFO", "all")) == {}
     script.run(key_counts.AGE_S_MAX)
-    assert keyspace(client("INFO", "all")) == {"db0": "keys=1,expires=0,avg_ttl=0"}
+    assert keyspace(client("INFO", "all")) == {"db0": "keys=1,expires=0,avg_ttl=0"}, "an old count is shown"
     client("SET", "b", 1)
     assert keyspace(client("INFO", "keyspace")) == {"db0": "keys=2,expires=0,avg_ttl=0"}
 

@@ -1,11 +1,15 @@
 """INFO's figures about the node, SLOWLOG, CLIENT KILL, and the commands that are refused by name."""
 
 import platform
+import re
 
 import pytest
 
 from kvstore.base.runtime.usage import read_usage
+from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.resp import pipeline, slow_log
+from kvstore.store import commands
+from kvstore.store.redis.space import FLUSHING, prefix_of
 from tests.support.users import add_user, set_mode, token_of
 
 
@@ -42,6 +46,18 @@ def test_info_counts_commands_their_time_and_errors(node, client):
 def test_info_names_the_system(client):
     """Without it Redisson assumes Windows, and misreads the lengths that `struct.pack` writes."""
     assert f"\r\nos:{platform.system()}\r\n".encode() in client("INFO", "server")
+
+
+def test_info_shows_only_the_callers_databases_and_no_flushed_keys(node):
+    def store(database, key):
+        shard = node.router.shard_of(stored := prefix_of(database) + key)
+        node.router.write(shard, commands.encode(None, [commands.put(stored, b"\0")]), False, 1e9, stored)
+
+    root, ann, _ = users_of(node)
+    for database in range(3):
+        store(database, layout.key_of(b"a"))
+    store(2, FLUSHING)
+    assert [re.findall(rb"db\d+", each("INFO")) for each in (root, ann)] == [[b"db0", b"db1"], [b"db0"]]
 
 
 def test_the_slow_log_is_bounded_and_has_no_passwords(client, all_are_slow):
