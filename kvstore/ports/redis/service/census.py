@@ -1,13 +1,12 @@
-"""Keeps a copy of every node's subscriber counts on every other node, so that a leader can count at once.
+"""Copies each node's subscriber counts to all other nodes, so that PUBLISH can count without asking them.
 
-Each node numbers the changes of its own counts (`_Journal`). The others ask it for new ones twice a second,
-and whenever it says that there are some. A reply that brings a copy up to date is a *lease* on that copy. A
-node confirms a subscription only when every holder of a lease has acknowledged it, or that lease has ended.
+Each node numbers the changes of its own counts (`_Journal`). Its peers poll for new changes twice a second,
+and whenever it announces some. A reply that brings a peer's copy up to date is a *lease* on that copy. A node
+confirms a subscription only when every peer with a lease has acknowledged it, or that lease has ended.
 
-A node that lacks a lease does not count, unless the other node has been silent for `SILENT_TICKS`: then it
-counts without it. To end that, a subscription also needs the acknowledgement of each database's leader.
-
-Nothing here is stored, or belongs to a shard, so elections and splits do not affect it.
+Counting waits while the lease on some node's copy is missing. After `SILENT_TICKS` without a reply, that
+node's subscribers are left out. So that a new subscriber is not left out, its subscription also needs the
+acknowledgement of each database's leader. Nothing here is stored, so elections and splits do not affect it.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ from kvstore.types import NodeId
 
 TICK_S: Final = 0.5
 LEASE_S: Final = 3.0
-"""A copy is valid for this long after it was asked for."""
+"""A copy of a peer's subscriber counts is valid for this long after the request for it was sent."""
 HELD_S: Final = 3.2
-"""The node that gave a lease respects it for this long, because clocks do not run at the same rate."""
+"""A node assumes that peers use their copies of its counts this long: over `LEASE_S`, as clocks drift."""
 SILENT_TICKS: Final = 5
 """They end before the lease does, so a node's death delays no count. They are ticks and not seconds, so that
 a node that was frozen does not blame the others."""
