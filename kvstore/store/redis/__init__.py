@@ -1,1 +1,1 @@
-"""Stores the effects of Redis commands, which run at the shard's leader (`ports/redis/service/`)."""
+"""Stores the writes of Redis commands, which run at the shard's leader (`ports/redis/service/`)."""

@@ -1,4 +1,4 @@
-"""Applies the effects of Redis commands, and the expiry of a collection."""
+"""Applies the committed writes of Redis commands to the store, and handles the expiry of Redis keys."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvstore.store.write_batch import WriteBatch
 @applies(WriteShrink)
 @applies(Write)
 def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
-    # Decoding leaves an op's nested structs as lists, so the identities are rebuilt here.
+    # Decoding a log entry leaves nested structs as lists, so each `RequestIdentity` is rebuilt here.
     replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
     is_void = yield from _is_void(batch, op)
     if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
@@ -48,7 +48,7 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
         elif old is not None:
             mvcc.remove(batch, key, CHANGE_DELETE, old)
         elif is_named_key(key):
-            # The key was created and deleted within this op. Log the deletion, so that WATCH notices.
+            # The key was created and deleted within this log entry. Record the deletion for WATCH to see.
             mvcc.log_deletion(batch, key)
         if batch.spend():
             yield
@@ -79,8 +79,8 @@ def note_dropped(batch: WriteBatch, key: bytes, head: bytes) -> None:
 
 
 def publish_expired(batch: WriteBatch, expired: list[bytes]) -> None:
-    """Sends the event `expired` for those of these keys that Redis' clients see. The format is that of
-    `ports/redis/service/messages.py`."""
+    """Publishes the keyspace notification `expired` for those of these keys that Redis clients see. The
+    stored format is that of `ports/redis/service/messages.py`."""
     names: dict[int, list[bytes]] = {}
     for key in filter(is_named_key, expired):
         if (database := database_of(key)) is not None:

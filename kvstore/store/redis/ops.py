@@ -1,4 +1,4 @@
-"""The ops that hold the effects of a group of Redis commands, and the expiry that sends key events."""
+"""The Raft log operations for Redis: the writes of a batch of commands, and expiry with notifications."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ WRITE_SHRINK: Final = 51
 EXPIRE_AND_NOTIFY: Final = 103
 
 Record = tuple[bytes, Count | None]
-"""A value, and its deadline on the shard clock."""
+"""A value, and when it expires in milliseconds of the shard's clock (None if never)."""
 
 
 class WriteResult(RevisionResult):
     is_void: bool
-    """True if the op changed nothing because of a conflict, so that its commands must run again."""
+    """True if nothing was written because of a conflict, so that the Redis commands must run again."""
 
 
 class KeptReplies(Ok):
-    """The replies that a session stores for one request, so that a retry gets the same answer."""
+    """The encoded replies to one request, stored so that a retry gets the same answer."""
 
     packed: bytes
 
@@ -35,7 +35,7 @@ class Write(BaseOp[WriteResult], frozen=True, tag=WRITE):
     SPEC = Spec(level=2)
     term: Count
     revision: Count
-    """The shard's revision when `guards` were read. If it is unchanged, they need not be checked."""
+    """The shard's revision when the commands read their keys. If it is the same, `guards` need no check."""
     guards: dict[Key, Count]
     """For each key that the commands read, the revision that it must still have, or 0 if it must be
     absent."""
@@ -44,7 +44,7 @@ class Write(BaseOp[WriteResult], frozen=True, tag=WRITE):
     replies: list[tuple[RequestIdentity, bytes]]
     """Each request's replies. They are stored whatever their size, as they may hold a value just popped."""
     keeps: list[Key] = []
-    """These written keys keep their lease and content type, which only the native database's keys have."""
+    """These written keys keep their lease and content type. Only keys shared with the HTTP API have any."""
 
     def problem(self) -> str | None:
         requests = {(identity.session, identity.sequence) for identity, _ in self.replies}

@@ -21,13 +21,13 @@ class KeyPage(Fields):
     expiring_count: int
     deadline_sum_ms: float
     rest: bytes | None
-    """The `start` of the next page."""
+    """The key hash at which the next page starts, or None after the last page."""
 
 
 @since_level(3)
 class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
-    """Counts a page of the keys that are alive at `now_ms`, and whose hashes lie from `start` up to `end`.
-    Answers None if more than `skipped_max` deleted records lie in a row. A flushed database has no keys."""
+    """Counts one page of the keys that are unexpired at `now_ms`, with hashes from `start` up to `end`.
+    Answers None if the scan meets over `skipped_max` tombstones in a row. A flushed database has no keys."""
 
     READS_KEYS = True
     prefix: bytes

@@ -27,10 +27,10 @@ class RedisRow(NamedTuple):
 
 
 class RedisRestore(BaseOp[Ok], frozen=True, tag=REDIS_RESTORE):
-    """Adds records to a shard that this restore has closed. It skips those that exist.
+    """Adds records from a backup to a shard that is closed to clients for this restore. Existing ones stay.
 
-    It also skips a collection that has expired since an earlier attempt of the restore added it, because its
-    members are about to be swept."""
+    A collection is skipped if it has expired since an earlier attempt of the restore added it, because its
+    members are about to be deleted in the background."""
 
     SPEC = Spec(level=2, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId

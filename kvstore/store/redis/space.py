@@ -25,7 +25,7 @@ PUBLISHED: Final = b"p"
 EVENT_SETTINGS: Final = tuple(prefix + b"e" for prefix in PREFIXES)
 """The key of each database's copy of the setting `notify-keyspace-events`."""
 NAME_AT: Final = len(KEYS) + 6
-"""In a key's record, the name follows the database's prefix at this distance."""
+"""The offset of a Redis key's name in its stored key, counted from the end of the database's prefix."""
 
 _DATABASES: Final = {prefix: database for database, prefix in enumerate(PREFIXES)}
 _STRING: Final = 0
@@ -53,7 +53,7 @@ def pack_events(version: int, flags: bytes) -> bytes:
 
 
 def unpack_events(value: bytes) -> tuple[int, bytes]:
-    """Returns the version and the flags in a record of `EVENT_SETTINGS`. A malformed one has neither."""
+    """Parses a stored `notify-keyspace-events` into version and flags. A malformed one gives 0, no flags."""
     found = re.fullmatch(rb"(\d{1,18}) ([Ag$lshzxtnKE]*)", value)
     return (0, b"") if found is None else (int(found[1]), found[2])
 
@@ -64,7 +64,7 @@ def is_member(key: bytes) -> bool:
 
 
 def dropped_key(key: bytes, value: bytes) -> bytes | None:
-    """Returns the key that marks a deleted collection's members for cleanup, or None for other keys."""
+    """Returns the marker key that queues a collection's members for deletion, or None for other records."""
     found = _KEY.match(key)
     if found is None or len(value) < _ID.stop or value[0] == _STRING:
         return None

@@ -22,7 +22,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 
 ROWS_MAX: Final = 50
-"""A page has this many keys, or about as many members. A hash, set or zset of up to 128 comes whole."""
+"""A page has this many keys, or about as many members. A hash, set or zset of up to 128 is a single page."""
 MATCHED_KEYS_MAX: Final = 1000
 """One page compares at most this many keys with the pattern."""
 STRING_BYTES_MAX: Final = 1 << 20
@@ -85,7 +85,7 @@ class Browser:
         return found, None if cursor == b"0" else cursor
 
     async def read(self, context: Context, database: int, key: bytes, cursor: bytes = b"") -> Content:
-        """Returns the key's summary and, for a collection, one page of its members. Raises: KeyNotFound."""
+        """Returns the key's summary and a page of its members, if any. Raises `KeyNotFound` if it is gone."""
         self._authorize(context, database)
         self._backend.guard.check_bytes("the key", "key_bytes_max", len(key))
         bytes_max = min(STRING_BYTES_MAX, self._backend.config.redis.reply_bytes_max // 2)

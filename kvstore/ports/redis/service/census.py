@@ -32,26 +32,26 @@ LEASE_S: Final = 3.0
 HELD_S: Final = 3.2
 """A node assumes that peers use their copies of its counts this long: over `LEASE_S`, as clocks drift."""
 SILENT_TICKS: Final = 5
-"""They end before the lease does, so a node's death delays no count. They are ticks and not seconds, so that
-a node that was frozen does not blame the others."""
+"""After this many ticks without a reply, a peer's subscribers are left out. That is sooner than `LEASE_S`, so
+a dead peer delays no PUBLISH. With seconds instead of ticks, a frozen node would take its peers for dead."""
 PAGE_BYTES: Final = 128 << 10
 _ROW_BYTES: Final = 32
 _KINDS: Final = (Kind.CHANNEL, Kind.PATTERN, Kind.SHARD)
-"""A message names a kind by its index here."""
+"""Messages between nodes encode a kind of subscription as its index in this tuple."""
 
 _Row = tuple[int, int, bytes, int]
-"""A change: its position, then the kind, the name and the new count."""
+"""A changed subscriber count: (change number, index in `_KINDS`, channel or pattern, new count)."""
 
 
 class _Journal:
-    """The changes of this node's counts. It forgets those that later ones replace, and old removals."""
+    """A numbered log of changes to this node's subscriber counts. Compaction drops outdated rows."""
 
     def __init__(self, process: int) -> None:
         self.process = process
         self.position = 0
         self._rows: list[_Row] = []
         self._floor = 0
-        """The removals up to this position are forgotten."""
+        """Compaction has dropped the rows up to this position that set a subscriber count to zero."""
         self._compacted_at = 0
         self._bytes_left = PAGE_BYTES
 
@@ -66,7 +66,7 @@ class _Journal:
             self._bytes_left = PAGE_BYTES + sum(len(row[2]) + _ROW_BYTES for row in self._rows)
 
     def reply_to(self, request: SubscribersRequest) -> SubscribersReply:
-        # A copy that was begun since the last compaction never had what that has forgotten.
+        # A peer that began copying after the last compaction has no use for the rows that were dropped.
         may_go_on = request.position >= self._floor or request.floor == self._floor
         after = request.position if request.process == self.process and may_go_on else 0
         start = end = bisect_right(self._rows, after, key=itemgetter(0))
@@ -81,12 +81,12 @@ class _Journal:
 
 
 class _Copy:
-    """What this node knows of another node's counts."""
+    """This node's copy of another node's subscriber counts."""
 
     def __init__(self, silent_ticks: int) -> None:
         self.silent_ticks = silent_ticks
         self.asked: dict[int, float] = {}
-        """The time of each request that may still be answered, by its id."""
+        """When each unanswered poll for that node's subscriber counts was sent, by the poll's id."""
         self.clear()
 
     def clear(self) -> None:
@@ -95,7 +95,7 @@ class _Copy:
         self.valid_until = 0.0
 
     def take(self, reply: SubscribersReply, asked_at: float) -> bool:
-        """Returns False for a reply that does not fit, because another one has overtaken it."""
+        """Updates the copied counts from `reply`. Returns False, and ignores it, if it came out of order."""
         is_same = reply.process == self.process
         if is_same and (reply.floor, reply.position) < (self.floor, self.position):
             return False
@@ -115,12 +115,13 @@ class _Wait(NamedTuple):
     position: int
     leases_end_at: float
     deadline: float | None
-    """Until when to wait for the leaders. None if they are not needed."""
+    """Until when to wait for the databases' leaders to copy new subscriber counts, or None not to wait."""
     done: Promise[bool]
 
 
 class Census:
-    """`host` is None on a node that has no peers. `started_s` is when the process began."""
+    """Tracks the subscriber counts of all nodes. `host` is None on a node without peers. `started_s` is when
+    this process began."""
 
     def __init__(self, backend: Backend, host: Host | None, started_s: float) -> None:
         self._backend = backend
@@ -133,13 +134,13 @@ class Census:
         self._acknowledged: dict[NodeId, int] = {}
         self._leased_until: dict[NodeId, float] = {}
         self._inherited_until = started_s + HELD_S
-        """Until then any node may hold a lease of this node's previous process."""
+        """Until then, a peer may still use subscriber counts that it copied before this node restarted."""
         self._waits: deque[_Wait] = deque()
         self._is_started = self._is_notice_due = False
 
     @property
     def is_in_force(self) -> bool:
-        """Below its feature level, each node counts only its own subscribers."""
+        """Whether nodes share subscriber counts. Until all are upgraded, each counts only its own."""
         return self._backend.view.feature_level() >= LEVEL
 
     @property
@@ -147,7 +148,7 @@ class Census:
         return () if self._host is None else self._host.peers
 
     def start(self) -> None:
-        """Begins to copy the other nodes' counts. Their first use, here or there, does that too."""
+        """Starts polling the peers for their subscriber counts. Further calls do nothing."""
         if not self._is_started:
             self._is_started = True
             self._copies = {node: _Copy(0) for node in self._peers}
@@ -188,7 +189,7 @@ class Census:
     # ---- the other nodes' subscribers ------------------------------------------------------------
 
     def audience(self) -> Audience | None:
-        """Returns the counts of all nodes, or None while those of some node are not known."""
+        """Returns each node's subscriber counts, or None while those of a responsive peer are out of date."""
         self.start()
         now, found = self._runtime.now(), [self.own]
         for copy in self._copies.values():
@@ -199,7 +200,7 @@ class Census:
         return found
 
     def _ask(self, node: NodeId) -> _Copy:
-        # No count waits for a node that joins: it has no subscribers before the leaders know of them.
+        # A new peer starts as unresponsive, so that PUBLISH does not wait for it. It has no subscribers yet.
         copy = self._copies.get(node) or self._copies.setdefault(node, _Copy(SILENT_TICKS))
         now = self._runtime.now()
         _forget_first(copy.asked, lambda number: copy.asked[number] + LEASE_S <= now)
@@ -215,7 +216,7 @@ class Census:
         _forget_first(copy.asked, lambda number: number <= reply.id)
         before = copy.process, copy.floor, copy.position
         if copy.take(reply, asked_at) and before != (copy.process, copy.floor, copy.position):
-            self._ask(node)  # This acknowledges the changes, and fetches the next page.
+            self._ask(node)  # The next poll acknowledges these changes, and fetches the next page.
 
     # ---- this node's subscribers -----------------------------------------------------------------
 
@@ -227,8 +228,9 @@ class Census:
             self._runtime.call_soon(self._send_notice)
 
     def spread(self, deadline: float | None = None) -> Promise[bool]:
-        """Resolves once no node counts by a copy that lacks the changes so far. With a `deadline`, the
-        leaders of all databases must also have the changes by then; the result is False if one has not."""
+        """Resolves once no peer uses an outdated copy of this node's subscriber counts. With a `deadline`,
+        the leaders of all databases must also have the current counts by then; if not, the result is
+        False."""
         done: Promise[bool] = Promise()
         if self.is_in_force and self._peers:
             self.start()

@@ -2,7 +2,7 @@
 
 The service checks every command before it is sent to a shard. A connection also checks each command when it
 arrives, as Redis does inside a MULTI. Keys and sizes are checked where the command runs. Grants on the keys
-of the native database are checked in `origin/native.py`.
+of database 16, the HTTP API's keys, are checked in `origin/native.py`.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class Checks:
         self._guard = backend.guard
 
     def check_level(self) -> None:
-        """Raises LOADING if the cluster's feature level is too low for Redis. Clients retry after that error,
-        which helps with a new cluster: it raises its level just after it starts serving."""
+        """Raises the error LOADING until the cluster has enabled its Redis features. Clients retry after that
+        error, which helps with a new cluster: it enables them just after it starts serving."""
         if (level := self._backend.view.feature_level()) < REDIS_LEVEL:
             raise CommandError(
                 f"LOADING the Redis port needs feature level {REDIS_LEVEL}, and the cluster has {level}: "
@@ -59,8 +59,8 @@ class Checks:
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
     def check_command(self, caller: Caller, database: int, command_or_multi: CommandOrMulti) -> None:
-        """Raises `CommandError` if the caller lacks a grant for the command, or for one in a MULTI. If
-        authentication only observes, the connection has already logged the missing grants."""
+        """Raises `CommandError` if the caller lacks permission for the command, or for one in a MULTI. In the
+        mode that only logs violations it does nothing, because the connection has logged them already."""
         if not _is_restricted(caller):
             return
         if isinstance(command_or_multi, Multi):
@@ -113,5 +113,5 @@ def may_see_arguments(caller: Caller, user: str) -> bool:
 
 
 def _is_restricted(caller: Caller) -> bool:
-    """Whether a missing grant leads to a refusal."""
+    """Whether this caller is refused if it lacks a permission: authentication is on and enforced."""
     return caller is not UNRESTRICTED and not caller.is_observed

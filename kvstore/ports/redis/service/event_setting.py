@@ -1,8 +1,9 @@
 """Reads and writes `notify-keyspace-events`.
 
-Each database holds a copy of the setting (`store/redis/space.py`), so a write sees it in the order of its own
-shard's log. A copy is replaced only by one with a higher version, so that concurrent changes end alike in all
-databases. A change that fails halfway says so, and until it is repeated `read` reports only what all share.
+Each database holds a copy of the setting (`store/redis/space.py`), so changes to it are ordered with that
+database's writes. A copy is replaced only by one with a higher version, so after concurrent changes all
+copies agree. A change that fails halfway returns an error; `read` then reports the flags that all copies
+share.
 """
 
 from __future__ import annotations
@@ -30,12 +31,13 @@ class _Copy(NamedTuple):
 
 
 async def read(backend: Backend, deadline: float) -> bytes:
-    """Raises: CommandError."""
+    """Returns the notification flags that all databases share. Raises TRYAGAIN if one cannot be read."""
     return common_flags({copy.flags for copy in await _read_all(backend, deadline)})
 
 
 async def write(backend: Backend, flags: bytes, deadline: float) -> None:
-    """Raises: CommandError."""
+    """Stores the notification flags in every database. Raises `CommandError` on a standby cluster, or if a
+    database cannot be read or written; some databases may then have the new flags."""
     if backend.view.standby():
         raise CommandError(READ_ONLY)
     copies = await _read_all(backend, deadline)
@@ -47,7 +49,7 @@ async def write(backend: Backend, flags: bytes, deadline: float) -> None:
         while copy[:2] < (version, flags):
             put = commands.put(key, pack_events(version, flags), if_revision=copy.revision)
             command = commands.encode(None, [put])
-            with suppress(OutcomeUnknown):  # The read below tells what became of it.
+            with suppress(OutcomeUnknown):  # The read below shows whether the write took effect.
                 answer = await router.write(router.shard_of(key), command, False, deadline, key)
                 if answer.first[0] != PRECONDITION_FAILED:
                     require_ok(answer.first)

@@ -15,12 +15,12 @@ from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 
 AGE_S_MAX: Final = 1.0
-"""A count is reused for this long, and one second longer for every `KEYS_PER_S` keys."""
+"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys."""
 KEYS_PER_S: Final = 5000
 WAIT_S_MAX: Final = 0.25
-"""`recent` waits for a count only until this long after it began."""
+"""A plain INFO waits for a fresh key count until this long after the counting began."""
 SKIPPED_MAX: Final = 10_000
-"""A database with more deleted keys in a row is read in segments, for the reason given in `cursors.py`."""
+"""If a scan meets more deleted keys in a row, the database is counted in segments, to keep scans short."""
 
 _SEGMENTS: Final = [at.to_bytes(HASH_BYTES) for at in range(0, HASHES, HASHES // KEY_SEGMENTS)]
 
@@ -32,8 +32,8 @@ class KeyCount(NamedTuple):
 
 
 class KeyCounts:
-    """Each method that counts returns the number of databases whose count in `last` is outdated or missing,
-    because their shard did not answer in time. The caller checks the grants."""
+    """Caches each database's key count in `last`. `exact` and `recent` return how many of the counts are
+    outdated or missing because a shard did not answer in time. The caller checks permissions."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -41,18 +41,18 @@ class KeyCounts:
         self.last: dict[int, KeyCount] = {}
         self._good_until_s: dict[int, float] = {}
         self._waits: dict[int, Promise[None]] = {}
-        """For each database that `recent` is counting, the promise for which its callers wait."""
+        """For each database whose keys are being recounted, the promise that callers of `recent` wait for."""
 
     @property
     def is_available(self) -> bool:
         return self._backend.router.may_ask(CountRedisKeys)
 
     async def exact(self, databases: Sequence[int], is_wanted: Callable[[], bool]) -> int:
-        """Counts now, however long that takes."""
+        """Counts the keys of these databases afresh, however long that takes."""
         return (await gather(spawn(self._count(each, is_wanted)) for each in databases)).count(False)
 
     async def recent(self, databases: Sequence[int]) -> int:
-        """Renews the counts that are too old. Those that take long go on in the background."""
+        """Recounts the databases whose cached key count is too old. Slow counts go on in the background."""
         now_s = self._runtime.now()
         due = [each for each in databases if self._good_until_s.get(each, now_s) <= now_s]
         await gather(self._waits.get(each) or self._renew(each) for each in due)
@@ -84,7 +84,7 @@ class KeyCounts:
     async def _read(
         self, database: int, starts: list[bytes], skipped_max: int | None, is_wanted: Callable[[], bool]
     ) -> KeyCount | None:
-        """Adds up the pages of the segments that begin at `starts`. They are not read at one revision."""
+        """Counts the keys page by page, in the hash ranges that begin at `starts`. This is no snapshot."""
         backend, prefix = self._backend, prefix_of(database)
         count, expiring_count, sum_ms = 0, 0, 0.0
         start: bytes | None

@@ -1,6 +1,6 @@
 """The format in which published messages are stored: in the record `p` of the publisher's database.
 
-Each write of that record holds the messages of one group commit, in the order of their publication. A
+Each write of that record holds the messages of one batch of commands, in the order of their publication. A
 subscriber's node watches the record, so it gets a message after the writes that came before it.
 """
 
@@ -15,8 +15,8 @@ from kvstore.ports.redis.engine.audience import Route
 from kvstore.store.redis.space import prefix_of
 
 Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
-"""A channel and a payload, and from feature level 3 perhaps a `Route`. A key event is stored once for both of
-its channels: as its key, its name and its route."""
+"""(channel, payload), with a `Route` as third item for SPUBLISH. A keyspace notification is stored once for
+both of its channels, as (key, event name, `Route`)."""
 
 RECORD: Final = b"p"
 
@@ -36,7 +36,7 @@ def is_event(message: Message) -> bool:
 
 
 def channels_of(event: Stored, database: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the channel and the payload of each message of a key event."""
+    """Yields (channel, payload) for a keyspace notification: on `__keyspace@`, `__keyevent@` or both."""
     if event.route & Route.KEYSPACE.value:
         yield b"__keyspace@%d__:%b" % (database, event.name), event.payload
     if event.route & Route.KEYEVENT.value:

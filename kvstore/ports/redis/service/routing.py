@@ -1,7 +1,7 @@
 """Takes a request to the replica that runs it, through the node's router.
 
-A request that writes goes to the sequencer of the shard's leader. One that only reads runs here, at this
-node's replica if it has one, and otherwise at the leader.
+A request that writes is queued at the shard's leader. One that only reads runs here, at this node's replica
+if it has one, and otherwise at the leader.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Routing:
         )
 
     def call_for(self, message: Request | Cancel, key: bytes, deadline: float, done: Done) -> Call:
-        """Builds a call to the shard of `key`. Its answer holds an encoded `Ran` or `Waiting`."""
+        """Builds a router call that takes `message` to the shard of `key`, and gives `done` the answer."""
         return self._call(self._router.shard_of(key), message, deadline, done, key)
 
     def start(self, call: Call) -> None:
@@ -104,20 +104,20 @@ class Routing:
 
 
 def _shifted(request: Request, by_s: float) -> Request:
-    """Shifts the request's times. Nodes share no clock, so times in a message are relative to its sending."""
+    """Adds `by_s` to the request's timestamps. Nodes share no clock, so these are sent as relative times."""
     held_until_s = request.held_until_s + by_s if request.may_wait else 0.0
     return msgspec.structs.replace(request, began_s=request.began_s + by_s, held_until_s=held_until_s)
 
 
 def _resent(message: Request | Cancel) -> Request | Cancel:
-    """Marks the request as resent. It is changed in place, because every later copy needs the mark too."""
+    """Flags the request as resent. It is changed in place, because every later resend needs the flag too."""
     if isinstance(message, Request):
         message.is_resent = True
     return message
 
 
 def read(backend: Backend, replica: Replica, call: Call) -> None:
-    """Runs a request that only reads on a snapshot of `replica`, once that has all committed writes."""
+    """Runs a read-only request on a snapshot of `replica`, once the replica has all committed writes."""
 
     def on_read(answer: ReadAnswer[Revisions] | None, error: BaseException | None) -> None:
         if error is not None:
@@ -125,8 +125,8 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
         elif answer is None or answer.shard != replica.shard:
             call.fail(Unavailable(f"shard {replica.shard} has split"))
         elif answer.is_remote:
-            # The leader answered because this replica is out of touch. It may lack transactions' locks even
-            # at the same revision, so the leader must run the request too.
+            # This replica is cut off, so the leader answered the revision query. The replica may lack
+            # transactions' locks even at the same revision, so send the request to the leader too.
             backend.router.dispatch(call)
         else:
             executor = Executor(backend, replica)

@@ -27,7 +27,7 @@ class Interpreter(Protocol):
     is_alive: bool
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
-        """Sends a request; only one may be open at a time. A dead interpreter answers `Killed`."""
+        """Sends a request to Lua; only one may be unanswered at a time. A dead process answers `Killed`."""
 
     def kill(self, reason: str) -> None: ...
 

@@ -78,8 +78,8 @@ class Redis:
         done: Callable[[int | None, bytes | None], None],
         keys: Sequence[bytes],
     ) -> None:
-        """Reads the revision from which WATCH watches these keys. `done` gets it, or an encoded error. In the
-        native database pass only one key, because each may be in another shard."""
+        """Reads the shard's current revision for WATCH, and calls `done` with it or with an encoded error. In
+        database 16 (the HTTP API's keys) pass only one key, because each may be in another shard."""
         router, key = self._backend.router, keys[0] if database == NATIVE_DB else prefix_of(database)
 
         def on_looked_up(replies: list[bytes]) -> None:
@@ -95,7 +95,7 @@ class Redis:
             elif error is not None:
                 done(None, reply_for(error))
 
-        # EXISTS checks the grants. It also deletes expired keys, whose later removal would count as a change.
+        # EXISTS checks permissions. It also deletes expired keys, which WATCH would later see as a change.
         self.run(context, Pipeline(database, 2, [[b"exists", *keys]]), on_looked_up)
 
 

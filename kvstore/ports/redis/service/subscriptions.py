@@ -1,10 +1,10 @@
 """Delivers published messages to the subscribers on this node.
 
 Channels belong to no database, but a message is stored in a record of its publisher's database
-(`messages.py`). So a node with subscribers watches that record in every database, each with a `Tail`. Tails
-continue through splits and changes of leader, and neither lose nor repeat a change.
+(`messages.py`). So a node with subscribers follows that record in every database with a `Tail`: a change feed
+that continues through splits and changes of leader, and neither loses nor repeats a change.
 
-`present` checks the grant. The port ends a subscription whose grant is removed later.
+`present` checks the permission to subscribe. The port ends a subscription whose user loses it later.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ class Subscriber(Protocol):
     def protocol(self) -> int: ...
 
     def may_use(self, database: int) -> bool:
-        """Whether it has the database's grant, without which it gets none of its key events."""
+        """Whether the subscriber may access the database, and so may get its keyspace notifications."""
 
     def on_message(self, encoded: bytes) -> None: ...
 
     def on_messages_lost(self) -> None:
-        """Called if messages were compacted before this node read them. End all your subscriptions."""
+        """Called if compaction deleted messages before this node read them. It must end all subscriptions."""
 
 
 class Subscriptions:
-    """The subscriptions of this node. It receives the events of its tails, as their `Reader` and `Outlet`."""
+    """The subscriptions of this node. It watches the stored messages of each database, and delivers them."""
 
     def __init__(self, backend: Backend, census: Census) -> None:
         self._backend = backend
@@ -72,10 +72,10 @@ class Subscriptions:
         self._on_drain: list[Callable[[], None]] = []
         self._is_delivering = False
         self._delivered_to: list[int] = []
-        """For each database, the revision up to which the subscribers have its messages."""
+        """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
-        """The databases in which a PUBLISH has counted this node's subscribers. Each count stores a new
-        token, so that `catch_up` can tell whether another came while it waited."""
+        """The databases in which a PUBLISH has counted this node's subscribers. Each such PUBLISH stores a
+        new object, so that `catch_up` can tell whether another PUBLISH came while it waited."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -86,8 +86,8 @@ class Subscriptions:
     # ---- subscribing -----------------------------------------------------------------------------
 
     async def present(self, context: Context) -> Revisions:
-        """Return the revisions after which a new subscription begins. They are read linearizably, so a
-        subscriber gets no message whose PUBLISH was answered before it asked. Raises: CommandError."""
+        """Returns each database's current revision, so that a new subscriber gets no message published before
+        it subscribed. Raises `CommandError` if it lacks permission, or a shard cannot be read."""
         Checks(self._backend).check_command(context.caller, 0, [b"subscribe", b""])
         router = self._backend.router
         try:
@@ -115,7 +115,7 @@ class Subscriptions:
             raise CommandError(f"ERR the channel has {longest} bytes, key_bytes_max is {limit}")
 
     def add(self, subscriber: Subscriber, kind: Kind, name: bytes, after: Revisions) -> None:
-        """Adds a subscription, which must be new and have passed `check`. `after` comes from `present`."""
+        """Subscribes to messages after the revisions `after`. Call `check` first, and add no duplicate."""
         if kind is Kind.PATTERN and name not in self._matchers:
             self._matchers[name] = globs.matcher(name)
         self._subscribers[kind].setdefault(name, {})[subscriber] = after
@@ -177,8 +177,8 @@ class Subscriptions:
         return len(self._subscribers[kind].get(name, ()))
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
-        """Returns the number of matching subscriptions on this node for each channel that has any. From
-        feature level 3 the leader counts for itself, and this only says whether to call `on_counted`."""
+        """Returns the number of matching subscriptions on this node for each channel that has any. Once nodes
+        share their counts, the leader does the counting, and this only says whether to call `on_counted`."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
@@ -193,7 +193,7 @@ class Subscriptions:
         return counts
 
     def on_counted(self, database: int) -> None:
-        """Call this when a pipeline that carried counts from `receivers` has been answered."""
+        """Notes that a PUBLISH in this database has counted subscribers here, so `catch_up` waits for it."""
         if database < len(PREFIXES):
             self._counted[database] = object()
 
@@ -205,7 +205,7 @@ class Subscriptions:
                 found.append(pattern)
         return found
 
-    # ---- for the tails ---------------------------------------------------------------------------
+    # ---- for the change feeds --------------------------------------------------------------------
 
     def wants(self, event: Event) -> bool:
         return event.item is not None

@@ -32,7 +32,7 @@ from kvstore.types import ShardId, Term
 LOOK_EVERY_S: Final = 0.5
 SLICE_KEYS_MAX: Final = 1000
 SLICE_BYTES_MAX: Final = 1 << 20
-"""One slice deletes at most this many bytes of values, because they are copied into the history."""
+"""One batch of background deletions covers at most this many bytes, as the values are copied to history."""
 SKIPPED_MAX: Final = 10_000
 """One scan may skip this many tombstones, at 0.2 microseconds each, before its range is halved."""
 HALVINGS_MAX: Final = 256
@@ -47,11 +47,11 @@ class RedisSweeps:
         self._router = router
         self._look_at = 0.0
         self._clean_at: dict[bytes, tuple[ShardId, int]] = {}
-        """For each database's prefix, the shard and revision at which it last had nothing to delete."""
+        """For each database's prefix, the shard and revision at which no cleanup was left to do."""
         self._sweeps: dict[bytes, _Sweep] = {}
 
     def sweep(self) -> None:
-        """Starts a sweep of each database that this node leads and that has changed. Called on each tick."""
+        """Starts background deletion in each changed database that this node leads. Called on each tick."""
         now = self._host.runtime.now()
         if now < self._look_at or self._host.features.level < REDIS_LEVEL:
             return
@@ -71,8 +71,8 @@ class RedisSweeps:
         if self._sweeps.get(sweep.prefix) is not sweep:
             return
         is_led = self._host.replicas.get(replica.shard) is replica and replica.led_term == sweep.term
-        # Wait for the entries of earlier terms. One of them may end a flush, after which clients write new
-        # keys that we must not delete.
+        # Wait until the log entries of earlier Raft terms are applied. One of them may end a FLUSHDB, after
+        # which clients write new keys that we must not delete.
         if is_led and machine.applied_term == sweep.term and machine.seal is None and not machine.is_closed:
             now = self._host.runtime.now
             until = now() + SLICE_S
@@ -84,7 +84,7 @@ class RedisSweeps:
                 if writes:
                     command = commands.encode(None, [WriteShrink(sweep.term, 0, {}, writes, [])])
                     done = partial(self._on_answer, sweep)
-                    # Use no deadline: a slice that timed out could be applied after its flush has ended.
+                    # No deadline: deletions that timed out could still be applied after the FLUSHDB ended.
                     call = pinned_call(replica.shard, command, math.inf, done, is_direct=True)
                     self._host.propose(replica, call)
                     return
@@ -108,8 +108,8 @@ class RedisSweeps:
 
 
 class _Sweep:
-    """One pass over a database. It remembers its position, because tombstones slow every scan that starts
-    before them. It ends at the last deleted collection; the next pass finds any that sort earlier."""
+    """One cleanup pass over a database. It remembers its position, because tombstones slow every scan that
+    starts before them. It ends at the last deleted collection; the next pass finds any that sort earlier."""
 
     def __init__(self, replica: Replica, term: Term, prefix: bytes) -> None:
         self.replica = replica
@@ -119,11 +119,11 @@ class _Sweep:
         self.has_ended = False
         self._dropped_from = prefix + DROPPED
         self._bounds: dict[bytes, list[bytes]] = {}
-        """For each partly deleted range, by its prefix: the ends of its remaining pieces in descending order,
-        followed by the last key that was deleted."""
+        """For each key prefix whose deletion is under way: the end keys of the subranges still to scan, in
+        descending order, followed by the last key that was deleted."""
 
     def next_slice(self, is_late: Callable[[], bool]) -> dict[bytes, Record | None]:
-        """Returns the next deletions. The result may be empty although the sweep has not ended."""
+        """Returns the next batch of deletions. It may be empty although more remain; see `has_ended`."""
         machine = self.replica.machine
         is_flushing = machine.head(keys.HEAD + self.prefix + FLUSHING) is not None
         writes: dict[bytes, Record | None] = {}
@@ -166,7 +166,7 @@ class _Sweep:
         """Yields the keys with this prefix and their stored values, continuing where the last call stopped.
 
         A scan cannot be interrupted while it skips tombstones, so a range with many is halved. None is
-        yielded between the pieces, where the caller may end its slice."""
+        yielded between the subranges, where the caller may end its batch."""
         bounds = self._bounds.setdefault(prefix, [prefix_end(prefix) or b"", prefix])
         while len(bounds) > 1:
             start, end = keys.HEAD + bounds[-1], keys.HEAD + bounds[-2]

@@ -1,6 +1,7 @@
 """The structs that carry Redis commands from a connection to a shard, and their replies back.
 
-Nodes exchange them and sessions store `Ran`, so their encoding must not change (docs/internals/wire.md).
+Nodes exchange them and shards store `Ran` on disk, so their encoding must not change
+(docs/internals/wire.md).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
 NATIVE_DB: Final = 16
-"""The number of the native database, whose keys are the ordinary keys that the HTTP API also serves."""
+"""The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
 
 Command = Annotated[list[bytes], Meta(min_length=1)]
 """A command is its name, in upper or lower case, followed by its arguments."""
@@ -52,7 +53,7 @@ CommandOrMulti = Command | Multi
 
 
 def distinct_commands(command: CommandOrMulti) -> Sequence[Command]:
-    """Returns one command of each name, because a MULTI may be too long to check every command at once."""
+    """Returns the command or, for a MULTI, one command of each name: checking all could take too long."""
     return command.distinct if isinstance(command, Multi) else (command,)
 
 
@@ -64,19 +65,20 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """Each channel's number of subscribers on the client's node, which PUBLISH returns below level 3."""
+    """Each channel's subscriber count on the client's node, for PUBLISH until all nodes are upgraded."""
     may_publish: bool = True
     """Whether the caller's grants let a script publish."""
     routing_key: bytes = b""
-    """In the native database, the pipeline goes to the shard of this key, which must hold all of its keys."""
+    """In database 16 (the HTTP API's keys), the pipeline goes to this key's shard, which must hold all of the
+    pipeline's keys."""
 
 
 PIPELINES_MAX: Final = 256
 
 
 class Request(msgspec.Struct, array_like=True, tag=1):
-    """The pipelines that a node sends to one shard together. They share a message, an identity and a stored
-    answer, each of which costs more than most commands do."""
+    """The pipelines that a node sends to one shard together. They share one network message, one request id
+    and one stored answer, each of which costs more than most commands do."""
 
     origin: NodeId
     """The node to which the clients are connected."""
@@ -85,22 +87,22 @@ class Request(msgspec.Struct, array_like=True, tag=1):
     pipelines: Annotated[list[Pipeline], Meta(min_length=1, max_length=PIPELINES_MAX)]
     byte_count: Annotated[int, Meta(ge=0)]
     began_s: float
-    """When the origin received the first pipeline; in a message, relative to the time of sending. A blocking
-    command's timeout and its position among the waiters count from this time."""
+    """When the client's node received the first pipeline; on the wire, relative to the time of sending. A
+    blocking command's timeout, and its place in line among blocked commands, count from this time."""
     may_wait: bool = False
     """Whether the request consists of one command that may block, such as BLPOP."""
     held_until_s: float = 0.0
-    """While the command blocks, the leader answers `Waiting` by this time. It is counted like `began_s`."""
+    """If the command is still blocked at this time, the leader asks for a resend. Timed like `began_s`."""
     ends_early: bool = False
     """The client may have disconnected. A blocking command then ends as at its timeout, and other commands
     get less time."""
     is_resent: bool = False
-    """An earlier copy of this request may still arrive. The replies are then stored even if nothing was
-    written. Otherwise that copy could run later and write, after the client was told that nothing changed."""
+    """True on a retry. The replies are then stored even if nothing was written. Otherwise a delayed earlier
+    attempt could still run and write, after the client was told that nothing changed."""
 
     @property
     def has_waited(self) -> bool:
-        """Whether a leader has answered an earlier copy with `Waiting`."""
+        """Whether this request is a resend of a command that a leader has already reported as blocked."""
         return self.may_wait and self.held_until_s > self.began_s
 
 
@@ -109,23 +111,23 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     identity: RequestIdentity
     wants_reply: bool
-    """If true, the request is still answered, as with `Request.ends_early`. Otherwise the leader drops it."""
+    """If true, the leader cuts the request short but still answers it. Otherwise the leader drops it."""
 
 
 class NotRun(enum.IntEnum):
     """Why a pipeline did not run. It had no effect, so it may be sent again in another request."""
 
     NO_ROOM = 0
-    """The pipelines before it have used up the time or the bytes of the group commit or the read."""
+    """Earlier pipelines in the same batch have used up the batch's limit on time or bytes."""
     WRITES = 1
     """The pipeline was sent as a read but must write, usually to delete a key that has expired."""
     LOCKED = 2
     """A transaction over several shards has locked one of the pipeline's keys."""
     FLUSHING = 3
     QUOTA = 4
-    """The pipeline adds data under a quota whose usage is being measured. This needs feature level 3."""
+    """The pipeline adds data under a quota whose usage is still being measured. New in release 0.4."""
     COUNTING = 5
-    """The pipeline counts subscribers, and some node's are not known yet. This needs feature level 3."""
+    """The pipeline needs subscriber counts that some node has not reported yet. New in release 0.4."""
 
 
 Replies = list[bytes] | NotRun
@@ -133,15 +135,15 @@ Replies = list[bytes] | NotRun
 
 
 class Ran(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The answer to a request that has finished. Sessions store it on disk, to answer a resent request."""
+    """The answer to a request that has finished. The shard stores it on disk, to answer a resent request."""
 
     replies: list[Replies]
     """There is one item for each pipeline of the request, in the same order."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to a command that is blocked at the leader, and may still succeed at any time. The origin
-    must resend its request at once, with `command` in place of the original one."""
+    """The leader's answer while a command such as BLPOP is still blocked, and may yet succeed. The client's
+    node must resend the request at once, with `command` in place of the original one."""
 
     command: Command
 

@@ -1,1 +1,1 @@
-"""Runs commands on a snapshot of a replica, for reads and for group commits alike."""
+"""Runs commands on a snapshot of a replica, both for reads and for the leader's batches of writes."""

@@ -1,4 +1,4 @@
-"""Runs the commands of pipelines on an overlay, within limits, for a read or for a group commit."""
+"""Runs a batch of commands on a snapshot of the replica, within limits on time and size."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ log = logging.getLogger("kvstore.service.redis.steps")
 
 FULL_BYTES: Final = 1 << 20
 FULL_S: Final = 0.05
-"""No further command starts after `FULL_BYTES` of writes and replies, or after `FULL_S` seconds."""
+"""A batch starts no further command after `FULL_BYTES` of writes and replies, or after `FULL_S` seconds."""
 FULL_RECORDS: Final = 2000
-"""No command starts after this many written records, because replicas apply an op without yielding."""
+"""A batch starts no further command after this many written records: replicas apply it without yielding."""
 COMMAND_BYTES_MAX: Final = 14 << 20
-"""One command's writes and reply may be this large. With `FULL_BYTES` added, they fit into a peer frame."""
+"""The limit on one command's writes and reply. With `FULL_BYTES` more, they fit one message between nodes."""
 REPLY_OVERHEAD_BYTES: Final = 8
 WAITED_KEYS_MAX: Final = 10_000
-"""A blocking command may wait for this many keys. The leader indexes them without yielding."""
+"""A blocking command may wait for this many keys. The leader indexes them all in one event loop turn."""
 
 _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {COMMAND_BYTES_MAX} bytes"
 _MOVES: Final = frozenset(
@@ -65,7 +65,8 @@ def _never(ran_s: float) -> str | None:
 
 
 class Executor:
-    """Runs commands on one overlay. A read passes neither `scripts` nor `census`, and cannot write."""
+    """Runs commands on one snapshot and buffers their writes. Without `scripts` and `census` (the subscriber
+    counts), it can only read."""
 
     def __init__(
         self, backend: Backend, replica: Replica, scripts: Scripts | None = None, census: Census | None = None
@@ -83,7 +84,7 @@ class Executor:
         self._has_run = False
         self._is_flushing: dict[int, bool] = {}
         self._event_flags: dict[int, bytes] = {}
-        """The setting `notify-keyspace-events` of the databases that have one."""
+        """The value of `notify-keyspace-events` by database number, where it is set."""
         settings = backend.config.redis
         self._limits = Limits(
             backend.limits.key_bytes_max,
@@ -114,7 +115,7 @@ class Executor:
         """Runs the generator `work` to its end. It may yield a pause, a promise to wait for, or a request to
         Lua. If the running command has exceeded a limit by then, `TooLarge` is thrown into it.
 
-        Raises: Unavailable if the replica fails or is removed meanwhile."""
+        Raises `Unavailable` if the replica fails or is removed meanwhile."""
         snapshot = self.overlay.snapshot
         answer, term = None, snapshot.replica.led_term
         try:
@@ -136,7 +137,7 @@ class Executor:
         except Fatal as error:
             raise snapshot.replica.read_failed(error) from error
         finally:
-            # `overrun` refers to our caller. That cycle would delay the freeing of the overlay.
+            # `overrun` refers to our caller. That reference cycle would keep the buffered writes in memory.
             self.overrun = _never
 
     def _exceeded_limit(self) -> str | None:
@@ -150,7 +151,7 @@ class Executor:
         return self.overrun(self._now() - self._command_began_s)
 
     def _check_term(self, term: int | None) -> None:
-        """Stops a group commit whose Raft term has ended: a later one may be using the Lua process."""
+        """Raises `Unavailable` if the leader's Raft term has ended: a newer batch may be using Lua by now."""
         replica = self.overlay.snapshot.replica
         if self._scripts is not None and replica.led_term != term:
             raise Unavailable(f"this node no longer leads shard {replica.shard}")
@@ -162,8 +163,9 @@ class Executor:
         return results
 
     def _run(self, pipeline: Pipeline, after_command: _Hook | None) -> Work[Replies]:
-        """Runs as many commands as there is room for, without letting any block. After each, `after_command`
-        gets the overlay's mark from before it, and may return work to do before the next."""
+        """Runs the pipeline's commands until the batch is full, without letting any block. After each,
+        `after_command` gets the savepoint from before that command, and may return work to do before the
+        next."""
         replies: list[bytes] = []
         self._pipeline_mark = self.overlay.mark()
         try:
@@ -227,7 +229,8 @@ class Executor:
         return database
 
     def _read_event_flags(self, database: int) -> None:
-        """This needs no guard: a change that the snapshot lacks was not answered before the commands came."""
+        """Loads the database's `notify-keyspace-events`. The read needs no conflict check at commit: a CONFIG
+        SET that the snapshot lacks was still unanswered when these commands arrived."""
         snapshot = self.overlay.snapshot
         record = snapshot.get(EVENT_SETTINGS[database])
         if (
@@ -239,7 +242,7 @@ class Executor:
             self._event_flags[database] = flags
 
     def _check_put(self, value_bytes: int, ttl_ms: int) -> None:
-        """Applies the store's limits on size and TTL to a write in the native database."""
+        """Raises `TooLarge` if a write to database 16, the HTTP API's keys, exceeds the size or TTL limit."""
         try:
             self._backend.guard.check_bytes("the value", "value_bytes_max", value_bytes)
             check_duration(ttl_ms, "the time to live", 0, self._backend.limits.ttl_ms_max)
@@ -283,7 +286,7 @@ class Executor:
         if isinstance(reply, Blocked):
             return reply
         if isinstance(reply, Unfinished):
-            # FLUSHDB has too many keys for one op. This marker makes `sweeps.py` delete the rest.
+            # FLUSHDB has too many keys for one log entry. This marker makes `sweeps.py` delete the rest.
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
@@ -317,21 +320,21 @@ class Executor:
         return error_reply(f"OOM {error_for(verdict)}")
 
     def end(self) -> None:
-        """Releases the quota that the commands reserved. Call it once their op is applied or has failed."""
+        """Releases the quota that the commands reserved. Call it once their writes are applied or failed."""
         if self._quotas is not None:
             self._quotas.end_group(self.overlay.snapshot.replica, self)
 
     def _run_multi(self, database: Database, multi: Multi) -> Work[bytes]:
         overlay = self.overlay
         if self._database_number == NATIVE_DB:
-            # After a split, some keys may be in another shard. Touch them all first, so that the MULTI then
-            # fails before any of its commands runs.
+            # After a shard split, some keys may be in another shard. Read them all first, so that the MULTI
+            # then fails before any of its commands runs.
             for words in multi.commands:
                 for key in () if isinstance(words, bytes) else lookup(words).keys(words):
                     overlay.get(key)
                     yield from database.pace(1)
         for watch in multi.watches:
-            # The lookup makes the op depend on the key. If that has expired, it counts as changed.
+            # Reading the watched key has it checked again at commit. If it has expired, it counts as changed.
             database.written_bytes = 0
             database.find(watch.key)
             key = watch.key if self._database_number == NATIVE_DB else layout.key_of(watch.key)

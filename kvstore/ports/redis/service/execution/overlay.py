@@ -1,7 +1,7 @@
 """The data on which commands run: a snapshot of the replica, with the commands' uncommitted writes on top.
 
-The overlay records the revision of each key that is read. These *guards* go into the op, which is applied
-only if they still hold. A *mark* is a position in the list of effects, back to which they can be undone.
+The revision of each key that is read is recorded. These *guards* go into the log entry, which takes effect
+only if those keys are still unchanged. A *mark* is a savepoint: a position in the undo log.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from kvstore.store.redis.space import prefix_of
 
 SCAN_BYTES_MAX: Final = 1 << 20
 ENTRY_BYTES: Final = 20
-"""An upper bound on the overhead of one write, guard or message in the log, besides its key and value."""
+"""The most that one write, conflict check or message takes in the Raft log, besides its key and value."""
 CLOCK_DOUBT_MS: Final = 50
-"""A follower's clock lags behind the leader's, so the leader reads keys that expire within this time."""
+"""A follower's clock lags, so a follower leaves it to the leader to read a key that expires this soon."""
 
 _UNGUARDED: Final = layout.MEMBERS + layout.ORDER
-"""A collection's members need no guards, because they change only together with its header, which has one."""
+"""Reads of a collection's members need no conflict check: they change only with its header, which has one."""
 
 
 class Stopped(BaseException):
@@ -43,8 +43,8 @@ class Stopped(BaseException):
 
 
 class Overlay:
-    """The engine's `Records` for one group commit or, without a `census`, for one read. Call `select`
-    before each pipeline."""
+    """A snapshot plus the uncommitted writes of one batch of commands. It is read-only if `census`, the
+    subscriber counts, is None. Call `select` before each pipeline."""
 
     def __init__(self, backend: Backend, replica: Replica, census: Census | None) -> None:
         self._backend = backend
@@ -53,24 +53,24 @@ class Overlay:
         self.snapshot = Snapshot(backend.router, replica)
         self._writes = self.snapshot.writes
         self.guards: dict[bytes, int] = {}
-        """The revision of each key that was read. The op is void if one of them has changed."""
+        """The revision of each key that was read. The writes are discarded if one changes before commit."""
         self.byte_count = 0
-        """The size of all guards, writes and messages so far, including writes that were later replaced."""
+        """The size of all conflict checks, writes and messages so far, including writes later overwritten."""
         self._replaced_bytes = 0
         """The part of `byte_count` that was later overwritten or undone."""
         self._effects: list[tuple[bytes, Record | bool | None]] = []
-        """The undo log. A write is its key and the overlay's previous record for it, or False if there was
-        none. A published message is the key of its database's message record and True."""
+        """The undo log. A write adds (key, the key's previous uncommitted record), or (key, False) if there
+        was none. A published message adds (the key under which messages are stored, True)."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """`merge` has compacted the undo log up to `_merged_to`, and seen these keys in this command."""
+        """`merge` has compacted the undo log up to `_merged_to`, and met `_merged_keys` in this command."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
-        """The keys of the native database that were read or written, as an ordered set."""
+        """The keys that were read or written in database 16 (the HTTP API's keys), as an ordered set."""
         self._prepared: set[bytes] | None = None
-        """The keys that transactions had locked for writing at the snapshot. Such a transaction may already
-        be visible in other shards, and the snapshot lacks its writes even after the lock is gone."""
+        """The keys that cross-shard transactions had write-locked when the snapshot was taken. Such a
+        transaction may be visible in other shards already, while the snapshot lacks its writes."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
@@ -81,13 +81,13 @@ class Overlay:
         self._prefix = b"" if pipeline.database == NATIVE_DB else prefix_of(pipeline.database)
         self._receivers, self._may_publish = pipeline.receivers, pipeline.may_publish
         if not self._prefix and not self._is_writable and self._prepared is None:
-            # A read gets here before it first yields, so these are the locks at the snapshot. A group commit
-            # does not need them, because its guards detect such writes.
+            # A read gets here before it first yields, so these locks are as of the snapshot. A batch that
+            # writes does not need them, because the keys that it reads are checked again at commit.
             locks = self.snapshot.machine.intents.locks
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
     def read_clocks(self) -> None:
-        """Advances the time that commands see. Call this only between commands: each sees one time."""
+        """Advances the time that commands see. Call this only between commands: time stands still in each."""
         runtime, replica = self._backend.runtime, self.snapshot.replica
         heard_ms = self._backend.router.clock_of(replica.shard) or 0
         self.now_ms = max(self.now_ms, heard_ms, replica.stamp_ms(runtime.now()), replica.machine.clock_ms)
@@ -147,7 +147,7 @@ class Overlay:
             self._replaced_bytes += _bytes_of(stored, before)
 
     def _check_ordinary(self, key: bytes, *, is_write: bool) -> None:
-        """Checks a key of the native database. Only those can be in another shard, or be locked."""
+        """Raises if a key of database 16 (the HTTP API's keys) is in another shard, or is locked."""
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
             raise CommandError(CROSS_SLOT)
         lock = self.snapshot.machine.intents.locks.get(key)
@@ -213,33 +213,33 @@ class Overlay:
     # ---- for the leader --------------------------------------------------------------------------
 
     def begin_command(self) -> int:
-        """Returns the mark with which `undo` reverts the command that starts now."""
+        """Returns the savepoint with which `undo` reverts the command that starts now."""
         self._merged_to = len(self._effects)
         self._merged_keys.clear()
         return self._merged_to
 
     @property
     def held_bytes(self) -> int:
-        """An upper bound on the size that the guards, writes and messages will have in the log."""
+        """An upper bound on the size of the conflict checks, writes and messages in the Raft log."""
         return self.byte_count - self._replaced_bytes
 
     def deletes_new_key(self, mark: int) -> bool:
-        """Whether the command since `mark` deleted a key that an earlier command created in this overlay. If
-        both went into one op, the key would leave no trace in the store, and WATCH would miss the change."""
+        """Whether the command since the savepoint `mark` deleted a key created earlier in this batch. In one
+        log entry the two would cancel out, and WATCH would miss the change."""
         return any(
             isinstance(before, tuple) and self._writes[key] is None and self.snapshot.head(key) is None
             for key, before in self._first_effects(mark)
         )
 
     def _first_effects(self, mark: int) -> Iterable[tuple[bytes, Record | bool | None]]:
-        """Returns each key's first entry in the undo log since `mark`, which has its record at that mark."""
+        """Returns each key written since the savepoint `mark`, with its first undo log entry since then."""
         return dict(reversed(self._effects[mark:])).items()
 
     def keys_written(self, mark: int) -> list[bytes]:
         return [key for key, _ in self._effects[mark:]]
 
     def adds_data(self, mark: int) -> bool:
-        """Whether the effects since `mark` do more than free space, set deadlines and send key events."""
+        """Whether the writes since savepoint `mark` do more than free space, set TTLs and notify of that."""
         grown, has_changed = 0, False
         for key, before in self._first_effects(mark):
             if before is True:
@@ -253,7 +253,7 @@ class Overlay:
         return has_changed and grown >= 0
 
     def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
-        """Yields how the effects since `mark` change the quota usage of each key under these prefixes."""
+        """Yields each key under `prefixes` written since savepoint `mark`, and its change in quota usage."""
         for key, before in self._first_effects(mark):
             if before is not True and key.startswith(prefixes):
                 old = record_of(self.snapshot.head(key)) if before is False else before
@@ -261,13 +261,13 @@ class Overlay:
                 yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
 
     def all_writes(self) -> dict[bytes, Record | None]:
-        """Returns the writes for the op. Messages come last, so subscribers get them after the writes."""
+        """Returns the writes to commit. Published messages come last, so subscribers get them afterwards."""
         published = {key: (messages.pack(each), None) for key, each in self._published.items() if each}
         return self._writes | published if published else self._writes
 
     def keeps(self) -> list[bytes]:
-        """Returns the native database's keys that were overwritten without being deleted first, and so keep
-        the attributes that other ports gave them (`Write.keeps`)."""
+        """Returns the keys of database 16 (the HTTP API's keys) that keep their lease and content type,
+        because they were overwritten without being deleted first."""
         if not self.ordinary_keys:
             return []
         deleted = {key for key, before in self._effects if before is None}

@@ -23,7 +23,7 @@ from kvstore.store.redis.ops import Record
 
 
 class Snapshot:
-    """Takes the store's full keys, with the database's prefix. Reads raise `Fatal` if the disk fails."""
+    """Reads a replica at one revision. Keys include the database's prefix. Disk failures raise `Fatal`."""
 
     def __init__(self, router: Router, replica: Replica) -> None:
         self._router = router
@@ -32,16 +32,15 @@ class Snapshot:
         self.revision = self._followed_to = replica.machine.revision
         self.writes: dict[bytes, Record | None] = {}
         self._replaced: dict[bytes, bytes | int | None] = {}
-        """For each key that has changed since `revision`, its *head* (stored value and metadata) at that
-        revision. A large head is not copied: the entry is then its revision in the history."""
+        """For each key that has changed since `revision`: its value and metadata back then, or None if it was
+        absent. A large value is not copied; an int gives the revision under which the history has it."""
         self._differing: SortedSet | None = None
         """All keys that were ever in `writes` or `_replaced`, sorted. The first scan builds it."""
 
     def catch_up(self) -> None:
-        """Remembers the old versions of the keys that have changed. Call this after every yield to the event
-        loop.
+        """Remembers the old versions of the keys that changed. Call it after each yield to the event loop.
 
-        Raises: Unavailable if the replica was removed, split or restored, or has compacted those changes."""
+        Raises `Unavailable` if the replica was removed, split or restored, or has compacted those changes."""
         machine, replica = self.machine, self.replica
         is_there = self._router.hosts(replica) and replica.machine is machine and machine.seal is None
         if not is_there or machine.is_closed or machine.compacted > self._followed_to + 1:
@@ -51,7 +50,7 @@ class Snapshot:
         for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
             first_revision, ordinal = keys.change_place(record_key)
             if ordinal is not None:
-                # Only changes of etcd's keys are logged in parts.
+                # Only changes to etcd's keys have an ordinal, and those keys are not needed here.
                 continue
             for revision, key, _, _, old in records.unpack_changes(first_revision, record):
                 if key != BLANK_KEY and key not in self._replaced:

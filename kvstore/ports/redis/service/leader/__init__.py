@@ -1,1 +1,1 @@
-"""The side of the shard's leader: it runs requests in group commits, and holds blocked commands."""
+"""The code for a shard's leader: it runs and commits requests in batches, and holds blocked commands."""

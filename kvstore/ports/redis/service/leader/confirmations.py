@@ -1,9 +1,9 @@
 """Confirms that a blocked client is still connected, before it is given an element or a stream's entries.
 
 A node that is frozen or cut off keeps its links for seconds, and cannot report that a client has gone. So the
-leader answers the blocked request with `Waiting`, which makes the origin resend it at once. The group commit
-waits for that, so blocked clients are still served in order and before the next command. If the origin stays
-silent, its client is skipped, and is tried again when the request is resent.
+leader answers the blocked request with `Waiting`, which makes the client's node resend it at once. The
+running batch of commands waits for that, so blocked clients are still served in order and before the next
+command. If the node stays silent, its client is skipped, and is tried again when the request is resent.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from kvstore.ports.redis.service.leader.pending import PendingRequest, Wait
 from kvstore.types import NodeId
 
 CONFIRM_S_MAX: Final = 0.2
-"""The leader waits this long for an origin to confirm a client. The shard's Redis writes wait too, so an
-origin that stayed silent is not waited for again."""
+"""The leader waits this long for a node to confirm that its blocked client is still connected. The shard's
+Redis writes wait too, so a node that stayed silent is not waited for again."""
 _AHEAD_MAX: Final = 255
 
 
 class Confirmations:
-    """Asks origins whether their blocked clients are still connected. `ask` sends the question, `Waiting`."""
+    """Checks with a blocked client's node that the client is still connected. The callback `ask` tells that
+    node to resend the client's request, and the resent request is the confirmation."""
 
     def __init__(self, runtime: Runtime, me: NodeId, ask: Callable[[PendingRequest], None]) -> None:
         self._runtime = runtime
@@ -34,12 +35,12 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """This many later waiters are asked in advance, to save round trips. It doubles each time."""
+        """How many later blocked clients are checked in advance, to save round trips. Doubles per check."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
     def close(self) -> None:
-        """Drops the reference to the sequencer, so that it is freed without the garbage collector."""
+        """Drops the callback, a reference cycle, so that its owner is freed without the garbage collector."""
         self._ask = lambda pending: None
 
     def begin_commit(self) -> None:
@@ -47,7 +48,8 @@ class Confirmations:
         self._ahead_count = 0
 
     def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
-        """Returns whether the blocked request may be served now. `later` are the key's next waiters."""
+        """Returns whether the blocked client is known to be connected, and so may be served now. `later` are
+        the requests that wait behind it for the same key."""
         origin = pending.request.origin
         if self._must_ask(pending):
             is_awaited = origin not in self._silent
@@ -64,8 +66,8 @@ class Confirmations:
 
     def on_resent(self, pending: PendingRequest, wait: Wait) -> None:
         self._silent.discard(pending.request.origin)
-        # A late confirmation also counts for the next group commit. Otherwise a client behind a slow link
-        # would never be served.
+        # A late confirmation that the client is connected also counts for the next batch of commands.
+        # Otherwise a client behind a slow link would never be served.
         wait.confirmed_for_commit = self._commit_number + wait.is_skipped
         wait.is_skipped = False
         self.stop_awaiting(pending)
@@ -75,8 +77,8 @@ class Confirmations:
             self._runtime.call_soon(self._awaited[1].resolve, None)
 
     def _must_ask(self, pending: PendingRequest) -> bool:
-        """Whether the origin must confirm the client first. That is not needed for a request that has only
-        just arrived, or for XREAD, which removes nothing."""
+        """Whether the client's node must confirm that the client is connected before it is served. That is
+        not needed for a request that has only just arrived, or for XREAD, which removes nothing."""
         wait, request = pending.wait, pending.request
         if wait is None or request.ends_early or request.origin == self._me or pending.is_in_commit:
             return False

@@ -1,4 +1,4 @@
-"""A group commit runs the queued requests in turn on one overlay, and turns their effects into one op."""
+"""A group commit runs a batch of queued requests in turn, and turns their writes into one Raft log entry."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _WAITERS_PER_TURN: Final = 200
 
 
 class GroupCommit:
-    """Runs requests and collects their answers. `is_wanted` tells whether a client still waits."""
+    """Runs one batch of requests and collects their answers. `is_wanted` tells if a client still waits."""
 
     def __init__(
         self,
@@ -51,22 +51,22 @@ class GroupCommit:
         self._waiters_max = backend.limits.waiting_reads_max
         self._is_wanted = is_wanted
         self.requests: list[PendingRequest] = []
-        """The requests that are part of this group commit, from the queue or woken from the waiters."""
+        """The requests in this batch: those taken from the queue, and blocked ones that a write has woken."""
         self.answers: dict[PendingRequest, bytes | None] = {}
-        """The encoded answer of each finished request. None means that the shard forgot whether it ran."""
+        """Each finished request's encoded answer, or None if the shard no longer knows whether it ran."""
         self.stored: dict[PendingRequest, bytes] = {}
-        """The answers that the shard must keep for resent requests, including those that it already has."""
+        """The answers that the shard must store in case their requests are resent, or has stored already."""
         self._replayed: set[PendingRequest] = set()
         self.woken_keys: dict[bytes, None] = {}
-        """The keys whose waiters were tried. If this group commit is void, the next tries them again."""
+        """The keys whose blocked commands this batch retried. If it fails to commit, the next batch does."""
 
     @property
     def _is_full(self) -> bool:
         return len(self.requests) >= REQUESTS_MAX or self.executor.is_full
 
     def run(self, queue: deque[PendingRequest], on_taken: Callable[[PendingRequest], None]) -> Work[None]:
-        """Runs queued requests until the group commit is full. Requests that arrive meanwhile wait for the
-        next one, because the snapshot may be older than they are."""
+        """Runs queued requests until this batch is full. Requests that arrive meanwhile wait for the next
+        batch, because this one's snapshot may lack writes that they must see."""
         arrived_count = len(queue)
         self._confirmations.begin_commit()
         if self._waiters.ready:
@@ -82,7 +82,7 @@ class GroupCommit:
                     yield from self._run_request(pending)
 
     def op(self, term: Term) -> Write | None:
-        """Returns the op with the effects and the answers to store, or None if there are none."""
+        """Returns the Raft log operation with this batch's writes and answers, or None if it has neither."""
         writes = self._overlay.all_writes()
         replies = [
             (each.identity, packed) for each, packed in self.stored.items() if each not in self._replayed
@@ -98,7 +98,7 @@ class GroupCommit:
         self.requests.append(pending)
 
     def _replay(self, pending: PendingRequest) -> bool:
-        """If an earlier copy of the request was applied, takes its stored answer and returns True."""
+        """If the request is a retry of one that was applied, reuses the stored answer and returns True."""
         result = self._overlay.snapshot.machine.first_result(pending.identity)
         if result is None:
             return False
@@ -114,8 +114,8 @@ class GroupCommit:
             self.stored[pending] = packed
 
     def _overrun(self, pending: PendingRequest | None, ran_s: float) -> str | None:
-        """Returns the error with which a command must stop after running for `ran_s`, if it must. `pending`
-        is None for a woken blocking command, which has no fixed deadline."""
+        """Returns an error text if a command that has run for `ran_s` seconds must stop, and else None.
+        `pending` is None for a woken blocking command, which has no fixed deadline."""
         if ran_s >= self._request_s:
             return self._too_long("ERR")
         if pending is None or ran_s < FULL_S:
@@ -123,7 +123,7 @@ class GroupCommit:
         if pending.request.ends_early and ran_s >= ABANDONED_S_MAX:
             return "ERR the client has left; nothing was written"
         if all(call.deadline - _ANSWER_MARGIN_S <= self._now() for call in pending.calls):
-            # If most of the time went by in the queue, trying again may succeed.
+            # If the request spent most of its time limit waiting in the queue, a retry may succeed.
             return self._too_long("ERR" if ran_s >= self._request_s / 2 else "TRYAGAIN")
         return None
 
@@ -140,8 +140,8 @@ class GroupCommit:
         elif request.has_waited and request.ends_early:
             self._finish(pending, [[encode(NULL_ARRAY, pipeline.protocol)]], mark)
         elif request.has_waited and request.held_until_s <= self._now():
-            # This copy is late, so its origin may have been frozen and not know that the client has gone.
-            # Make it resend the request before anything is popped.
+            # The request arrived late, so the client's node may have been frozen and missed a disconnect.
+            # Make that node resend the request before anything is popped.
             command = pipeline.commands[0]
             assert isinstance(command, list), "nothing blocks inside a MULTI"
             self.answers[pending], pending.must_be_stored = pack(Waiting(command)), False
@@ -165,7 +165,7 @@ class GroupCommit:
             self._finish(pending, replies, mark)
 
     def _after_command(self, mark: int) -> Work[None] | None:
-        """Serves the blocked commands whose keys were just written. As in Redis, they go first."""
+        """Serves the commands blocked on keys just written. As in Redis, they precede the next command."""
         if not self._waiters.count:
             return None
         self._waiters.note_written(self._overlay.keys_written(mark))
@@ -182,7 +182,7 @@ class GroupCommit:
                 return
 
     def _serve_waiters_of(self, key: bytes) -> Work[bool]:
-        """Tries the key's blocked commands in order. Returns False if the group commit filled up first."""
+        """Retries the commands blocked on `key`, oldest first. Returns False if the batch filled up first."""
         waiters, pending, seen = self._waiters, None, 0
         drained: set[bytes | None] = set()
         while ((record := self._overlay.snapshot.get(key)) or key in waiters.group_readers) and (
@@ -202,8 +202,8 @@ class GroupCommit:
         return True
 
     def _serve(self, key: bytes, pending: PendingRequest, wait: Wait) -> Work[bool]:
-        """Runs a blocked command again, and returns False if it finds nothing. What it finds is given back
-        unless its client is still connected."""
+        """Runs a blocked command again, and returns False if it still finds nothing. Its writes, such as a
+        pop, are undone unless its client is confirmed to be connected."""
         mark = self._overlay.mark()
         if not self._replay(pending):
             pipeline = replace(pending.request.pipelines[0], commands=[wait.command])

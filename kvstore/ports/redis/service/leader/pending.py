@@ -24,11 +24,11 @@ WAITERS_BYTES_MAX: Final = 128 << 20
 """The blocked commands of one shard may use this much memory."""
 _KEY_BYTES: Final = 1000
 _PLACE_BYTES: Final = 150
-"""Each awaited key takes about `_KEY_BYTES` of memory, and `_PLACE_BYTES` more for each waiter."""
+"""Each awaited key takes about `_KEY_BYTES` of memory, and `_PLACE_BYTES` more per command blocked on it."""
 
 
 class PendingRequest:
-    """A request at the leader. Each copy that arrived has its own router call, and all get one answer."""
+    """An unanswered request at the leader. The original and each resend add a call; all get one answer."""
 
     def __init__(self, request: Request, number: int) -> None:
         assert request.identity is not None, "a request that only reads needs no leader"
@@ -38,7 +38,7 @@ class PendingRequest:
         self.order = request.began_s, number
         self.calls: list[Call] = []
         self.must_be_stored = False
-        """Whether to store the answer even if nothing is written, because another copy may still arrive."""
+        """Whether to store the answer even if nothing is written, because a duplicate may still arrive."""
         self.is_queued = False
         self.is_in_commit = False
         self.wait: Wait | None = None
@@ -81,17 +81,17 @@ class Wait:
         self.byte_count = 2 * request.byte_count + _PLACE_BYTES * len(self.keys)
         self.group = blocked.group
         self.kind = _AWAITED_KINDS.get(lookup(command).family) if blocked.group is None else None
-        """The type of key that wakes the command, or None if every write and deletion does."""
+        """The type of key that wakes the command, or None if any write or deletion of the key wakes it."""
         self.until = request.began_s + blocked.timeout_ms / 1000 if blocked.timeout_ms else math.inf
         if request.ends_early:
             self.until = request.began_s
         self.reply = blocked.reply
         self.is_committed = False
-        """Whether the group commit in which the command blocked succeeded, so its keys were empty."""
+        """Whether the batch in which the command blocked has committed, proving that its keys were empty."""
         self.confirmed_for_commit = -1
-        """The number of the last group commit for which the origin confirmed that the client is connected."""
+        """The number of the last batch of commands for which the client was confirmed to be connected."""
         self.is_skipped = False
-        """Whether the command was skipped because its origin did not confirm the client in time."""
+        """Whether the command lost its turn, because its client was not confirmed as connected in time."""
 
 
 class Waiters:
@@ -100,13 +100,13 @@ class Waiters:
     def __init__(self) -> None:
         self.by_key: dict[bytes, SortedKeyList] = {}
         self.group_readers: dict[bytes, int] = {}
-        """For each key, how many of its waiters read for a consumer group. They fail if the key goes."""
+        """For each key, how many XREADGROUP commands are blocked on it. They fail if the key is deleted."""
         self.count = 0
         self._byte_count = 0
         self.ready: dict[bytes, None] = {}
-        """An ordered set of the keys that were written, and whose waiters have not all been tried since."""
+        """An ordered set of the keys that were written, and whose blocked commands are yet to be retried."""
         self.postponed: dict[bytes, None] = {}
-        """The keys with a waiter that could not run just then. They become ready on the next tick."""
+        """The keys with a blocked command that was woken but could not run. The next tick retries them."""
 
     @property
     def is_full(self) -> bool:
@@ -140,11 +140,12 @@ class Waiters:
         self.ready.update((key, None) for key in keys if key in self.by_key)
 
     def all_after(self, key: bytes, pending: PendingRequest) -> Iterator[PendingRequest]:
-        """Yields the waiters after `pending`. No waiter may be added or removed during the iteration."""
+        """Yields the requests blocked on `key` behind `pending`. Add or remove none while iterating."""
         yield from self.by_key[key].irange_key(pending.order, None, (False, True))
 
     def next_after(self, key: bytes, pending: PendingRequest | None) -> PendingRequest | None:
-        """Returns the waiter after `pending`, or the first one for None. Waiters may change between calls."""
+        """Returns the request blocked on `key` next after `pending`, or the first if `pending` is None.
+        Requests may be added or removed between calls."""
         waiting = self.by_key.get(key)
         if waiting is None:
             return None

@@ -1,10 +1,10 @@
-"""Queues the Redis requests of one shard at its leader, and runs one group commit at a time.
+"""Queues the Redis requests of one shard at its leader, and runs one batch (*group commit*) at a time.
 
-The answers are sent once the group commit's op is applied or, if it wrote nothing, once a quorum has
-confirmed the leader. If a key that it read has changed meanwhile, the op is *void* and the requests run
-again. A blocked command waits here without a log entry. Its origin resends it every few seconds, so each side
-notices when the other is gone. A sequencer lives for at most one Raft term. Nothing in it needs to survive,
-because the origins resend their requests to the next leader.
+The answers are sent once the batch's log entry is applied or, if it wrote nothing, once a quorum has
+confirmed the leader. If a key that the batch read has changed meanwhile, the entry has no effect (is *void*)
+and the requests run again. A blocked command waits here without a log entry. The client's node resends it
+every few seconds, so each side notices when the other is gone. This queue lives for at most one Raft term.
+Nothing in it needs to survive, because the clients' nodes resend their requests to the next leader.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ TICK_S: Final = 0.05
 TIMER_SLACK_S: Final = 0.001
 """The event loop may fire a timer this much too early."""
 RESEND_WITHIN_S: Final = 2.0
-"""After the answer `Waiting`, a blocked command is dropped unless its origin resends it within this time."""
+"""The leader drops a blocked command if the client's node, told to resend it, takes longer than this."""
 _CHECKED_KEYS_MAX: Final = 20
 
 
@@ -79,13 +79,13 @@ class Sequencer:
         self._commit: GroupCommit | None = None
         self._is_proposed = False
         self._conflict_count = 0
-        """Counts, modulo 3, the void group commits in a row that used keys of the native database."""
+        """Counts, modulo 3, the batches in a row that used keys shared with the HTTP API and had to rerun."""
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
 
     def check_term(self) -> bool:
-        """Returns whether the replica still leads in this term. If not, reroutes all requests."""
+        """Returns whether this replica still leads in the same Raft term. If not, reroutes all requests."""
         replica = self._replica
         is_led = (
             replica.led_term == self._term and self._router.hosts(replica) and replica.machine.seal is None
@@ -122,7 +122,7 @@ class Sequencer:
             self._end_early(pending)
         elif (wait := pending.wait) is not None and not pending.is_in_commit:
             self._set_wait_timer(pending)
-            # Only a fresh copy proves that the client is still connected; an old one may just be late.
+            # Only a resent request that arrives in time proves that the client is still connected.
             if message.held_until_s > self._runtime.now():
                 if wait.is_skipped:
                     self._waiters.note_written(wait.keys)
@@ -145,7 +145,7 @@ class Sequencer:
 
     def _is_wanted(self, pending: PendingRequest) -> bool:
         """Returns whether the request's answer can still be delivered, and drops the request if not. A
-        blocked command whose origin is gone would pop an element that no client receives."""
+        blocked command from a disconnected node would pop an element that no client receives."""
         if not self._is_pending(pending):
             return False
         if pending.wait is None:
@@ -157,8 +157,8 @@ class Sequencer:
         return is_wanted
 
     def _drop(self, pending: PendingRequest, error: KvError | None = None) -> None:
-        """Forgets the request. If it is part of the running group commit it may still take effect, so the
-        error is then reported as an unknown outcome."""
+        """Forgets the request, and fails it with `error` if one is given. A request in the running batch may
+        still take effect, so it fails with `OutcomeUnknown` instead."""
         if self._is_pending(pending):
             del self._requests[pending.id]
         self._waiters.remove(pending)
@@ -183,9 +183,9 @@ class Sequencer:
             elif self._replica.machine.applied_term == self._term:
                 await self._run_group_commit()
             else:
-                # Entries of earlier terms must be applied first: they may hold copies of these requests.
+                # Wait until earlier Raft terms' log entries are applied: they may contain these requests.
                 await sleep(self._runtime, TICK_S / 10)
-            # We were resumed from the code that applies log entries. Yield, so that it can go on.
+            # The code that applies log entries resumed this task. Yield, so that it can go on applying.
             await self._backend.turns.next()
         self._is_working = False
         if self._conflict_count and not self._has_ended:
@@ -229,8 +229,9 @@ class Sequencer:
                 await sleep(self._runtime, TICK_S)
 
     def _pause_other_writes(self, had_conflict: bool) -> None:
-        """Other ports' writes to a key could make every group commit that reads it void. So after a conflict
-        they are paused for up to two group commits: the first may still meet writes already in the log."""
+        """Writes through other APIs could make every batch that reads their key conflict and rerun. So after
+        a conflict they are paused for up to two batches: the first may still meet writes already in the
+        log."""
         self._conflict_count = (self._conflict_count + 1) % 3 if had_conflict else 0
         if self._conflict_count:
             self._replica.defer_writes()
@@ -238,8 +239,8 @@ class Sequencer:
             self._replica.resume_writes()
 
     async def _commit_or_verify(self, commit: GroupCommit) -> bool:
-        """Commits the effects. If there are none, confirms the leadership and checks that the keys that were
-        read are unchanged. Returns False if the requests must run again."""
+        """Commits the batch's writes. If there are none, confirms the leadership and checks that the keys
+        that were read are unchanged. Returns False if the requests must run again."""
         op = commit.op(self._term)
         if op is not None:
             return await self._propose(op)
@@ -269,7 +270,7 @@ class Sequencer:
 
     def _call_replica(self, payload: bytes | list[Any], consistency: str | None) -> Promise[Any]:
         """Proposes a command, or runs a query, at this replica only. There is no deadline, because the next
-        group commit must not begin before the outcome is known."""
+        batch of requests must not begin before the outcome is known."""
         promise: Promise[Any] = Promise()
         call = pinned_call(
             self._replica.shard, payload, math.inf, promise.settle, consistency, is_direct=True
@@ -350,7 +351,7 @@ class Sequencer:
 
     def _answer_waiting(self, pending: PendingRequest) -> None:
         assert pending.wait is not None
-        # If the origin is this node, it resends the request before `answer` returns.
+        # If the client is connected to this node, its request is resent before `answer` returns.
         pending.answer(pack(Waiting(pending.wait.command)), self._replica.known_clock_ms)
         if pending.wait is not None:
             self._set_wait_timer(pending)
@@ -364,7 +365,7 @@ class Sequencer:
             self._end()
             return
         if self._replica.machine.is_closed:
-            # A restore writes keys without waking blocked commands, so `_work` must fail those.
+            # A restore writes keys without waking the commands blocked on them, so have `_work` fail those.
             self._start()
         self._wake_without_write()
         now = self._runtime.now()
@@ -373,8 +374,8 @@ class Sequencer:
         self._runtime.call_later(TICK_S, self._tick)
 
     def _wake_without_write(self) -> None:
-        """Tries postponed waiters again, and those that read for a consumer group whose key is gone. Expiry
-        and the sweep of a flush delete keys without a command, so each tick looks at a few."""
+        """Retries blocked commands that no write will wake: postponed ones, and XREADGROUP on a deleted key.
+        Expiry and background flushes delete keys without a command, so each tick checks a few keys."""
         waiters = self._waiters
         woken, waiters.postponed = list(waiters.postponed), {}
         unchecked = self._unchecked_keys = self._unchecked_keys or list(waiters.group_readers)

@@ -1,1 +1,1 @@
-"""The side of the node to which the client is connected: it sends pipelines to their shards."""
+"""The code for the node to which the client is connected: it sends the client's commands to their shards."""

@@ -1,4 +1,4 @@
-"""Runs Redis commands on the native database, number 16, whose keys are the store's ordinary keys.
+"""Runs Redis commands on database 16, the *native* one, whose keys are those that the HTTP API serves.
 
 This checks the caller's grants, and sends each command to the shard of its keys. The leader runs it there
 like any other command, so it is atomic and happens once. MGET, DEL and EXISTS are split up by key.
@@ -52,13 +52,13 @@ class NativeSender:
         self._sender = sender
         self._scans = NativeScans(backend)
         self._routing_keys: dict[ShardId, bytes] = {}
-        """One routing key for each shard. Pipelines with the same routing key can share a request."""
+        """For each shard, one of its keys to route by. Pipelines routed by one key can share a request."""
         limits = backend.limits
         self._parts_max = max(1, min(limits.answer_bytes_max // limits.value_bytes_max, COMMANDS_MAX))
-        """At most this many parts run at once, because each may return a value of the largest size."""
+        """At most this many commands are sent at once, as each may return a value of the largest size."""
 
     def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:
-        """Runs the first commands of a pipeline for the native database. See `Redis.run`."""
+        """Like `Redis.run`, for a pipeline in database 16, whose keys are those of the HTTP API."""
         is_cancelled = False
 
         async def answer() -> None:
@@ -87,7 +87,7 @@ class NativeSender:
                 break
             plans.append(plan)
         parts = [part for plan in plans for part in plan.parts]
-        # This loops more than once only for a single command that was split into many parts.
+        # This loops more than once only for a single command, such as MGET, that was split into many keys.
         bytes_max, byte_count = self._backend.config.redis.reply_bytes_max, 0
         for at in range(0, len(parts), self._parts_max):
             some = parts[at : at + self._parts_max]
@@ -154,7 +154,7 @@ class NativeSender:
     # ---- shards ----------------------------------------------------------------------------------
 
     async def _run_parts(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
-        """Runs the parts and stores their replies. Shards work in parallel, each in the given order."""
+        """Sends each part to its keys' shard and sets its `reply`. Shards run in parallel, each in order."""
         by_shard: dict[ShardId, list[_Part]] = {}
         for part in parts:
             keys = part.keys or [b"-"]
@@ -185,13 +185,13 @@ class NativeSender:
                     part.reply = reply_for(Unavailable("the command did not run before its deadline"))
                 return
             if parts and self._router.shard_map.is_sealed(shard):
-                # The shard has split, and one child refused the other's keys. Route the parts again.
+                # The shard has split, and one new shard refused keys of the other. Route the commands again.
                 await self._run_parts(context, pipeline, parts)
                 return
 
 
 def _joined(plan: _Plan, bytes_max: int) -> bytes:
-    """Combines the replies of the parts into the reply of the command. A part without a reply has not run."""
+    """Combines the per-key replies of a split command, such as MGET. An empty reply means "not run"."""
     replies = [part.reply for part in plan.parts]
     if plan.by_key is None:
         return plan.refusal or replies[0]

@@ -1,4 +1,4 @@
-"""SCAN, KEYS and DBSIZE for the native database. They read all shards, in the order of the keys."""
+"""SCAN, KEYS and DBSIZE for database 16, the HTTP API's keys. They read all shards, in key order."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class NativeScans:
         """The key at which each cursor continues."""
 
     async def run(self, context: Context, words: Arguments, protocol: int) -> bytes:
-        """Returns the encoded reply. Raises: CommandError, KvError."""
+        """Runs SCAN, KEYS or DBSIZE, and returns the encoded reply. Raises `CommandError` for bad arguments,
+        and `KvError` if permission is lacking, the reply is too large or a shard cannot be read."""
         name, *arguments = words
         if name.lower() == b"scan":
             return await self._scan(context, arguments)
@@ -69,7 +70,7 @@ class NativeScans:
         return b"".join([b"*%d\r\n" % count, *pieces])
 
     def _open(self, context: Context, pattern: bytes, start: bytes) -> Scan:
-        """Scans only the keys under the pattern's literal prefix, so a grant for that is enough."""
+        """Scans only the keys under the pattern's literal prefix, so permission for that prefix is enough."""
         literal = _LITERAL_START.match(pattern)
         keys = KeyRange.of(literal[0] if literal else b"", start)
         return self._ranges.scan(context, keys, Freshness(), keys_only=True)

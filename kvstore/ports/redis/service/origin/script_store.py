@@ -1,6 +1,6 @@
 """Lets every database use the loaded Lua scripts, which are stored as records of database 0.
 
-Another database may be in another shard. So the origin sends its SCRIPT commands to database 0, loads the
+Another database may be in another shard. So the client's node sends SCRIPT commands to database 0, loads the
 scripts of EVAL there, and turns EVALSHA into EVAL. It reads each script linearizably, once for each pipeline,
 so that no node goes on using a script after SCRIPT FLUSH.
 """
@@ -85,7 +85,8 @@ class _Sources:
         self._slices = Slices(backend.turns)
 
     async def put_into(self, commands: list[CommandOrMulti]) -> list[CommandOrMulti]:
-        """Returns the first commands, at least one, with EVALSHA turned into EVAL. Raises: NotApplied."""
+        """Returns the first commands, at least one, with EVALSHA turned into EVAL. Raises `NotApplied` if the
+        first command's scripts cannot be fetched or stored, or make it too large."""
         prepared: list[CommandOrMulti] = []
         for command in takewhile(lambda command: not _is_script_command(command), commands):
             try:

@@ -44,9 +44,10 @@ from kvstore.store.redis.space import prefix_of
 from kvstore.store.request_identity import REDIS_PRINCIPAL
 
 REQUEST_BYTES_MAX: Final = 512 << 10
-"""A request is larger than this only if it holds a single command."""
+"""A request to a shard, which bundles many commands, exceeds this size only if it holds a single command."""
 STORED_BYTES_MAX: Final = 16 << 10
-"""An answer larger than this is acknowledged at once, so that the shard can delete its stored copy."""
+"""A larger answer is acknowledged at once, so that the shard can delete the copy that it keeps for
+retries."""
 RETRY_S: Final = 0.05
 LATE_RETRY_S: Final = 0.5
 """A blocking command retries this slowly after its deadline, because thousands may retry for minutes."""
@@ -58,7 +59,7 @@ _BYTE_COUNT: Final = attrgetter("byte_count")
 _DEADLINE: Final = attrgetter("deadline")
 _ENDS_EARLY: Final = attrgetter("ends_early")
 _ON_REPLIES: Final = attrgetter("on_replies")
-"""Every request is summed up from its members, and these cost no Python call for each of them."""
+"""These getters are mapped over the pipelines of every request, and are faster than Python functions."""
 
 
 class EndWait(Protocol):
@@ -85,9 +86,9 @@ class _Pending(msgspec.Struct, eq=False):
     on_replies: Callable[[list[bytes]], None] | None
     """The client's callback. It is None once the client has been answered or has disconnected."""
     done: Done | None = None
-    """Receives the pipeline's result, or the error, when the request that carries it has ended."""
+    """Called with the pipeline's replies, or an error, when the current attempt to send it has ended."""
     end_request: Callable[[bool], None] | None = None
-    """Passes `end_wait` on to the request that carries the pipeline, if one is under way."""
+    """Tells the request in flight with this pipeline, if any, that the client may have disconnected."""
     ends_early: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
@@ -123,8 +124,8 @@ class Sender:
         self._routing = routing
         self._request_s = backend.config.timeouts.request_s
         self._remembered_s = backend.config.sessions.lifetime_s / 2
-        """The shard surely remembers an answer this long. A request that is resent later could run twice."""
-        # Each request has a session to itself, so a command that blocks for hours delays no other request.
+        """A shard keeps an answer for retries at least this long. A request resent later could run twice."""
+        # A session deduplicates retries. Each request gets its own, so one that blocks delays no other.
         self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
         self._waves: dict[Mode, Waves[_Pending]] = {}
         for mode in (Mode.READS, Mode.WRITES):
@@ -184,7 +185,7 @@ class Sender:
     # ---- requests --------------------------------------------------------------------------------
 
     def _send_all(self, gathered: list[_Pending]) -> None:
-        """Sends pipelines of one mode, in as few requests as possible."""
+        """Sends pipelines that all read, all write or all block, in as few requests as possible."""
         by_key: dict[bytes, list[_Pending]] = {}
         for pending in gathered:
             pipeline = pending.pipeline
@@ -234,7 +235,7 @@ class Sender:
         safe_until = now() + self._remembered_s
         deadline = min(max(map(_DEADLINE, members)), safe_until)
         may_have_run = is_blocked = False
-        # If the shard was closed, the client is told that, instead of the timeout of the last attempt.
+        # If the shard was closed, as for a restore, report that instead of the last attempt's timeout.
         closed: NotReady | None = None
 
         def is_over(at: float) -> bool:
@@ -263,7 +264,7 @@ class Sender:
                 return outcome
             request.pipelines = [replace(request.pipelines[0], commands=[outcome.command])]
             is_blocked, closed = True, None
-            # The wait is short enough that, if its answer is lost, the shard still has it when we resend.
+            # Keep the wait short: if the answer is lost, the shard must still have it stored when we resend.
             request.held_until_s = now() + min(WAIT_SLICE_S, self._remembered_s / 4)
             safe_until = sent_at + self._remembered_s
             deadline = min(request.held_until_s + WAIT_SLACK_S + self._request_s, safe_until)
@@ -303,7 +304,7 @@ class Sender:
     def _read_answer(
         self, request: Request, key: bytes, answer: UnloggedAnswer[bytes]
     ) -> list[Replies] | wire.Waiting | KvError:
-        """Decodes the answer. A large one is acknowledged, by a command without ops."""
+        """Decodes the shard's answer. A large one is acknowledged, so that the shard deletes its copy."""
         try:
             outcome = wire.unpack_answer(answer.value)
         except (msgspec.MsgspecError, TypeError):
@@ -319,8 +320,8 @@ class Sender:
     def _end_request(
         self, request: Request, key: bytes, members: list[_Pending], call: Call, wants_reply: bool
     ) -> None:
-        """Carries out `EndWait`. Without `wants_reply`, a read or a blocking command is dropped at once. A
-        write is only given less time, and only once all clients of its request have disconnected."""
+        """Handles a client's disconnect. Without `wants_reply`, a read or a blocking command is dropped at
+        once. A write is only given less time, and only once all clients of its request have disconnected."""
         if members[0].mode is Mode.WRITES:
             if any(map(_ON_REPLIES, members)):
                 return
@@ -337,7 +338,8 @@ class Sender:
 
 
 def _is_abandoned(members: list[_Pending]) -> bool:
-    """Whether to drop a request. Reads of clients that are still connected then join a new request."""
+    """Whether a read or blocking request has lost a client, and so is dropped. The reads of its other clients
+    then join a new request."""
     return members[0].mode is not Mode.WRITES and not all(map(_ON_REPLIES, members))
 
 
@@ -370,8 +372,8 @@ def _split_into_requests(gathered: list[_Pending]) -> list[list[_Pending]]:
 
 
 def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
-    """Returns the mode and the number of the first commands that can be sent together. A command that may
-    block is sent alone."""
+    """Returns whether the leading commands read, write or block, and how many can be sent together. A command
+    that may block is sent alone."""
     mode = Mode.READS
     for count, command in enumerate(commands):
         own = _mode_of(command)
