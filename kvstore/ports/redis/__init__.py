@@ -1,1 +1,1 @@
-"""Redis' protocol: connections in `resp`, the way to the leader in `service`, commands in `engine`."""
+"""The Redis protocol: `resp` handles connections, `service` routes commands to shards, `engine` runs them."""

@@ -37,16 +37,16 @@ class RedisListener(Listener):
 
 
 class _RedisConnection(Connection):
-    """Passes the events of its transport to a Redis connection, for which it is the `Socket`.
+    """Adapts an asyncio transport to the `Socket` interface that a Redis connection uses.
 
     Idle clients never time out. At the cap on connections, one that has sent nothing or has not authenticated
-    is dropped first: its `since_s` stays 0."""
+    is dropped first, because its time of last activity, `since_s`, stays 0."""
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)
         self._port = listener.port
         self._redis: redis.Connection | None = None
-        """Made at the first input, when the client's certificate is known."""
+        """Created when the first bytes arrive, because the client's TLS certificate is known by then."""
         self._has_input_ended = self._is_input_awaited = False
 
     def data_received(self, data: bytes) -> None:
@@ -77,7 +77,7 @@ class _RedisConnection(Connection):
         super().resume_writing()
         if self._redis is not None and not self.is_refusing:
             self.await_input(self._is_input_awaited)
-            # Deferred, because the transport calls this while it is writing.
+            # Call `on_drain` later, because the transport is in the middle of a write when it calls this.
             self.listener.loop.call_soon(self._redis.on_drain)
 
     # ---- for the listener ------------------------------------------------------------------------

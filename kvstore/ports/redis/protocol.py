@@ -1,6 +1,6 @@
-"""What Redis' protocol adds to a node.
+"""Plugs the Redis protocol into a node.
 
-A node whose port is off still runs commands, scripts and sweeps for the shards that it leads.
+A node whose Redis port is off still runs commands, scripts and background deletions for the shards it leads.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class RedisProtocol:
     tls_protocols: ClassVar[tuple[str, ...]] = ()
     plain_paths: ClassVar[frozenset[str]] = frozenset()
     required_from_level: ClassVar[int] = REDIS_LEVEL
-    """Earlier releases accept `resp` and listen nowhere. Their nodes must survive the upgrade."""
+    """Below this feature level, a node starts even if it cannot listen on the Redis address. Earlier releases
+    ignored the setting `resp`, so a bad value must not break their upgrade."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -82,7 +83,7 @@ class RedisProtocol:
         self._look_for_keys(node)
 
     def _look_for_keys(self, node: Node) -> None:
-        """Start the sweeps once this node leads a shard with Redis keys."""
+        """Start the background deletion of Redis data once this node leads a shard with Redis keys."""
         if node.host.is_stopped:
             return
         replicas = map(node.host.replicas.get, sorted(set(map(node.router.shard_of, PREFIXES))))
@@ -106,5 +107,5 @@ def _may_have_keys(machine: Machine) -> bool:
         return False
     try:
         return any(machine.engine.scan(HEAD + REDIS, HEAD + (prefix_end(REDIS) or b""), skipped_max=1000))
-    except (TooManyDeleted, Fatal):  # The sweeps deal with both.
+    except (TooManyDeleted, Fatal):  # Assume keys: the background deletion handles both errors.
         return True

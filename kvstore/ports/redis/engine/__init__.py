@@ -1,1 +1,1 @@
-"""Implements the Redis commands on one database. It is pure: time and random numbers come from `Records`."""
+"""Implements the Redis commands on one database, without I/O: `Records` gives data, time and randomness."""

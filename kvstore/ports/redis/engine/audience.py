@@ -10,7 +10,7 @@ from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import CommandError, Reply
 
 LEVEL: Final = 3
-"""The feature level that has counts of all nodes, shard channels and key events."""
+"""The cluster feature level that adds cluster-wide subscriber counts, SPUBLISH and keyspace notifications."""
 _STEPS_PER_UNIT: Final = 2048
 
 
@@ -23,7 +23,7 @@ class Kind(Enum):
 
 
 class Route(IntFlag):
-    """The channels that a message goes to, unless it is one of PUBLISH. The numbers are stored."""
+    """Marks a stored message as one of SPUBLISH or as a keyspace notification. The values are on disk."""
 
     SHARD = 1
     KEYSPACE = 2
@@ -31,7 +31,7 @@ class Route(IntFlag):
 
 
 Pace: TypeAlias = Callable[[int], Sequence[None]]
-"""Takes units of work, and returns the pause that is due. See `Database.pace`."""
+"""Takes the amount of work just done, and returns a pause to `yield from` if the event loop needs a turn."""
 
 
 class Counts:
@@ -61,7 +61,7 @@ class Counts:
 
 
 Audience: TypeAlias = Sequence[Counts]
-"""The counts of each node. They may change while a command pauses."""
+"""The subscriber counts of each node. They may change while a command yields to the event loop."""
 
 
 def receivers(audience: Audience, kind: Kind, channel: bytes, pace: Pace) -> Work[int]:
@@ -109,4 +109,4 @@ REPORTS: Final[dict[str, Callable[[Audience, Sequence[bytes], Pace], Work[Reply]
     "pubsub|shardchannels": partial(_matching, Kind.SHARD),
     "pubsub|shardnumsub": partial(_subscriber_counts, Kind.SHARD),
 }
-"""The subcommands of PUBSUB."""
+"""The function that answers each subcommand of PUBSUB."""

@@ -23,8 +23,8 @@ _SCALAR_TYPES: Final = frozenset({bytes, int, Status, Encoded, NoneType})
 def call(database: Database, words: Arguments) -> Work[Outcome]:
     """Runs a command's handler. If it fails, undoes its writes and returns the error as the reply.
 
-    Only `TooLarge` is raised. Inside a MULTI or a script a command never blocks, so the outcome is a
-    reply."""
+    A `TooLarge` error is raised instead. Inside a MULTI or a script a command never blocks, so the outcome is
+    always a reply."""
     mark = database.records.mark()
     database.reply_bytes, expired_count = 0, len(database.expired)
     try:
@@ -57,7 +57,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
 
 
 def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
-    """Encodes a reply, pausing if it is large. `size_bytes` of the reply size limit are already used."""
+    """Encodes a reply, yielding to the event loop if it is large. Earlier replies, as in a MULTI, have used
+    `size_bytes` of the size limit."""
     if type(reply) in _SCALAR_TYPES:
         encoded = encode(reply, database.protocol)
         database.check_reply(size_bytes + len(encoded))

@@ -24,9 +24,9 @@ from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.stream import ID_BYTES, ID_MAX, IdTree, Stream, id_of
 
 PURGED_MAX: Final = 200
-"""Each write of a group removes at most this many entries that deleted consumers have left in its tree."""
+"""Each write of a consumer group cleans up at most this many pending entries of deleted consumers."""
 _PURGING_BYTES_MAX: Final = 256 << 10
-"""A MULTI or script that has written this much purges no more, so that purging never makes it too large."""
+"""A MULTI or script that has written this much skips the cleanup of deleted consumers, to stay in limits."""
 _OPEN_CONSUMERS_MAX: Final = 256
 _PAGE_ENTRIES: Final = 500
 _NUMBER_BYTES: Final = 6
@@ -48,7 +48,7 @@ class _GroupRecord(_Record):
     """Redis' `entries-read`: how many entries were ever added up to `last_id`, if that is known."""
     pending_count: int = 0
     leaving: list[int] = []
-    """Deleted consumers whose entries are still in the tree. Those entries are no longer pending."""
+    """The numbers of deleted consumers whose formerly pending entries are not yet cleaned up."""
 
 
 class _ConsumerRecord(_Record):
@@ -95,13 +95,13 @@ class _Part(Generic[R]):
             self._stored = encoded
 
     def drop(self) -> None:
-        """Deletes the record, and leaves the pages and the parts within to the sweep."""
+        """Deletes this record, and marks everything stored under its id for deletion in the background."""
         self.database.delete(layout.MEMBERS + self.id)
         self.database.put(layout.DROPPED + self.id, b"")
 
 
 class _Names(_Part[_NamesRecord]):
-    """Maps names to numbers, in the order of the names."""
+    """Maps the names of groups or consumers to their numbers, sorted by name."""
 
     def __init__(self, database: Database, id_: bytes) -> None:
         super().__init__(database, id_, _NamesRecord)
@@ -164,8 +164,8 @@ Consumer = _Part[_ConsumerRecord]
 
 
 class Group(_Part[_GroupRecord]):
-    """One group, open for one command. Consumers are passed by number. Call `save` after changing it, and
-    `pace` in loops."""
+    """One consumer group, loaded for one command. Consumers are identified by number. Call `save` after
+    changing the group, and `pace` in loops to yield to the event loop."""
 
     def __init__(self, stream: Stream, number: int) -> None:
         super().__init__(
@@ -175,7 +175,7 @@ class Group(_Part[_GroupRecord]):
         self._open: dict[int, Consumer] = {}
         self._changed: dict[int, Consumer] = {}
 
-    # The position in the stream
+    # The group's read position in the stream
 
     @property
     def last_id(self) -> int:
@@ -186,7 +186,7 @@ class Group(_Part[_GroupRecord]):
         self.record.last_id = id_.to_bytes(ID_BYTES)
 
     def advance(self, ids: Sequence[int]) -> None:
-        """Moves past the stream's next entries, which have these ids."""
+        """Moves the group's read position past the stream's next entries, which have these ids."""
         stream, count, gap = self.stream, self.record.read_count, self.stream.last_gap()
         if count is not None and gap < ids[0]:
             count += len(ids)
@@ -197,7 +197,7 @@ class Group(_Part[_GroupRecord]):
         self.last_id, self.record.read_count = ids[-1], count and min(count, INTEGER_MAX)
 
     def lag(self) -> int | None:
-        """Returns how many entries were added after the last delivered one, if that can be told."""
+        """Returns how many entries were added after the last delivered one, or None if that is unknown."""
         stream, count = self.stream, self.record.read_count
         if not stream.added_count or count is None or self.last_id <= stream.last_gap():
             count = stream.added_up_to(self.last_id)
@@ -230,7 +230,7 @@ class Group(_Part[_GroupRecord]):
         return number
 
     def delete_consumer(self, name: bytes, number: int) -> Work[int]:
-        """Returns how many entries were pending for it. They stay in the tree until they are purged."""
+        """Deletes a consumer, and returns its number of pending entries. Those are cleaned up later."""
         count = self.consumer(number).tree.size
         yield from self.names().remove(name)
         self.database.notify(b"xgroup-delconsumer", self.stream.header.name)
@@ -258,7 +258,7 @@ class Group(_Part[_GroupRecord]):
             page = [_pending_of(item) for item in _items(self.tree, low, high, count_max)]
             yield from self.pace(len(page) // 4)
             return page
-        # The group's tree may hold any number of entries that are no longer pending, so ask the consumers.
+        # The group's own list may hold many entries of deleted consumers, so read each live consumer's list.
         ids: list[bytes] = []
         for number in (each for _, each in self.names()) if consumer is None else (consumer,):
             ids = sorted([*ids, *_items(self.consumer(number).tree, low, high, count_max)])[:count_max]
@@ -270,7 +270,7 @@ class Group(_Part[_GroupRecord]):
         return page
 
     def set_pending(self, new: Pending) -> None:
-        """Makes an entry pending, or replaces what is known of it."""
+        """Adds a pending entry, or updates its consumer, delivery time and delivery count."""
         old = self.pending(new.id)
         if old is None:
             self.record.pending_count += 1
@@ -281,10 +281,10 @@ class Group(_Part[_GroupRecord]):
         _put(self.tree, new.item())
 
     def add_delivered(self, ids: Sequence[int], consumer: int) -> Work[None]:
-        """Makes entries pending that a consumer has just read as new."""
+        """Marks the entries that a consumer has just read with `>` as pending for that consumer."""
         delivered = (Pending(id_, consumer, self.database.records.now_ms, 1) for id_ in ids)
         if self.tree.count_below(ids[0]) < self.tree.size:
-            # The group was set back, or an entry was claimed before it was read.
+            # These ids do not sort last: XGROUP SETID rewound the group, or an unread entry was claimed.
             for each in delivered:
                 self.set_pending(each)
                 yield from self.pace()
@@ -303,7 +303,7 @@ class Group(_Part[_GroupRecord]):
     # Writing
 
     def pace(self, work: int = 1) -> Work[None]:
-        """Like `Database.pace`, and limits how many consumers are held in memory."""
+        """Yields to the event loop when due, and saves and unloads consumers if too many are in memory."""
         if len(self._open) > _OPEN_CONSUMERS_MAX:
             yield from self._close_consumers()
         yield from self.database.pace(work)
@@ -328,7 +328,7 @@ class Group(_Part[_GroupRecord]):
             ids = _items(consumer.tree, 0, ID_MAX, left)
             for id_ in ids:
                 position = self.tree.find(id_)
-                # The entry may have been delivered again since, and even acknowledged.
+                # The entry may since have been delivered to another consumer, and even acknowledged.
                 if position is not None and _pending_of(self.tree.item(position)).consumer == number:
                     self.tree.replace(position, position + 1)
                 yield from self.database.pace(2)
@@ -339,8 +339,8 @@ class Group(_Part[_GroupRecord]):
 
 
 class PendingWalk:
-    """Goes through at most `count_max` pending entries of a range, of all consumers or of one, and pauses.
-    The caller may change or remove the entry that it got last."""
+    """Iterates over at most `count_max` pending entries in an id range, of all consumers or of one. The
+    caller may change or remove the entry that it got last."""
 
     def __init__(
         self, group: Group, low: int, high: int, count_max: int, consumer: int | None = None

@@ -43,7 +43,7 @@ def _copy_hash(database: Database, source: Collection, target: Collection) -> Wo
 
 
 def _copy_set(database: Database, source: Collection, target: Collection) -> Work[None]:
-    """Reads only the positions, because no deleted records lie between them."""
+    """Copies a set by reading its position index, which has no deleted records to skip."""
     database.check_records(2 * source.size)
     for rows in database.pages(source.order, layout.end_of(source.order), source.size):
         for key, member, _ in rows:
@@ -54,7 +54,7 @@ def _copy_set(database: Database, source: Collection, target: Collection) -> Wor
 
 
 def _copy_stream(database: Database, source: Collection, target: Collection) -> Work[None]:
-    """Copies all records as they are: entries, consumer groups, and the marks of destroyed groups."""
+    """Copies a stream's records as they are: entries, consumer groups, and deleted groups' markers."""
     for prefix in (layout.ORDER, layout.MEMBERS, layout.DROPPED):
         start = prefix + source.id
         for rows in database.pages(start, layout.end_of(start)):

@@ -20,10 +20,10 @@ from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 
 KEY_SEGMENTS: Final = 128
-"""A key scan always has this many segments. After a million deletions, each read skips under 10,000."""
+"""SCAN reads the hash range in this many segments. After a million deletions, a read skips under 10,000."""
 _REMOVED_PER_SEGMENT: Final = 5000
 _SEGMENTS_MAX: Final = 256
-"""Caps the segments of a member scan: `removed` only grows, although compaction clears deleted records."""
+"""Caps a collection's scan segments. They grow with all removals ever, even those already compacted away."""
 _SEGMENT_WORK: Final = SLICE_WORK_MAX // 4
 _SMALL_SIZE_MAX: Final = 128
 """A collection with up to this many members is returned in one page, as in Redis."""
@@ -73,7 +73,7 @@ class Walk(Struct, frozen=True):
         yield from self.pages(0, start, rows_max)
 
     def page(self, cursor: int, count: int, take: Callable[[Row], None]) -> Work[int]:
-        """Passes about `count` rows to `take` and returns the next cursor. Equal hashes share a page."""
+        """Passes about `count` rows to `take`, and returns the next cursor. Equal hashes stay in one page."""
         last = -1
         for rows in self.pages(cursor, HASHES, min(count + 1, PAGE_ROWS_MAX)):
             for row in rows:

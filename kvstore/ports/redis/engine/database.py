@@ -41,7 +41,7 @@ class Limits(Struct, frozen=True):
     reply_bytes_max: int = 8 << 20
     write_bytes_max: int = 8 << 20
     feature_level: int = sys.maxsize
-    """The cluster's feature level, which limits the shapes of records that may be written."""
+    """The feature level that all nodes support. It limits which record formats may be written."""
 
 
 def too_early(what: str, needed: int, level: int) -> CommandError:
@@ -52,7 +52,7 @@ def too_early(what: str, needed: int, level: int) -> CommandError:
 
 
 class Collection(Struct):
-    """A collection's header. After changing it or a member, call `Database.save`."""
+    """The header record of a hash, list, set, sorted set or stream. Call `Database.save` after a change."""
 
     name: bytes
     kind: Kind
@@ -105,7 +105,7 @@ class Database:
         """The names of the expired keys that the current command or MULTI has deleted."""
         self.work = 0
         self.freed_work = 0
-        """The work spent on deleting unlinked tree pages. It is limited for each log entry."""
+        """The units of work spent on deleting detached tree pages, which are capped per Raft log entry."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""
@@ -151,7 +151,7 @@ class Database:
             self.expired.append(name)
 
     def notify(self, event: bytes, name: bytes) -> None:
-        """Sends a key event if those are on. Only for an event that `key_events.py` cannot derive."""
+        """Sends a keyspace notification if those are on. Only for events `key_events.py` cannot infer."""
 
     def replace(self, name: bytes, old_value: bytes) -> None:
         """Call this before overwriting a key. It queues the key's old members for deletion."""
@@ -255,7 +255,7 @@ class Database:
         return (PAUSE,)
 
     def check_level(self, level: int, what: str) -> None:
-        """Refuses `what` while nodes may run a release that would mishandle its records."""
+        """Raises an error that names `what` if the cluster is below feature `level`, as old nodes may run."""
         if self.limits.feature_level < level:
             raise too_early(what, level, self.limits.feature_level)
 

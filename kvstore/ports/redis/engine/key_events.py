@@ -1,4 +1,4 @@
-"""Key events: which ones each command sends, and the flags of `notify-keyspace-events` that select them.
+"""Keyspace notifications: which events each command sends, and which `notify-keyspace-events` selects.
 
 While events are on, commands run on a `NotifyingDatabase`. It notes which keys a handler writes, and the
 command's row in `RULES` turns that into events. So handlers know nothing of events, and pay nothing for them.
@@ -36,7 +36,7 @@ _CLASS_OF: Final = {
     event.encode(): ord(letter) for letter, events in _EVENTS_OF_CLASS.items() for event in events.split()
 }
 _ALL: Final = b"g$lshzxt"
-"""The classes that `A` stands for."""
+"""The event classes that the flag `A` of `notify-keyspace-events` stands for."""
 _REFUSED: Final = {
     ord("e"): "keys are never evicted",
     ord("d"): "there are no modules",
@@ -45,7 +45,7 @@ _REFUSED: Final = {
 
 
 def parse_flags(text: bytes) -> bytes:
-    """Returns the flags in the order in which Redis shows them. Raises: CommandError."""
+    """Returns the flags in the order that Redis shows. Raises `CommandError` for an unsupported flag."""
     failed = f"ERR CONFIG SET failed (possibly related to argument '{SETTING.decode()}') - "
     if text.translate(None, _ALL + b"AnKE" + bytes(_REFUSED)):
         raise CommandError(failed + "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
@@ -56,7 +56,7 @@ def parse_flags(text: bytes) -> bytes:
 
 
 def common_flags(settings: set[bytes]) -> bytes:
-    """Returns the flags that are in force under each of these settings."""
+    """Returns the `notify-keyspace-events` flags that all of these values have in common."""
     spelled_out = (set(each.replace(b"A", b"A" + _ALL)) for each in settings)
     return parse_flags(bytes(set.intersection(*spelled_out)))
 
@@ -73,7 +73,7 @@ class _Ran(NamedTuple):
     arguments: Arguments
     outcome: Outcome
     before: dict[bytes, Record | None]
-    """The earlier record of each key that it wrote, in that order."""
+    """For each key that the command wrote, in write order: its previous record, or None if it was absent."""
     records: Records
 
     def change(self, name: bytes) -> _Change:
@@ -84,7 +84,7 @@ class _Ran(NamedTuple):
 
 
 _Events: TypeAlias = Iterator[tuple[bytes, bytes]]
-"""The name of each event, and its key."""
+"""Keyspace notifications, each as (event name, key)."""
 _Rule: TypeAlias = Callable[[_Ran], _Events]
 
 
@@ -126,13 +126,14 @@ class NotifyingDatabase(Database):
 
     def remove(self, name: bytes) -> bool:
         existed = super().remove(name)
-        # A SET whose deadline has passed leaves only this trace. DEL's further absent keys leave none.
+        # Note an absent first key, so that a SET with an expiry in the past still sends its events.
         if not existed and self._before == {}:
             self._before[name] = None
         return existed
 
     def drop_expired(self, name: bytes, value: bytes) -> None:
-        # A scan guards no key. Without this read, the store could expire the key too, and tell so again.
+        # Read the key, so that the commit checks it for conflicts; a scan does not. Otherwise the store could
+        # expire the key too, and send `expired` twice.
         self.records.get(layout.key_of(name))
         before, self._before = self._before, None
         super().drop_expired(name, value)
@@ -154,13 +155,13 @@ def _edited(event: bytes, change: _Change) -> _Events:
 
 
 def _edits(event: bytes, ran: _Ran) -> _Events:
-    """The command changes a value, and deletes a collection that it leaves empty."""
+    """Yields the events of a command that edits values in place, with `del` if it empties a collection."""
     for change in ran.changes():
         yield from _edited(event, change)
 
 
 def _replaces(event: bytes, ran: _Ran) -> _Events:
-    """The command either stores a key or deletes it."""
+    """Yields `event` for each key that the command stored, and `del` for each that it deleted."""
     for change in ran.changes():
         if change.after is not None:
             yield from _edited(event, change)
@@ -173,7 +174,7 @@ def _set(ran: _Ran) -> _Events:
         if before is None:
             yield b"new", name
         yield b"set", name
-        if after is None:  # Its deadline has passed already.
+        if after is None:  # The SET gave an expiry time in the past.
             yield from ((b"expire", name), (b"expired", name))
         elif after[1] is not None and b"keepttl" not in map(bytes.lower, ran.arguments[2:]):
             yield b"expire", name
@@ -198,7 +199,7 @@ def _getex(ran: _Ran) -> _Events:
 
 
 def _bitfield(ran: _Ran) -> _Events:
-    """If each of its writes overflows, the string may grow all the same, but there is no `setbit`."""
+    """Returns BITFIELD's events. If all its writes overflow, the string may grow, but without `setbit`."""
     actions = (word for word in map(bytes.lower, ran.arguments[1:]) if word in (b"get", b"set", b"incrby"))
     replies = zip(actions, cast("list[int | None]", ran.outcome), strict=True)
     has_written = any(action != b"get" and reply is not None for action, reply in replies)
@@ -217,7 +218,7 @@ def _copy(ran: _Ran) -> _Events:
 
 
 def _pops_many(count_at: int, events: dict[bytes, bytes], ran: _Ran) -> _Events:
-    """LMPOP and its kin name the end after their keys."""
+    """Returns the events of LMPOP or ZMPOP, which depend on the LEFT, RIGHT, MIN or MAX after the keys."""
     end = ran.arguments[count_at + 1 + int(ran.arguments[count_at])]
     return _edits(events[end.lower()], ran)
 
@@ -253,7 +254,7 @@ def _xadd(ran: _Ran) -> _Events:
 
 
 def _on_stream(event: bytes, ran: _Ran) -> _Events:
-    """The command may leave the stream's own record as it is. Only the reply 0 says that it did nothing."""
+    """Yields `event` unless the reply is 0. XGROUP may change a group without writing the stream's key."""
     name = ran.arguments[0]
     if name in ran.before and ran.before[name] is None:
         yield b"new", name
@@ -309,9 +310,9 @@ RULES: Final[dict[str, _Rule | None]] = {
     "zadd": _zadd,
     "zincrby": partial(_edits, b"zincr"),
     "xadd": _xadd,
-    # These call `notify` when they create or delete a consumer.
+    # These commands have no rule: they call `notify` themselves when they create or delete a consumer.
     **_rows(None, "xgroup|createconsumer xgroup|delconsumer xreadgroup xclaim xautoclaim"),
     **_rows(None, "xack flushdb flushall publish spublish script|load script|flush"),
     **_rows(None, "eval evalsha eval_ro evalsha_ro"),
 }
-"""Every command that writes has a row."""
+"""For every command that writes, the function that derives its keyspace notifications, or None."""

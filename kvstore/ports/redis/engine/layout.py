@@ -54,7 +54,7 @@ def hashed(name: bytes) -> bytes:
 
 
 def dropped_key(value: bytes) -> bytes | None:
-    """Returns the key that marks a deleted collection's members for cleanup, or None for a string."""
+    """Returns the marker key that queues a collection's members for deletion, or None for a string."""
     return None if value[0] == Kind.STRING else DROPPED + value[1 : 1 + ID_BYTES]
 
 

@@ -1,4 +1,4 @@
-"""The native database: runs Redis' string and key commands on the keys that the HTTP API serves."""
+"""Database 16, the *native* one: runs Redis' string and key commands on the keys that the HTTP API serves."""
 
 from collections.abc import Callable
 from typing import Final
@@ -18,14 +18,14 @@ _STRING: Final = bytes([Kind.STRING])
 
 
 def runs_in_a_shard(command: Command) -> bool:
-    """Whether the native database supports the command and it touches only the keys that it names."""
+    """Whether database 16 (the HTTP API's keys) supports the command, and it touches only keys it names."""
     if command.family in ("strings", "keys", "objects", "bitmaps", "hyperloglog"):
         return command.key_positions != NO_KEYS
     return command.name in ("ping", "echo", "time") or command.name.startswith("pubsub|")
 
 
 def writes_key(command: Command, at: int) -> bool:
-    """Whether the command may write the key with this index among its keys. Sources are only read."""
+    """Whether the command may write its key number `at`. The sources of COPY and the like are only read."""
     if command.name in ("bitop", "pfmerge"):
         return at == 0
     return "write" in command.flags and (command.name, at) != ("copy", 0)
@@ -39,7 +39,7 @@ def reveals(command: Command, words: Arguments) -> bool:
 
 
 class NativeDatabase(Database):
-    """The native database stores names and strings as they are, without a hash or a type byte.
+    """Database 16, the HTTP API's keys, stores names and strings as they are, without a hash or a type byte.
 
     A put keeps the key's lease and content type, unless the key was deleted first. `check_put` is called with
     a value's size and time to live, and may raise `TooLarge`."""

@@ -1,4 +1,4 @@
-"""Sorts a long list with pauses."""
+"""Sorts a long list in steps, and yields to the event loop between them."""
 
 import heapq
 from collections.abc import Callable
@@ -16,7 +16,7 @@ _RUN_ITEMS: Final = 1000
 def sort(
     database: Database, items: list[T], key: Callable[[T], Any], *, reverse: bool = False
 ) -> Work[list[T]]:
-    """Returns the same as `sorted`."""
+    """Returns the same as `sorted`, but yields to the event loop while it sorts."""
     runs = []
     for at in range(0, len(items), _RUN_ITEMS):
         runs.append(sorted(items[at : at + _RUN_ITEMS], key=key, reverse=reverse))

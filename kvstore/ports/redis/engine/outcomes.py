@@ -29,7 +29,7 @@ class Blocked(Struct, frozen=True):
     command: Sequence[bytes] | None = None
     """If set, retries run this command instead of the original one."""
     group: bytes | None = None
-    """The consumer group that the command reads for. Such a command is also run again when a key goes."""
+    """The consumer group of a blocked XREADGROUP, which is also run again when its key is deleted."""
 
 
 class Unfinished(Struct, frozen=True):

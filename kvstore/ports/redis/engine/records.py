@@ -5,10 +5,10 @@ from typing import Protocol, TypeAlias
 from kvstore.ports.redis.engine.audience import Audience
 
 Record: TypeAlias = tuple[bytes, int | None]
-"""A value, and its deadline in milliseconds of the shard clock."""
+"""A value, and when it expires in milliseconds of the shard's clock (None if never)."""
 
 Row: TypeAlias = tuple[bytes, bytes, int | None]
-"""A key, its value and its deadline."""
+"""A key, its value, and when it expires (None if never)."""
 
 
 class Records(Protocol):
@@ -38,14 +38,14 @@ class Records(Protocol):
     def delete(self, key: bytes, /) -> None: ...
 
     def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
-        """Sends the message once the writes are committed. Returns the number of its receivers at the
-        client's node, which is all that is known below feature level 3."""
+        """Sends the message once the writes are committed. Returns the number of subscribers on the client's
+        node, which PUBLISH reports until all nodes are upgraded to share their counts."""
 
     def notify(self, name: bytes, event: bytes, route: int, /) -> None:
-        """Sends an event of the key `name` once the writes are committed, in order with the messages."""
+        """Sends a keyspace notification for `name` after the commit, in order with published messages."""
 
     def audience(self) -> Audience:
-        """The subscribers of all nodes."""
+        """Returns the subscriber counts of all nodes."""
 
     def random(self, below: int, /) -> int:
         """Returns a random number from 0 to `below - 1`."""

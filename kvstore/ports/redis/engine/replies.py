@@ -87,7 +87,7 @@ def encode(reply: Reply, protocol: int) -> bytes:
 
 
 def encode_in_pieces(reply: Reply, protocol: int) -> Iterator[bytes]:
-    """Encodes a reply in pieces of at most about a millisecond each, so that the caller can pause."""
+    """Encodes a reply in pieces that take at most about a millisecond each, so that the caller can yield."""
     parts: list[bytes] = []
     unfinished: list[Iterator[Reply]] = [iter((reply,))]
     while unfinished:

@@ -103,7 +103,7 @@ class Parser:
 
     def take(self, is_trusted: bool = True) -> list[bytes] | Oversized | None:
         """Returns the next command, or None if it is incomplete. A client that has not authenticated is not
-        trusted, and has tighter limits. Raises `ProtocolError`."""
+        trusted, and has tighter limits. Raises `ProtocolError` if the input is malformed."""
         buffer, at = self._buffer, self._at
         arguments, missing, size = self._arguments, self._missing_count, self.command_bytes
         end, bytes_max = len(buffer), self._bytes_max

@@ -37,7 +37,7 @@ class SortedSet:
         return unpack_score(value) if value is not None and self.is_live(member, value) else None
 
     def is_live(self, member: bytes, value: bytes) -> bool:
-        """Returns False if the member was removed from the tree and its record is not yet deleted."""
+        """Returns False if the member was removed from the sorted set, and its record only awaits cleanup."""
         return not self.tree.has_garbage or self._has(value[:SCORE_BYTES] + member)
 
     def rank(self, member: bytes, score: float) -> int:

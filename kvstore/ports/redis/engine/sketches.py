@@ -22,7 +22,7 @@ REGISTERS: Final = 1 << 14
 EMPTY: Final = b"HYLL\1" + bytes(11) + b"\x7f\xff"
 
 _RANK_BITS: Final = 50
-"""The bits of a hash that remain after those that choose the register."""
+"""The bits of an element's hash that remain after those that choose its register."""
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + REGISTERS * 6 // 8
 _LONGEST_SPARSE: Final = 3000
@@ -30,7 +30,7 @@ _LONGEST_SPARSE: Final = 3000
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
 
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-"""Read backwards, the dense encoding is base64's: so the standard library unpacks it, at the speed of C."""
+"""With its bytes reversed, the dense encoding packs 6-bit values like base64, whose C code can unpack it."""
 _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
 _SPARSE_VALUES: Final = bytes(range(33))
@@ -65,7 +65,7 @@ def cached_count(value: bytes) -> int | None:
 
 
 def decode(database: Database, value: bytes) -> bytearray:
-    """Returns the registers of a string that has passed `check`."""
+    """Returns the registers of a HyperLogLog string that `check` has validated."""
     body = value[_HEADER_BYTES:]
     database.work += 10
     if is_dense(value):
@@ -121,7 +121,7 @@ def union(ours: bytearray, theirs: bytearray) -> bytearray:
 
 
 def add(database: Database, registers: bytearray, element: bytes) -> Work[bool]:
-    """Returns whether a register has changed."""
+    """Adds an element to the HyperLogLog `registers`, and returns whether one of them changed."""
     rest, index = divmod((yield from _murmur_hash_64a(database, element)), REGISTERS)
     rank = (rest & -rest).bit_length() or _RANK_BITS + 1
     if rank <= registers[index]:

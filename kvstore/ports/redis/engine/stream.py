@@ -17,7 +17,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Reply
 from kvstore.ports.redis.engine.tree import Tree
 
 GROUPS_LEVEL: Final = 3
-"""The feature level that has consumer groups, and records the highest deleted id."""
+"""The cluster feature level from which streams have consumer groups, and record their highest deleted id."""
 ID_BYTES: Final = 16
 ID_MAX: Final = (1 << 128) - 1
 _SEQUENCE_MAX: Final = (1 << 64) - 1
@@ -61,7 +61,7 @@ class Stream(IdTree):
 
     @property
     def added_count(self) -> int:
-        """The number of entries ever added, without those that an earlier release removed."""
+        """The number of entries ever added, less any removed by an old release that did not count them."""
         return self.size + self.header.removed
 
     @property
@@ -89,11 +89,11 @@ class Stream(IdTree):
         return entries
 
     def last_gap(self) -> int:
-        """Returns the highest id that was deleted behind the first entry, or -1 if there is none."""
+        """Returns the highest id that XDEL removed after the stream's first entry, or -1 if there is none."""
         return self.max_deleted_id if self.size and self.first_id <= self.max_deleted_id else -1
 
     def added_up_to(self, id_: int) -> int | None:
-        """Returns how many entries were ever added with an id up to `id_`, if that can still be told."""
+        """Returns how many entries were ever added with an id up to `id_`, or None if that is unknown."""
         if not self.added_count or id_ == self.last_id or (not self.size and id_ < self.last_id):
             return self.added_count
         if id_ <= self.first_id and self.last_gap() < 0:

@@ -12,7 +12,7 @@ from kvstore.ports.redis.engine.replies import TooLarge
 
 STRING_BYTES_MAX: Final = 128 * 1024
 CELLS_MAX: Final = 1 << 27
-"""Redis has this limit too, since its table must fit into 512 MiB."""
+"""The limit on the product of the two strings' lengths in LCS. Redis' table must likewise fit in 512 MiB."""
 
 
 class Match(NamedTuple):

@@ -40,8 +40,8 @@ _LEFT_OUT: Final = {
     b"modules": rb"module|(bf|cf|cms|ft|graph|json|tdigest|topk|ts)\.\w+",
     b"client tracking": rb"client\|(caching|getredir|tracking|trackinginfo)",
 }
-"""The features that are refused by name, and their commands. The error is still that for an unknown command,
-because clients recognise it and do without."""
+"""The unsupported Redis features, and their commands. The error names the feature but is still that for an
+unknown command, because clients recognise it and fall back."""
 
 
 class Command(Struct, frozen=True):
@@ -56,7 +56,7 @@ class Command(Struct, frozen=True):
     family: str
     name_words: int
     level: int = 0
-    """The feature level that the command needs, because earlier releases would mishandle its records."""
+    """The cluster feature level that the command needs, because older nodes would mishandle its records."""
 
     def keys(self, words: Arguments) -> Arguments:
         if callable(self.key_positions):
@@ -101,7 +101,7 @@ def declare(
 
 
 def lookup(words: Arguments) -> Command:
-    """Raises `CommandError` if the command is unknown, or has the wrong number of arguments."""
+    """Finds the command that `words` call. Raises `CommandError` if it is unknown, or the arity is wrong."""
     name = words[0].lower()
     found = COMMANDS.get(name)
     if name in _CONTAINERS:

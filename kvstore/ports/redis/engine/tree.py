@@ -24,7 +24,7 @@ from kvstore.ports.redis.engine.outcomes import Work
 PAGE_BYTES_MAX: Final = 2048
 """A page is split when it exceeds this size. A single larger item gets a page of its own."""
 FREED_WORK_MAX: Final = 500
-"""One log entry deletes about this many unlinked records, plus as many as its commands add."""
+"""One Raft log entry deletes about this many records of detached pages, plus as many as its commands add."""
 INSERTED_ITEMS_MAX: Final = 500
 """An insertion checks after this many items whether it should yield to the event loop."""
 _CACHED_BYTES_MAX: Final = 4 << 20
@@ -55,7 +55,8 @@ class _Top(Struct, array_like=True, gc=False):
     last_number: int = 0
     garbage: list[int] = []
     note: bytes = b""
-    """Left out if it is empty. It needs feature level 3, because earlier releases would drop it."""
+    """Extra bytes of the collection's type, such as a stream's highest deleted id. They are omitted if empty,
+    and need feature level 3, because earlier releases would drop them."""
 
 
 class _Place(Enum):
@@ -75,13 +76,13 @@ class Tree:
     """A tree, open for one command. Positions count from 0. Call `save` to write the changes."""
 
     def __init__(self, database: Database, header: Collection, is_nested: bool = False) -> None:
-        """A nested tree is no key: `save` updates its header, and the caller stores that."""
+        """With `is_nested`, the tree is no Redis key: `save` updates `header`, and the caller stores it."""
         self._is_nested = is_nested
         self.database = database
         self.header = header
         self._top = _decode_top(header.extra) if header.extra else _Top(Page())
         self.note = self._top.note
-        """A few bytes that the kind of collection keeps with the root."""
+        """Extra bytes stored with the root. A stream keeps its highest deleted id here."""
         self._key_bytes = _KEY_BYTES[header.kind]
         self._pages: dict[int, Page] = {}
         self._stored: dict[int, bytes] = {}
@@ -94,7 +95,7 @@ class Tree:
 
     @property
     def has_pages(self) -> bool:
-        """Whether the items lie in pages of their own, and not in the header."""
+        """Whether the items are stored in separate page records, rather than in the collection's header."""
         return bool(self._top.root.children)
 
     @property
@@ -197,7 +198,7 @@ class Tree:
             yield from self.database.pace(len(run) // 8)
 
     def replace(self, start: int, stop: int, items: Sequence[bytes] = ()) -> list[bytes]:
-        """Replaces a range by a few `items`. Returns the removed items, except those of unlinked pages."""
+        """Replaces a range by a few `items`. Returns the removed items, except those in detached subtrees."""
         removed: list[bytes] = []
         if start == stop and not items:
             return removed
@@ -261,7 +262,7 @@ class Tree:
         return self._top.last_number
 
     def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
-        """Writes the changes, and deletes some unlinked pages, calling `release` for each item in them."""
+        """Writes the changes, and deletes some detached pages, calling `release` for each item in them."""
         database, header, top, garbage = self.database, self.header, self._top, self._top.garbage
         while garbage and database.freed_work < FREED_WORK_MAX:
             work_before = database.work

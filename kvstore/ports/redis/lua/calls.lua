@@ -6,7 +6,7 @@ local calls = {}
 -- A C function of Lua 5.1 holds at most this many values, which limits nesting and the number of results.
 calls.STACK_MAX = 8000
 
--- Returns the level of the library's caller, as the function that asks counts it.
+-- Returns the stack level of the script code that called the library, relative to this function's caller.
 local function caller_level()
   local level = 2
   repeat

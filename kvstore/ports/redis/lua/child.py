@@ -21,7 +21,7 @@ from kvstore.ports.redis.lua.sandbox import Sandbox
 
 
 class _Node:
-    """The sandbox's `Host`: it exchanges messages with the node over the socket."""
+    """Lets the sandbox call the parent node process, by exchanging messages over the socket."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=sys.stdout.fileno())

@@ -14,7 +14,7 @@ local DEFAULTS = {
 local NUMBER_FORMATS = {}
 for precision = 1, 14 do NUMBER_FORMATS[precision] = "%." .. precision .. "g" end
 
-local settings  -- Those of the instance whose `encode` or `decode` is running.
+local settings  -- The settings of the cjson instance whose `encode` or `decode` is running.
 
 local UNESCAPED = {['"'] = '"', ["\\"] = "\\", ["/"] = "/", b = "\b", f = "\f", n = "\n", r = "\r", t = "\t"}
 local ESCAPED = {["\127"] = "\\u007f"}
@@ -42,7 +42,7 @@ local function array_length(value)
   return settings.sparse_convert and 0 or fail("Cannot serialise table: excessively sparse array")
 end
 
--- `held` counts the values on Redis' stack, here and in `decode`.
+-- `held` counts the Lua stack slots that Redis' C code would use by now, so that we overflow where it does.
 local function encode(value, depth, held)
   local kind = type(value)
   if kind == "string" then return quoted(value) end
@@ -109,7 +109,7 @@ local NUMBERS = {
   "^[+-]?[iI][nN][fF]", "^[+-]?[nN][aA][nN]",
 }
 
--- Returns the problem of a token that only strtod would take for a number.
+-- Returns an error text if the token is a number for C's strtod but not in JSON, such as 0x1 or inf.
 local function beyond_json(text, at)
   if not find(text, "^[%d-]", at) then return "invalid token" end
   if find(text, "^-?0[%dxX]", at) or find(text, "^-[iInN]", at) then return "invalid number" end
@@ -165,7 +165,7 @@ local function decode(text, depth, held, kind, start, at, value)
   end
 end
 
--- Each of these returns a function that checks an argument, and gives the setting's new value.
+-- Each function below returns a validator, which checks an argument and returns the setting's new value.
 local function integer(lowest, highest)
   return function(value, position)
     value = calls.integer(value, position)
@@ -233,5 +233,5 @@ local function instance(own)
   return cjson
 end
 
--- The changed settings lie in a proxy, because those are emptied after each script.
+-- A script's changes to the settings go into a proxy table, which is emptied after each script.
 return instance(protection.protect(DEFAULTS))

@@ -5,7 +5,7 @@ local byte, char, sub = string.byte, string.char, string.sub
 local integer_bytes, read_integer, read_float = binary.integer_bytes, binary.read_integer, binary.read_float
 local fail, STACK_MAX = calls.fail, calls.STACK_MAX
 local next, select, type = next, select, type
-local DEPTH_MAX = 16  -- A table that lies deeper is packed as nil.
+local DEPTH_MAX = 16  -- A table nested more deeply is packed as nil.
 
 local function packed_number(number)
   if number % 1 ~= 0 or number < -2 ^ 63 or number >= 2 ^ 63 then
@@ -18,7 +18,7 @@ local function packed_number(number)
   return char(code) .. integer_bytes(number, size)
 end
 
--- `code` is the one for a length of two bytes. The next is for four.
+-- Encodes a type and a length. `code` is the type byte for a 16-bit length, and `code + 1` for a 32-bit one.
 local function long_header(code, length)
   return length < 2 ^ 16 and char(code) .. integer_bytes(length, 2) or char(code + 1) .. integer_bytes(length, 4)
 end
@@ -86,7 +86,7 @@ declare_long("map", 0xDE, 2, 4)
 
 local function missing_bytes() fail("Missing bytes in input.") end
 
--- Returns the value that begins at `at`, and where the next begins. `held` counts the values on Redis' stack.
+-- Returns the value at `at`, and where the next begins. `held` counts the stack slots that Redis would use.
 local function read(text, at, held)
   local code = byte(text, at) or missing_bytes()
   if held >= STACK_MAX then
@@ -121,7 +121,8 @@ local function read(text, at, held)
   return members, at
 end
 
--- Returns up to `limit` values, after the offset of the rest or -1. If both are 0, returns only all values.
+-- Returns the offset of the unread input (-1 if none), then up to `limit` decoded values. If `limit` and
+-- `offset` are both 0, returns all values and no offset.
 local function read_values(text, limit, offset, held)
   if offset < 0 or limit < 0 then
     fail("Invalid request to unpack with offset of %d and limit of %d.", offset, #text)  -- Redis prints the length.

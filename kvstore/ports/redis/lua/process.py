@@ -48,7 +48,7 @@ _decode: Final = msgpack.Decoder(Ready | Log | RedisCall | Finished | Invalid | 
 
 
 class LuaProcess:
-    """The `Interpreter` of `ports/redis/service/scripts.py`. Create it on the running loop."""
+    """Runs Lua scripts in a child process, as `scripts.Interpreter`. Create it on the running event loop."""
 
     def __init__(self, runtime: Runtime, bytes_max: int) -> None:
         self.ready: Promise[None] = Promise()

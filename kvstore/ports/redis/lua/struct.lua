@@ -44,7 +44,7 @@ local function check_control(option)
   if not find(" <>!", option, 1, true) then bad_argument(1, "invalid format option '" .. option .. "'") end
 end
 
--- Returns the whole number that x86 makes of a number, as 64 bits without a sign.
+-- Converts a number to an unsigned 64-bit integer, as a C cast does on x86.
 local function cast(number) return number >= 2 ^ 64 and 0 or number >= 2 ^ 63 and number or calls.integer(number) end
 
 local function integer_bytes(number, size)
@@ -55,7 +55,7 @@ local function read_number(bytes, kind)
   if kind == "float" then return binary.read_float(bytes, 1, #bytes) end
   local size = kind == "signed" and (#bytes - 1) % 8 + 1 or 8
   local above, kept = sub(bytes, -8, -size - 1), sub(bytes, -size)
-  -- Of an integer such as `i13`, Redis keeps 5 bytes, and takes any bit in the next 3 for a sign.
+  -- For an integer over 8 bytes, such as `i13`, Redis keeps 5 bytes; any set bit in the next 3 means negative.
   if find(above, "%Z") then kept = string.char(string.byte(kept) % 128 + 128) .. sub(kept, 2) end
   return binary.read_integer(kept, 1, #kept, kind == "signed")
 end

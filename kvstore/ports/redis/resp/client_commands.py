@@ -243,11 +243,11 @@ _FILTERS: Final[dict[bytes, Callable[[Connection], bytes]]] = {
     b"laddr": lambda each: each.port.address.encode(),
     b"user": lambda each: each.caller.name.encode() or ANY_USER,
 }
-"""For each filter of CLIENT KILL, a connection's value, as CLIENT LIST shows it."""
+"""For each filter of CLIENT KILL, a function that gives a connection's value as CLIENT LIST shows it."""
 
 
 def _client_info(connection: Connection) -> bytes:
-    """Clients expect all of Redis' fields. Those that do not apply here are 0 or -1."""
+    """Returns a line of CLIENT LIST. Clients expect all of Redis' fields, so unused ones are 0 or -1."""
     now_s, transaction, subscriber = connection.port.now(), connection.transaction, connection.subscriber
     labels = {name: text.decode() for name, text in connection.labels.items()}
     flags = "P" * bool(subscriber.count) + "x" * transaction.is_open + "b" * connection.pipeline.is_blocked

@@ -43,16 +43,16 @@ BACKLOG_BYTES_MAX: Final = 64 << 20
 write a whole pipeline before they read, and a disconnect shows only after all earlier input is read."""
 FLUSH_BYTES: Final = 64 << 10
 COMMANDS_IN_A_TURN_MAX: Final = 100
-"""A connection yields to the event loop after parsing this many commands. A time slice would be too long,
-because many connections may receive long pipelines in the same turn."""
+"""A connection yields to the event loop after parsing this many commands. A limit on time would allow too
+much, because many connections may receive long pipelines in the same loop iteration."""
 _REPLY_TO_HTTP: Final = (
     b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
     b"This is the Redis port.\n"
 )
 _HTTP_WORDS: Final = (b"post", b"host:")
-"""A web page can make a browser send commands in an HTTP body. These words precede it and give it away."""
+"""A web page can make a browser send Redis commands in an HTTP body. These words reveal such a request."""
 _NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"})
-"""These do not wait for earlier commands, so a whole transaction can share a pipeline with others."""
+"""These commands do not wait for earlier replies, so a whole transaction can share a pipeline with others."""
 _TIMED_BY_PIPELINE: Final = frozenset({"exec", "flushall"})
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
@@ -99,7 +99,7 @@ class Socket(Protocol):
 
 
 class CommandContext(msgspec.Struct, gc=False):
-    """Implements `service.context.Context`."""
+    """The caller and the deadline of a command. Implements `service.context.Context`."""
 
     caller: Caller
     credentials: Credentials
@@ -113,7 +113,7 @@ class CommandContext(msgspec.Struct, gc=False):
 
 
 class Connection:
-    """The methods that handle the socket's events never raise or block."""
+    """One Redis client's connection. The methods that handle the socket's events never raise or block."""
 
     def __init__(
         self, port: RedisPort, socket: Socket, number: int, peer: tuple[str, int], certificate_name: str
@@ -194,7 +194,7 @@ class Connection:
             self.on_drain()
 
     def authorize_again(self) -> None:
-        """Close a blocked or subscribed connection whose user has lost the grant for that."""
+        """Close a blocked or subscribed connection if its user has lost the permission for that command."""
         try:
             if self.subscriber.count:
                 self.authorize([[b"subscribe", b""]])
@@ -220,7 +220,7 @@ class Connection:
         return CommandContext(self.caller, self.credentials, now_s, deadline)
 
     def authorize(self, commands: Iterable[list[bytes]]) -> None:
-        """Check accepted commands again, against the current grants. Raises: CommandError."""
+        """Check accepted commands again. Raises `CommandError` if the user has since lost a permission."""
         if (caller := self.caller) is not UNRESTRICTED:
             for words in commands:
                 self.port.checks.check(caller, self.database, lookup(words))
@@ -434,13 +434,13 @@ class Connection:
         if "blocking" in command.flags:
             pipeline.blocked_in = words
             self._regulate_input()
-        # The native database cannot store messages, so PUBLISH uses database 0.
+        # Database 16 (the HTTP API's keys) cannot store messages, so PUBLISH always uses database 0.
         database = 0 if command.name in PUBLISHING else self.database
         replies = await pipeline.run(database, [words])
         pipeline.blocked_in = None
         for reply in replies:
             if self.is_ending and reply.startswith(_INTERRUPTED_REPLIES) and _would_wait(command, words):
-                # Close without a reply: the client's later commands must not run before the wait is over.
+                # The blocking command was cut short. Close with no reply, or later commands would run early.
                 self.close()
             else:
                 self.write(reply)

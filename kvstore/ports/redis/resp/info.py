@@ -79,7 +79,7 @@ def _clients(port: RedisPort) -> Fields:
 
 
 def _memory(port: RedisPort) -> Fields:
-    """The memory is that of the whole process. The data lies on disk, and does not count."""
+    """Returns INFO's memory fields, for the whole process. The data is on disk, and does not count."""
     fields: Fields = {}
     if usage := port.backend.view.usage():
         sizes = {"": usage.resident_bytes, "_rss": usage.resident_bytes, "_peak": usage.peak_bytes}
@@ -120,7 +120,7 @@ def _command_stats(port: RedisPort) -> Fields:
 
 
 def _replication(port: RedisPort) -> Fields:
-    """A standby cluster reports itself as a replica. It knows only its source's name, and no offset."""
+    """Returns INFO's replication fields. A standby cluster reports itself as a replica, without an offset."""
     if not (standby := port.backend.view.standby()):
         return {"role": "master"}
     return {
@@ -170,7 +170,7 @@ def _databases_of(connection: Connection) -> list[int]:
 
 
 async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
-    """Many clients send a plain INFO whenever they connect, so only one that names the section is exact."""
+    """Returns INFO's key counts. Only `INFO keyspace` is exact, as clients often send INFO on connecting."""
     counts, databases = connection.port.key_counts, _databases_of(connection)
     connection.flush()
     counting = counts.exact(databases, lambda: connection.is_open) if is_exact else counts.recent(databases)
@@ -183,7 +183,7 @@ async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
 
 
 async def _sizes(connection: Connection) -> Fields:
-    """Below feature level 3 a shard can report only its number of keys."""
+    """Returns INFO's key counts without expiry figures, which shards lack until all nodes are upgraded."""
     fields: Fields = {}
     for database in _databases_of(connection):
         for reply in await connection.pipeline.run(database, [[b"dbsize"]]):

@@ -30,7 +30,7 @@ FULL_BYTES: Final = 1 << 20
 SAMPLED_MAX: Final = 8
 """The statistics of hot keys look at this many commands of a MULTI, and this many keys of a command."""
 SCRIPT_WORDS_MAX: Final = 32
-"""A script may PUBLISH to any of its arguments, so subscribers are counted in advance for this many."""
+"""A script may PUBLISH to any of its arguments, so the subscribers of this many are counted in advance."""
 _EXEC: Final = [b"exec"]
 
 
@@ -42,7 +42,7 @@ class CommandQueue:
         self._port = connection.port
         self._commands: list[CommandOrMulti] = []
         self._replies: deque[bytes | None] = deque()
-        """The replies that wait for queued commands. None stands for the reply to a queued command."""
+        """The unsent replies, in command order. None holds the place of a command that has not run yet."""
         self._byte_count = 0
         self._cancel: Callable[..., None] | None = None
         self._answer: Promise[list[bytes]] | None = None
@@ -78,7 +78,7 @@ class CommandQueue:
         connection = self._connection
         while self._commands and connection.is_open:
             replies = await self.run(connection.database, self._commands)
-            # The service stops after large replies, so that a slow reader delays its remaining commands.
+            # After large replies the service returns early, so the rest waits until the client has read them.
             self._commands = self._commands[len(replies) :]
             self._write(replies)
             if self._commands:
@@ -119,7 +119,7 @@ class CommandQueue:
                 name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
                 port.command_seconds[name] += seconds / len(replies)
             if seconds >= SLOW_S and replies:
-                # Other error codes are hidden, because a script could put a user's value there.
+                # Log only OK, OOM or ERR, because a script could put user data into an error code.
                 error = next((reply for reply in replies if reply[:1] == b"-"), None)
                 status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
                 name, key = _name_and_key(database, commands[: len(replies)])

@@ -21,7 +21,7 @@ from kvstore.service.backend import Backend
 ERROR_CODES: Final = frozenset(
     b"ERR CROSSSLOT EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE".split()
 )
-"""These codes are labels of `kv_redis_errors_total`. Scripts can invent further ones, counted as `other`."""
+"""The error codes that label `kv_redis_errors_total`. Codes that scripts invent are counted as `other`."""
 
 
 class RedisPort:
@@ -49,7 +49,7 @@ class RedisPort:
         self.is_stopping = False
         self.command_counts = dict.fromkeys((command.name for command in COMMANDS.values()), 0)
         self.command_seconds = dict.fromkeys(self.command_counts, 0.0)
-        """The time until each command's replies. Those of a pipeline share its time evenly."""
+        """The total latency by command name. A pipeline's time is divided evenly among its commands."""
         self.error_counts: Counter[str] = Counter()
         metrics = backend.metrics
         self.durations = metrics.histogram(
@@ -66,15 +66,15 @@ class RedisPort:
         backend.access.on_change.append(self._authorize_again)
 
     def connect(self, socket: Socket, peer: tuple[str, int], certificate_name: str = "") -> Connection:
-        """`peer` is the client's address. The caller must tell the connection when the socket is lost."""
+        """Registers a new client, whose address is `peer`. Call its `on_lost` when the socket closes."""
         self.accepted_count += 1
         connection = Connection(self, socket, self._id_base + self.accepted_count, peer, certificate_name)
         self.connections[connection.id] = connection
         return connection
 
     def stop(self) -> None:
-        """Close each connection as soon as its commands are answered, so that its client goes elsewhere.
-        Idle ones stay for now, because a command may be on its way."""
+        """Close each connection as soon as its commands are answered, so that its client tries another node.
+        Idle connections stay open for now, because a command may be on its way."""
         self.is_stopping = True
         for connection in list(self.connections.values()):
             if connection.is_serving or connection.subscriber.count:

@@ -21,7 +21,7 @@ UNSENT_BYTES_MAX: Final = 8 << 20
 """A subscriber with more unsent bytes than this is disconnected."""
 PUBLISHING: Final = frozenset({"publish", "spublish"})
 LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|numpat"})
-"""Below feature level 3 the connection answers these itself, with the subscribers of its own node."""
+"""Until all nodes are upgraded, the connection answers these itself, from its own node's subscribers."""
 _NAMES_AT_ONCE: Final = 500
 _UNSUBSCRIBE: Final = {
     Kind.CHANNEL: b"unsubscribe",
@@ -38,7 +38,7 @@ class Subscriber:
         self._subscriptions = connection.port.subscriptions
         self._is_flush_due = False
         self._held: list[bytes] | None = None
-        """The confirmations that wait for the other nodes, and the messages that came after them."""
+        """Output held back until other nodes know of a (un)subscription: its replies, and later messages."""
         self._held_bytes = 0
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
@@ -68,12 +68,12 @@ class Subscriber:
                 self.remove(kind, name)
 
     def count_with(self, kind: Kind) -> int:
-        """The number in a confirmation. As in Redis, shard channels are counted apart from the others."""
+        """The subscription count in a (UN)SUBSCRIBE reply. As in Redis, shard channels count separately."""
         shard_count = len(self.names[Kind.SHARD])
         return shard_count if kind is Kind.SHARD else self.count - shard_count
 
     async def change(self, names: Arguments, change: Callable[[bytes], Push], *, adds: bool) -> None:
-        """Calls `change` for each name, and sends its confirmation once all nodes count accordingly."""
+        """Calls `change` to (un)subscribe each name, and sends its reply once the other nodes know of it."""
         connection = self._connection
         for start in range(0, len(names), _NAMES_AT_ONCE):
             held: list[bytes] = []
@@ -104,7 +104,7 @@ class Subscriber:
             await self._connection.port.census.spread()
 
     async def catch_up(self) -> None:
-        """Call before unsubscribing: as in Redis, a subscriber that PUBLISH has counted gets the message."""
+        """Waits for the messages that PUBLISH has counted this client for. Call it before unsubscribing."""
         if self.count:
             await self._subscriptions.catch_up(self._connection.new_context().deadline)
 

@@ -35,7 +35,7 @@ REDIS_VERSION: Final = "7.0.15"
 NAMES_MAX: Final = 1000
 """One INFO, CONFIG GET or COMMAND may name this many sections, settings or commands."""
 _PATTERN_WAIT_S: Final = 1.0
-"""Monitors send `CONFIG GET *` during outages too. It leaves out a setting that takes longer to read."""
+"""`CONFIG GET *` omits a setting that takes longer to read, because monitors send it during outages too."""
 _REPORTED_FLAGS: Final = {
     "write",
     "readonly",
@@ -151,7 +151,7 @@ async def count_commands(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("command|docs")
 async def document_commands(connection: Connection, names: Arguments) -> Reply:
-    """Reports only names and groups, which redis-cli needs to complete commands."""
+    """COMMAND DOCS. Reports only names and groups, which redis-cli needs to complete commands."""
     return _documents([name for name in names_of(names) or _top_level_names() if _is_known(name)])
 
 
@@ -181,7 +181,7 @@ def _description(name: bytes) -> Reply:
     if callable(positions):
         flags, positions = [*flags, "movablekeys"], NO_KEYS
     inner = [_description(each) for each in _subcommands(name)]
-    nothing = Set([])  # categories, tips and key specifications
+    nothing = Set([])  # The empty value for ACL categories, tips and key specifications.
     arity = command.arity if command else -2
     return [name, arity, Set([Status(flag.encode()) for flag in flags]), *positions, *[nothing] * 3, inner]
 

@@ -1,4 +1,4 @@
-"""SLOWLOG, and LATENCY. The log belongs to this node, and lies in its memory."""
+"""The commands SLOWLOG and LATENCY. Each node keeps its own slow log, in memory."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ class _Entry(NamedTuple):
 
 
 class SlowLog:
-    """Gets only the commands that go to a shard. So AUTH and HELLO, with their passwords, never enter it."""
+    """Logs slow commands that went to a shard. AUTH and HELLO do not, so their passwords never enter it."""
 
     def __init__(self) -> None:
         self._entries: deque[_Entry] = deque(maxlen=ENTRIES_MAX)
         self._ids = count()
 
     def note(self, connection: Connection, user: str, commands: list[CommandOrMulti], seconds: float) -> None:
-        """The commands of a pipeline are timed together, so they get one entry, which shows the first."""
+        """Logs a slow pipeline. Its commands are timed together, so they get one entry, showing the first."""
         first = commands[0]
         words = [b"EXEC"] if isinstance(first, Multi) else first
         shown = _shortened(words)
@@ -98,7 +98,7 @@ async def reset(connection: Connection, arguments: Arguments) -> Reply:
     return OK
 
 
-# LATENCY answers as Redis does with its monitor and its tracking off, which is what CONFIG GET reports.
+# LATENCY answers as Redis does with latency monitoring and tracking off, as CONFIG GET reports them.
 
 
 @handles("latency|latest")

@@ -45,13 +45,13 @@ class Transaction:
         self._first_write_index: int | None = None
         self.has_errors = False
         self.watches: dict[tuple[int, bytes], int] = {}
-        """The revision of each watched key, by database and key."""
+        """The shard's revision at the time of each WATCH, by database and key."""
         self.is_watch_broken = False
-        """A WATCH has failed. Its client may have sent EXEC already, which must not run unguarded."""
+        """A WATCH has failed. The client may have sent EXEC already, which must then abort."""
         self.byte_count = 0
 
     def on_refused(self, name: bytes, error: CommandError) -> Reply:
-        """Note that a command was not accepted, and return its reply. `name` is empty if it is unknown."""
+        """Note that a command was refused, and return its error reply. `name` is empty for an unknown one."""
         if name == b"exec":
             self.clear()
             return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))
@@ -79,7 +79,7 @@ class Transaction:
         self._connection.pipeline.add_reply(_QUEUED)
 
     def _check(self, command: Command, words: list[bytes]) -> None:
-        """Refuses commands that would change the connection's state."""
+        """Raises `CommandError` for commands that would change the connection's state inside a MULTI."""
         is_refused = "no_multi" in command.flags
         if command.name == "select":
             with suppress(CommandError):
@@ -88,14 +88,14 @@ class Transaction:
             raise CommandError("ERR Command not allowed inside a transaction")
 
     def grow(self, byte_count: int) -> None:
-        """Raises `CommandError` if the commands and watches would exceed their size limit."""
+        """Adds to the transaction's size. Raises `CommandError` if that would exceed its limit."""
         connection, total = self._connection, self.byte_count + byte_count
         if total > connection.port.backend.config.redis.write_bytes_max:
             raise connection.too_large("transaction", total)
         self.byte_count = total
 
     async def answer_local(self) -> dict[int, bytes]:
-        """Replaces the local commands by their replies. This is safe, because they change nothing.
+        """Replaces queued commands that need no database, and so change nothing, by their replies.
 
         `INFO keyspace` after a write must count that write, so it is replaced by DBSIZE. Returns the text of
         each such INFO by its index, for `_with_infos`."""
@@ -171,7 +171,7 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
 
 
 async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:
-    """In the reply of EXEC, replaces each count from DBSIZE by its text of INFO, updated with that count."""
+    """In EXEC's reply, replaces each DBSIZE that stood in for an INFO by that INFO's text, with the count."""
     if not reply.startswith(b"*") or reply.startswith(b"*-1"):
         return reply
     pieces, copied, at = [], 0, reply.index(b"\n") + 1
@@ -220,7 +220,7 @@ async def watch(connection: Connection, keys: Arguments) -> Reply:
             if (database, key) in transaction.watches or not connection.is_open:
                 continue
             transaction.grow(len(key) + ARGUMENT_BYTES)
-            # Keys of the native database may be in different shards, so each needs its own revision.
+            # Keys of database 16 (the HTTP API's) may be in different shards, so each needs its own revision.
             if revision is None or database == NATIVE_DB:
                 revision = await _revision(connection, [key] if database == NATIVE_DB else keys)
             transaction.watches[database, key] = revision

@@ -30,7 +30,7 @@ _OPERATORS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"xor": operator.xor,
     b"not": operator.or_,
 }
-"""NOT has one source, so it only inverts the result."""
+"""The operator of each BITOP operation. NOT has a single source, so it only inverts the result."""
 
 
 @command("getbit", 3, "readonly")
@@ -80,7 +80,7 @@ def bitpos(database: Database, arguments: Arguments) -> Work[Reply]:
         if found := _read(record[0], offset, width) ^ (0 if bit else (1 << width) - 1):
             return offset + width - found.bit_length()
         yield from database.pace(_PIECE_WORK)
-    # Unless the range has an end, the string counts as followed by zeros.
+    # If BITPOS is given no end, the string counts as followed by zero bits.
     return -1 if bit or has_end or not span else span.stop
 
 
@@ -181,7 +181,7 @@ class _Field(NamedTuple):
         return (number - self.least) % (1 << self.width) + self.least
 
     def new_number(self, old: int) -> int | None:
-        """Returns what SET or INCRBY stores, or None if it overflows and is to fail."""
+        """Returns the number that SET or INCRBY stores, or None on an overflow under OVERFLOW FAIL."""
         if self.action == b"incrby":
             number = old + self.operand
         else:

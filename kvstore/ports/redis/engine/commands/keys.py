@@ -16,7 +16,7 @@ from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Argume
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _DROPPED_KEYS_MAX: Final = 1000
-"""A command that scans the database deletes at most this many keys, and leaves the rest to the sweep."""
+"""A command that scans the database deletes at most this many keys. The rest go in the background."""
 _RANDOM_CANDIDATES: Final = 16
 """RANDOMKEY picks among this many keys. Taking the first after a random hash would be biased by the gaps."""
 
@@ -235,7 +235,7 @@ def _collect(database: Database, row: Row, pattern: bytes, names: list[bytes]) -
 
 
 def _is_alive(database: Database, row: Row) -> bool:
-    """Returns False for an expired key, and deletes it unless the command has written too much already."""
+    """Returns False for an expired key, and deletes that key unless the command has written too much."""
     key, value, deadline_ms = row
     if deadline_ms is None or deadline_ms > database.records.now_ms:
         return True

@@ -23,7 +23,7 @@ _ENCODINGS: Final = {
     Kind.ZSET: b"skiplist",
     Kind.STREAM: b"stream",
 }
-"""Each type is stored in one way, whatever its size. It gets the name of Redis' encoding for large values."""
+"""What OBJECT ENCODING reports. Each type has one format here, named like Redis' format for large values."""
 
 
 @command("memory|usage", -3, "readonly", _KEY)
@@ -41,7 +41,7 @@ def usage(database: Database, arguments: Arguments) -> Work[Reply]:
         members = Walk.of_members(database, header).pages(rows_max=min(count, PAGE_ROWS_MAX))
         byte_count += yield from _estimate(database, _row_sizes(members), count, header.size)
     if kind is Kind.SET:
-        # A member has a second record of the same size, with key and value the other way round.
+        # Each set member has a second record of the same size, with key and value swapped.
         positions = database.pages(header.order, layout.end_of(header.order), count)
         byte_count += 2 * (yield from _estimate(database, _row_sizes(positions), count, header.size))
     elif kind is not Kind.HASH and (tree := Tree(database, header)).has_pages:
@@ -66,7 +66,7 @@ def _row_sizes(pages: Iterable[list[Row]]) -> Iterator[list[int]]:
 
 
 def _estimate(database: Database, pages: Iterable[list[int]], count: int, size: int) -> Work[int]:
-    """Scales the bytes of the first `count` items to `size` items."""
+    """Estimates the bytes of all `size` items from a sample: the first `count` item sizes in `pages`."""
     byte_count, left = 0, count
     for sizes in pages:
         byte_count, left = byte_count + sum(sizes[:left]), left - len(sizes)
@@ -77,7 +77,7 @@ def _estimate(database: Database, pages: Iterable[list[int]], count: int, size: 
 
 
 def _group_bytes(database: Database, header: Collection) -> Work[int]:
-    """Adds up all records of a stream's consumer groups. The numbers of its own pages begin with a zero."""
+    """Returns the bytes of a stream's consumer groups. It skips the entries, whose keys go on with byte 0."""
     byte_count = 0
     for prefix in (header.members, header.order):
         for sizes in _row_sizes(database.pages(prefix + b"\1", layout.end_of(prefix))):

@@ -175,7 +175,7 @@ def _shebang_flags(source: bytes) -> set[bytes] | None:
 
 
 def _shares_time(database: Database) -> bool:
-    """Returns True for each script of a MULTI after the first: together they have one time limit."""
+    """Returns True if an earlier script ran in this MULTI, because they all share one time limit."""
     has_run, database.has_run_script = database.has_run_script, True
     return has_run and database.is_atomic
 

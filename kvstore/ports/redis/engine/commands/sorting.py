@@ -1,7 +1,8 @@
 """SORT and SORT_RO.
 
-The keys that BY and GET reach are read like any other, so they expire and are guarded. They need no grant of
-their own, because a grant covers a whole database, and the native database refuses these commands."""
+The keys that BY and GET name are read like any other, with expiry and conflict checks. They need no
+permission of their own: a permission covers a whole database, except in database 16, which refuses these
+commands."""
 
 from collections.abc import Iterator
 from operator import itemgetter
@@ -22,7 +23,7 @@ from kvstore.ports.redis.engine.table import Arguments, command
 from kvstore.ports.redis.engine.tree import Tree
 
 SORTED_BYTES_MAX: Final = 32 << 20
-"""The memory for the elements and their weights. Each element, and each GET for it, adds `_ELEMENT_BYTES`."""
+"""The memory limit of one SORT. Each element, and each GET for it, counts `_ELEMENT_BYTES` extra."""
 _ELEMENT_BYTES: Final = 160
 _NOT_A_NUMBER: Final = "ERR One or more scores can't be converted into double"
 
@@ -109,7 +110,7 @@ def _chosen_elements(database: Database, name: bytes, options: _Options) -> Work
         raise CommandError(WRONG_TYPE)
     header = database.open(name, kind)
     if kind == Kind.SET and not options.is_sorted and (options.target is not None or database.is_in_script):
-        # Redis sorts here all the same, so that what is stored does not depend on the set's inner order.
+        # Redis sorts a set here even with BY nosort, so the result does not depend on its inner order.
         options.is_sorted, options.is_alpha, options.by = True, True, None
     everything = range(header.size)
     chosen = everything[options.offset :][: None if options.count_max < 0 else options.count_max]
@@ -147,7 +148,7 @@ def _elements(database: Database, header: Collection, positions: range) -> Itera
 
 
 def _number(weight: bytes | None) -> float:
-    """As in Redis, a weight may be missing or empty, start with spaces, or end at a NUL."""
+    """Parses a sort weight. As in Redis, it may be missing or empty, start with spaces, or end at a NUL."""
     text = (weight or b"").partition(b"\0")[0]
     return double(text.lstrip(), _NOT_A_NUMBER) if text else 0.0
 

@@ -260,7 +260,8 @@ def _add(database: Database, name: bytes, increment: int) -> int:
 def _replace(
     database: Database, name: bytes, old: Record | None, value: bytes, deadline_ms: int | None
 ) -> None:
-    """Overwrites a key with a string. `old` is its record, or None if it is new or only its TTL changes."""
+    """Sets the key `name` to a string, or deletes it if `deadline_ms` has passed. `old` is the record that is
+    overwritten, whose members must be freed. Pass None if there is nothing to free."""
     if deadline_ms is not None and deadline_ms <= database.records.now_ms:
         database.remove(name)
         return

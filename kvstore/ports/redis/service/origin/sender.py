@@ -46,8 +46,7 @@ from kvstore.store.request_identity import REDIS_PRINCIPAL
 REQUEST_BYTES_MAX: Final = 512 << 10
 """A request to a shard, which bundles many commands, exceeds this size only if it holds a single command."""
 STORED_BYTES_MAX: Final = 16 << 10
-"""A larger answer is acknowledged at once, so that the shard can delete the copy that it keeps for
-retries."""
+"""A larger answer is acknowledged at once, so that the shard can delete the copy kept for retries."""
 RETRY_S: Final = 0.05
 LATE_RETRY_S: Final = 0.5
 """A blocking command retries this slowly after its deadline, because thousands may retry for minutes."""

@@ -54,7 +54,7 @@ def _range(database: Database, arguments: Arguments, by: _By | None, reverse: bo
 @command("zrangestore", -5, "write", TWO_KEYS)
 def zrangestore(database: Database, arguments: Arguments) -> Work[Reply]:
     selection = yield from _select(database, arguments[1:], None, None, allows_scores=False)
-    # If the target is the source, its records stay readable until this command has been applied.
+    # The target may be the source too. That is safe: a removed key's members are only deleted later.
     database.remove(arguments[0])
     if selection is None:
         return 0

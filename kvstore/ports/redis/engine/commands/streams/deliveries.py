@@ -44,7 +44,7 @@ _MEANINGLESS_ID: Final = (
 
 
 class _Delivery:
-    """The entries of one stream in a reply. It ends at half the limit of a reply. If the command were refused
+    """Collects one stream's entries for a reply, up to half the reply size limit. If the command were refused
     instead, a consumer that asks for too much would never get anything."""
 
     def __init__(self, database: Database) -> None:
@@ -53,7 +53,7 @@ class _Delivery:
         self.entries: list[Reply] = []
 
     def add(self, entry: bytes | tuple[bytes, list[bytes] | NullArray]) -> bool:
-        """Adds an entry, or only its id. Returns False if it does not fit. The first one always does."""
+        """Adds an entry, or only its id. Returns False if the reply is full. The first entry always fits."""
         database = self._database
         fields = entry[1] if isinstance(entry, tuple) and isinstance(entry[1], list) else []
         size_bytes = _ENTRY_BYTES + sum(map(len, fields)) + _FIELD_BYTES * len(fields)
@@ -104,7 +104,7 @@ def xreadgroup(database: Database, arguments: Arguments) -> Work[Outcome]:
             found += key, (yield from _read_again(group, options.consumer, seen, count_max))
         elif entries := (yield from _read_new(group, options.consumer, count_max, options.needs_ack)):
             found += key, entries
-        # Each stream gives at least one entry. The sum is an estimate, so only refuse a clear excess.
+        # Each stream adds at least one entry. The size is an estimate, so refuse only at twice the limit.
         database.check_reply(database.reply_bytes // 2)
         yield from database.pace(4)
     if found:
@@ -123,7 +123,7 @@ def _check_still_there(database: Database, key: bytes, name: bytes) -> None:
 
 
 def _read_new(group: Group, name: bytes, count_max: int, needs_ack: bool) -> Work[list[Reply]]:
-    """Writes nothing if there is no new entry."""
+    """Delivers the group's unread entries to the consumer `name`. Writes nothing if there are none."""
     start, stop = group.stream.span(group.last_id + 1, ID_MAX, count_max)
     if start >= stop:
         return []
@@ -177,7 +177,7 @@ def xack(database: Database, arguments: Arguments) -> Work[Reply]:
 
 
 class _Claim(Struct):
-    """Moves pending entries to the consumer `name`, which is created with the first."""
+    """Moves pending entries to the consumer `name`, which is created when it claims its first entry."""
 
     group: Group
     name: bytes

@@ -220,7 +220,7 @@ def read_keys(words: Arguments) -> Arguments:
 
 
 def has_block_option(words: Arguments) -> bool:
-    """Whether XREAD or XREADGROUP with these words may wait."""
+    """Whether XREAD or XREADGROUP with these arguments may block."""
     try:
         return read_options(words[1:], False, words[0].lower().decode()).timeout_ms is not None
     except CommandError:

@@ -12,7 +12,7 @@ from kvstore.ports.redis.engine.stream import GROUPS_LEVEL, Stream, parse_bound,
 from kvstore.ports.redis.engine.table import Arguments, command, quoted
 
 SECOND_WORD: Final = (2, 2, 1)
-"""The position of a subcommand's key."""
+"""The key of a subcommand such as XGROUP CREATE is word 2, given as (first, last, step)."""
 NO_KEY: Final = "ERR no such key"
 _KEY_REQUIRED: Final = (
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the "
@@ -114,7 +114,7 @@ def _stream(database: Database, key: bytes) -> Stream:
 
 
 def _wake_readers(stream: Stream) -> None:
-    """Blocked commands run again when the key's own record is written."""
+    """Rewrites the stream's header, because a write to it makes the commands blocked on the stream retry."""
     stream.database.save(stream.header)
 
 

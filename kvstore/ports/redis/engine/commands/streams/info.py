@@ -13,7 +13,7 @@ from kvstore.ports.redis.engine.stream import GROUPS_LEVEL, ID_MAX, Stream, form
 from kvstore.ports.redis.engine.table import Arguments, command
 
 _ROW_STRINGS: Final = 6
-"""A row about a group, a consumer or an entry takes at least as much of a reply as this many strings."""
+"""For the reply size limit, each listed group, consumer or entry counts as this many strings."""
 _FULL_COUNT: Final = 10
 
 
