@@ -64,7 +64,7 @@ class Collection(Struct):
     first: int = 0
     last: int = 0
     extra: bytes = b""
-    """Each type of collection has its own use for `first`, `last` (signed, 64 bits) and `extra`."""
+    """`first`, `last` (signed, 64 bits) and `extra` depend on the type: a list keeps its root in `extra`."""
 
     @property
     def members(self) -> bytes:
@@ -98,7 +98,7 @@ class Database:
         self.has_run_script = False
         """True once the current MULTI has run a script."""
         self.is_standby = False
-        """On a standby cluster, writes are refused, and expired keys are hidden but not deleted."""
+        """True on a standby (read-only replica) cluster, where expired keys are hidden but not deleted."""
         self.keeps_scripts = True
         """True only for database 0, which stores the loaded scripts."""
         self.expired: list[bytes] = []

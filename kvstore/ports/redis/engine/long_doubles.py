@@ -11,7 +11,7 @@ from kvstore.ports.redis.engine.arguments import FLOAT, FLOAT_BYTES_MAX, NOT_A_F
 from kvstore.ports.redis.engine.replies import CommandError
 
 WORK: Final = 100
-"""One addition counts as this many units of work: numbers with thousands of digits take milliseconds."""
+"""One INCRBYFLOAT counts as this much work towards an event loop yield: long numbers take milliseconds."""
 _DIGITS: Final = 64
 _EXPONENT_MIN: Final = -16445
 """The binary exponent of the smallest positive `long double`."""

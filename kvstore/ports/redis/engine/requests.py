@@ -17,7 +17,7 @@ BULK_BYTES_MAX: Final = 512 << 20
 UNTRUSTED_ARGUMENTS_MAX: Final = 10
 UNTRUSTED_BULK_BYTES_MAX: Final = 16_384
 ARGUMENT_BYTES: Final = 16
-"""Each argument counts this many extra bytes, so that a limit in bytes also limits their number."""
+"""Each argument counts this many extra bytes, so that the byte limit also limits the argument count."""
 
 _STAR: Final = ord("*")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENTS_MAX + 1)}

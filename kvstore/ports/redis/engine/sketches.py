@@ -155,7 +155,7 @@ def estimate(database: Database, registers: bytearray) -> int:
         total = (total + count) / 2
     total += REGISTERS * _sigma(counts[0] / REGISTERS)
     result = 0.5 / math.log(2) * REGISTERS * REGISTERS / total if total else math.inf
-    # Only a string that was made by hand can overflow. Redis then answers with the lowest integer.
+    # Only a hand-crafted HyperLogLog value can overflow. Redis then answers with the lowest integer.
     return int(result) + (result % 1 >= 0.5) if result <= INTEGER_MAX else INTEGER_MIN
 
 

@@ -203,7 +203,7 @@ class Connection:
         except CommandError as error:
             self.close(error.reply)
 
-    # ---- for handlers ----------------------------------------------------------------------------
+    # ---- for command handlers --------------------------------------------------------------------
 
     @property
     def caller(self) -> Caller:

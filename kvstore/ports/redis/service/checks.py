@@ -55,7 +55,7 @@ class Checks:
         if is_admitted(caller) and (not _is_restricted(caller) or user in (ANY_USER, caller.name.encode())):
             return (authorization, *before[1:]) if is_token else before
         with suppress(Unauthenticated):
-            self._guard.admit(caller)  # This writes the failed login to the log.
+            self._guard.admit(caller)  # Called only so that the failed login is logged.
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
     def check_command(self, caller: Caller, database: int, command_or_multi: CommandOrMulti) -> None:

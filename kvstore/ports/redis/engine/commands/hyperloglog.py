@@ -24,7 +24,7 @@ def pfadd(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("pfcount", -2, "readonly", ALL_KEYS)
 def pfcount(database: Database, arguments: Arguments) -> Work[Reply]:
-    """Uses a count that Redis has cached in the string, but stores none, so that any replica can answer."""
+    """PFCOUNT. Uses a count cached in the value, but never writes one, so that any replica can answer."""
     if len(arguments) > 1:
         return sketches.estimate(database, (yield from _union(database, arguments))[0])
     value, _ = _find(database, arguments[0]) or (sketches.EMPTY, None)
@@ -48,7 +48,7 @@ def _find(database: Database, name: bytes) -> Record | None:
 
 
 def _union(database: Database, names: Arguments) -> Work[tuple[bytearray, bool]]:
-    """Returns the registers of the keys' union, and whether one of the keys is dense."""
+    """Returns the HyperLogLog registers of the keys' union, and whether any key has the dense encoding."""
     registers, has_dense = bytearray(sketches.REGISTERS), False
     for name in names:
         if record := _find(database, name):

@@ -18,7 +18,7 @@ _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _DROPPED_KEYS_MAX: Final = 1000
 """A command that scans the database deletes at most this many keys. The rest go in the background."""
 _RANDOM_CANDIDATES: Final = 16
-"""RANDOMKEY picks among this many keys. Taking the first after a random hash would be biased by the gaps."""
+"""RANDOMKEY picks among this many keys. Taking the first key after a random hash would be biased."""
 
 
 @command("del", -2, "write", ALL_KEYS)

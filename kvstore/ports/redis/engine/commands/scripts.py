@@ -100,7 +100,7 @@ def script_flush(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("function|flush", -2, "noscript", NO_KEYS)
 def function_flush(database: Database, arguments: Arguments) -> Reply:
-    """Does nothing but check its arguments: FUNCTION LOAD is not supported, so no functions exist."""
+    """FUNCTION FLUSH only checks its arguments: FUNCTION LOAD is not supported, so no functions exist."""
     if len(arguments) > 1:
         raise CommandError(
             "ERR unknown subcommand or wrong number of arguments for 'flush'. Try FUNCTION HELP."

@@ -273,7 +273,7 @@ def _register_operation(name: str, operation: _Operation) -> None:
     def store(database: Database, arguments: Arguments) -> Work[Reply]:
         written_bytes = database.written_bytes
         result = yield from _combine(database, arguments[1:], operation, database.count_write)
-        # `_combine` counted bytes only to refuse a large result early. `sadd` counts the real writes.
+        # `_combine` counted bytes only to refuse a large result early. Reset that: `sadd` counts them again.
         database.written_bytes = written_bytes
         database.remove(arguments[0])
         return (yield from sadd(database, [arguments[0], *result]))

@@ -315,7 +315,7 @@ class Executor:
         if verdict is False:
             raise Stopped(NotRun.QUOTA)
         if mark > self._pipeline_mark:
-            # The client's earlier commands may free space once applied, so this one is retried later.
+            # The client's earlier commands may free quota once they are applied, so retry this one later.
             raise Stopped(NotRun.NO_ROOM)
         return error_reply(f"OOM {error_for(verdict)}")
 

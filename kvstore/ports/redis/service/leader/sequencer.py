@@ -169,7 +169,7 @@ class Sequencer:
         if error is not None:
             pending.fail(OutcomeUnknown(error.detail) if pending.is_in_commit else error)
 
-    # ---- group commits ---------------------------------------------------------------------------
+    # ---- running and committing batches ----------------------------------------------------------
 
     def _start(self) -> None:
         if not self._is_working:
@@ -394,8 +394,8 @@ class Sequencer:
         self._confirmations.close()
         replica = self._replica
         replica.resume_writes()
-        # A stopping node's replica still counts as the leader, so the router would only bring the requests
-        # back here. They fail instead.
+        # A stopping node's replica still counts as the leader, so rerouting would only bring the requests
+        # back here. Fail them instead.
         is_stuck = replica.led_term == self._term and not self._router.shard_map.is_sealed(replica.shard)
         for pending in sorted(self._requests.values(), key=lambda pending: pending.order):
             self._drop(pending)

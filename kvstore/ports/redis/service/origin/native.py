@@ -30,7 +30,7 @@ _CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
 
 
 class _Part(msgspec.Struct):
-    """A command that runs in one shard: a whole one, or one key's share of a command that was split."""
+    """A command that runs in one shard: a whole command, or one key's share of an MGET, DEL or EXISTS."""
 
     command: CommandOrMulti
     keys: Arguments

@@ -29,7 +29,7 @@ _WITH_SOURCE: Final = {b"evalsha": b"eval", b"evalsha_ro": b"eval_ro"}
 _EVALS: Final = frozenset({*_WITH_SOURCE, *_WITH_SOURCE.values()})
 _USING_STORE: Final = _EVALS | {b"script"}
 _LOOKUPS_MAX: Final = 16
-"""Once a pipeline has needed this many scripts, its remaining commands are left for the next pipeline."""
+"""Once a pipeline's commands have needed this many Lua scripts, the rest go into the next pipeline."""
 
 
 class ScriptStore:
@@ -163,7 +163,7 @@ def _needs_store(command: CommandOrMulti) -> bool:
 
 
 def _is_eval(words: list[bytes] | bytes) -> TypeGuard[list[bytes]]:
-    """Whether this is EVAL or one of its variants. Bytes are a reply that the connection put into a MULTI."""
+    """Whether this is EVAL or a variant. `bytes` is no command, but a ready-made reply inside a MULTI."""
     return isinstance(words, list) and len(words) > 2 and words[0].lower() in _EVALS
 
 

@@ -49,7 +49,7 @@ STORED_BYTES_MAX: Final = 16 << 10
 """A larger answer is acknowledged at once, so that the shard can delete the copy kept for retries."""
 RETRY_S: Final = 0.05
 LATE_RETRY_S: Final = 0.5
-"""A blocking command retries this slowly after its deadline, because thousands may retry for minutes."""
+"""Seconds between resends of a blocking command past its deadline. Thousands may retry for minutes."""
 PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01, NotRun.COUNTING: 0.05}
 """A pipeline that could not run waits this long, depending on the reason, before it is sent again."""
 _TEMPORARY_ERRORS: Final = (OutcomeUnknown, Unavailable, ReadTimeout, ShardSealed)
@@ -224,8 +224,8 @@ class Sender:
     async def _resend_until_answered(
         self, request: Request, key: bytes, members: list[_Pending]
     ) -> list[Replies] | KvError:
-        """Returns the result of each pipeline, or an error. That is a `NotApplied` error only if the request
-        has surely not run, and otherwise `OutcomeUnknown`.
+        """Returns the result of each pipeline, or an error. The error is `NotApplied` only if the request has
+        surely not run, and otherwise `OutcomeUnknown`.
 
         A blocking command is resent even after its deadline, for as long as it cannot run twice, because idle
         workers tend to exit on an error. Each attempt still has a short deadline, so that a leader soon
@@ -269,7 +269,7 @@ class Sender:
             deadline = min(request.held_until_s + WAIT_SLACK_S + self._request_s, safe_until)
             if answer.is_remote:
                 # Resending tells the leader that the client is still connected. This process may have been
-                # frozen, so a whole turn of the event loop must first reveal which connections have closed.
+                # frozen, so first let the event loop run once, to notice closed connections.
                 turn: Promise[None] = Promise()
                 self._runtime.call_soon(self._runtime.call_soon, turn.resolve, None)
                 await turn

@@ -32,7 +32,7 @@ _Aggregate: TypeAlias = Callable[[float, float], float]
 _Scores: TypeAlias = dict[bytes, float]
 
 _MEMBER_OVERHEAD_BYTES: Final = 48
-"""A lower bound on a member's overhead in the log, to refuse a large result early."""
+"""The fewest bytes that a member adds to the Raft log besides its name, to refuse a large result early."""
 _REPLIED_OVERHEAD_BYTES: Final = 6
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda a, b: _zero_for_nan(a + b),
@@ -122,7 +122,8 @@ def zintercard(database: Database, arguments: Arguments) -> Work[Reply]:
 def _combine(
     database: Database, request: _Request, check_size: Callable[[int], None], overhead_bytes: int
 ) -> Work[_Scores]:
-    """Returns the result. `check_size` is told its size as it grows, with `overhead_bytes` for a member."""
+    """Computes the union, intersection or difference. `check_size` is called with the result's size as it
+    grows, in which each member counts `overhead_bytes` extra."""
     is_union = request.operation == "union"
     scores: _Scores = {}
     size_bytes = 0

@@ -35,7 +35,7 @@ _ATTEMPTS_PER_CLAIM: Final = 10
 """As in Redis, XAUTOCLAIM looks at this many pending entries for each one that it may claim."""
 _ENTRY_BYTES: Final = 128
 _FIELD_BYTES: Final = 8
-"""Estimates of what an entry, and each of its strings, add to a reply or to the writes."""
+"""Estimated bytes that a stream entry, and each of its fields and values, add to a reply or a write."""
 _MEANINGLESS_ID: Final = (
     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer "
     "by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty "

@@ -250,7 +250,7 @@ def xread(database: Database, arguments: Arguments) -> Work[Outcome]:
 
 
 def by_stream(database: Database, found: list[Reply]) -> Reply:
-    """Shapes the reply of a read. `found` alternates names of streams and their entries."""
+    """Builds the reply of XREAD or XREADGROUP. `found` alternates names of streams and their entries."""
     return Map(found) if database.protocol == 3 else [found[at : at + 2] for at in range(0, len(found), 2)]
 
 

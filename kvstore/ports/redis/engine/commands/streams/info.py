@@ -84,7 +84,7 @@ def describe_stream(database: Database, arguments: Arguments) -> Work[Reply]:
     stream = _stream(database, key)
     fields: dict[str, Reply] = {
         "length": stream.size,
-        # Clients expect these two fields, although there is no radix tree.
+        # Clients expect Redis' two radix tree fields, although streams are stored differently here.
         "radix_tree_keys": 0,
         "radix_tree_nodes": 0,
         "last_generated_id": format_id(stream.last_id),
