@@ -1,5 +1,6 @@
 """Counts the subscribers of channels, for PUBLISH and PUBSUB."""
 
+import re
 from collections.abc import Callable, Sequence
 from enum import Enum, IntFlag
 from functools import partial
@@ -12,6 +13,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Reply
 LEVEL: Final = 3
 """The cluster feature level that adds cluster-wide subscriber counts, SPUBLISH and keyspace notifications."""
 _STEPS_PER_UNIT: Final = 2048
+_EVENT_CHANNEL: Final = re.compile(rb"__key(?:space|event)@(?:([0-9]|1[0-5])__:)?")
 
 
 class Kind(Enum):
@@ -32,6 +34,15 @@ class Route(IntFlag):
 
 Pace: TypeAlias = Callable[[int], Sequence[None]]
 """Takes the amount of work just done, and returns a pause to `yield from` if the event loop needs a turn."""
+MayUse: TypeAlias = Callable[[bytes], bool]
+"""Takes a channel, and returns whether the caller may see it and publish on it."""
+
+
+def is_denied(channel: bytes, denied_databases: Sequence[int]) -> bool:
+    """Whether a caller who lacks the grants of these databases is denied the channel. A name that only begins
+    like a channel of key events is denied too, because patterns such as `__keyevent@*` match it."""
+    found = _EVENT_CHANNEL.match(channel)
+    return found is not None and (found[1] is None or int(found[1]) in denied_databases)
 
 
 class Counts:
@@ -73,7 +84,9 @@ def receivers(audience: Audience, kind: Kind, channel: bytes, pace: Pace) -> Wor
     return total
 
 
-def _matching(kind: Kind, audience: Audience, arguments: Sequence[bytes], pace: Pace) -> Work[list[bytes]]:
+def _matching(
+    kind: Kind, audience: Audience, arguments: Sequence[bytes], pace: Pace, may_use: MayUse
+) -> Work[list[bytes]]:
     if len(arguments) > 1:
         name = "SHARDCHANNELS" if kind is Kind.SHARD else "CHANNELS"
         raise CommandError(
@@ -84,25 +97,29 @@ def _matching(kind: Kind, audience: Audience, arguments: Sequence[bytes], pace: 
     found: dict[bytes, None] = {}
     for counts in audience:
         for channel in list(counts.of[kind]):
-            if matches(channel):
+            if matches(channel) and may_use(channel):
                 found[channel] = None
             yield from pace(1 + len(pattern) * len(channel) // _STEPS_PER_UNIT)
     return list(found)
 
 
-def _subscriber_counts(kind: Kind, audience: Audience, names: Sequence[bytes], pace: Pace) -> Work[Reply]:
+def _subscriber_counts(
+    kind: Kind, audience: Audience, names: Sequence[bytes], pace: Pace, may_use: MayUse
+) -> Work[Reply]:
     found: list[Reply] = []
     for name in names:
-        found += name, sum(counts.of[kind].get(name, 0) for counts in audience)
+        found += name, sum(counts.of[kind].get(name, 0) for counts in audience) if may_use(name) else 0
         yield from pace(1)
     return found
 
 
-def _pattern_count(audience: Audience, arguments: Sequence[bytes], pace: Pace) -> Work[Reply]:
-    return len((yield from _matching(Kind.PATTERN, audience, (), pace)))
+def _pattern_count(
+    audience: Audience, arguments: Sequence[bytes], pace: Pace, may_use: MayUse
+) -> Work[Reply]:
+    return len((yield from _matching(Kind.PATTERN, audience, (), pace, lambda _: True)))
 
 
-REPORTS: Final[dict[str, Callable[[Audience, Sequence[bytes], Pace], Work[Reply]]]] = {
+REPORTS: Final[dict[str, Callable[[Audience, Sequence[bytes], Pace, MayUse], Work[Reply]]]] = {
     "pubsub|channels": partial(_matching, Kind.CHANNEL),
     "pubsub|numsub": partial(_subscriber_counts, Kind.CHANNEL),
     "pubsub|numpat": _pattern_count,

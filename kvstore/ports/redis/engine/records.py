@@ -47,6 +47,9 @@ class Records(Protocol):
     def audience(self) -> Audience:
         """Returns the subscriber counts of all nodes."""
 
+    def may_use_channel(self, channel: bytes, /) -> bool:
+        """False for a channel of key events, if the caller lacks the grant of their database."""
+
     def random(self, below: int, /) -> int:
         """Returns a random number from 0 to `below - 1`."""
 

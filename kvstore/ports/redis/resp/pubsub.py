@@ -23,6 +23,7 @@ PUBLISHING: Final = frozenset({"publish", "spublish"})
 LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|numpat"})
 """Until all nodes are upgraded, the connection answers these itself, from its own node's subscribers."""
 _NAMES_AT_ONCE: Final = 500
+"""A command with more names waits for the other nodes once for each such batch."""
 _UNSUBSCRIBE: Final = {
     Kind.CHANNEL: b"unsubscribe",
     Kind.PATTERN: b"punsubscribe",
@@ -162,7 +163,7 @@ async def unsubscribe(kind: Kind, connection: Connection, names: Arguments) -> R
 
 
 async def report_locally(name: str, connection: Connection, arguments: Arguments) -> Reply:
-    work = REPORTS[name]([connection.port.census.own], arguments, lambda _: (PAUSE,))
+    work = REPORTS[name]([connection.port.census.own], arguments, lambda _: (PAUSE,), lambda _: True)
     while True:
         try:
             next(work)

@@ -8,16 +8,18 @@ of database 16, the HTTP API's keys, are checked in `origin/native.py`.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final
 
 from kvstore.errors import Denied, KvError, Unauthenticated
 from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.meta.access import Credentials
+from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, distinct_commands
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
-from kvstore.rules.access.grants import ADMIN, PUBSUB
+from kvstore.rules.access.grants import ADMIN, PUBSUB, Rights
 from kvstore.rules.access.tokens import token_in
 from kvstore.service.backend import Backend
 
@@ -94,8 +96,18 @@ def is_admitted(caller: Caller) -> bool:
     return bool(caller.name) or not _is_restricted(caller)
 
 
-def may_publish(caller: Caller) -> bool:
-    return caller.is_observed or caller.rights.may(PUBSUB)
+def may_publish(caller: Caller, feature_level: int) -> bool | tuple[int, ...]:
+    """Returns the value for `Pipeline.may_publish`."""
+    if caller.is_observed:
+        return True
+    if not caller.rights.may(PUBSUB):
+        return False
+    return feature_level < LEVEL or _denied_databases(caller.rights) or True
+
+
+@lru_cache(maxsize=256)
+def _denied_databases(rights: Rights) -> tuple[int, ...]:
+    return tuple(database for database in range(NATIVE_DB) if not rights.may_use_database(database))
 
 
 def may_use(caller: Caller, database: int) -> bool:

@@ -69,7 +69,8 @@ class Redis:
                     raise
                 pipeline = replace(pipeline, commands=pipeline.commands[:count])
                 break
-        return pipeline if may_publish(context.caller) else replace(pipeline, may_publish=False)
+        permission = may_publish(context.caller, self._backend.view.feature_level())
+        return pipeline if permission is True else replace(pipeline, may_publish=permission)
 
     def revision(
         self,

@@ -66,8 +66,9 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
     """Each channel's subscriber count on the client's node, for PUBLISH until all nodes are upgraded."""
-    may_publish: bool = True
-    """Whether the caller's grants let a script publish."""
+    may_publish: bool | tuple[int, ...] = True
+    """Whether the caller's grants let it use channels, also from a script. From feature level 3 this may be
+    the databases whose grant it lacks: it may then use all channels but those of their key events."""
     routing_key: bytes = b""
     """In database 16 (the HTTP API's keys), the pipeline goes to this key's shard, which must hold all of the
     pipeline's keys."""

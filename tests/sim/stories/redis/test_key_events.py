@@ -1,12 +1,16 @@
 """Key events, and the setting that turns them on. The comparison with redis-server checks their names."""
 
+import json
+
 import pytest
 
+from kvstore.rules.access import tokens
 from kvstore.store import commands
 from kvstore.store.redis.space import EVENT_SETTINGS
 from tests.sim.stages.redis_channels import Client, subscriber
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3
+from tests.support.users import as_user, token_of
 
 SETTING = "notify-keyspace-events"
 
@@ -110,3 +114,43 @@ def test_the_setting_survives_a_split_and_a_restart_of_all_nodes():
     assert Client(script, N1)("CONFIG", "SET", SETTING, "") == "OK"
     assert (script.say(N2, "SET a 1 PX 100"), listener.messages(1.0)) == (OK, [])
     script.check()
+
+
+@pytest.mark.parametrize("key_count", [1, pytest.param(3000, marks=pytest.mark.slow)])
+def test_the_setting_survives_a_flush(key_count):
+    script, listener = listening("gE")
+    assert script.say(N1, "MSET " + " ".join(f"{number} 1" for number in range(key_count))) == OK
+    assert script.replies(script.begin(N1, "FLUSHDB", "SET a 1", "DEL a")) == [OK, OK, b":1\r\n"]
+    assert listener.messages() == [event("del", "a")]
+
+
+def test_the_channels_of_a_database_need_its_grant():
+    script, _ = listening("AKE")
+
+    def put(path, **body):
+        assert script.ask(N1, "PUT", path, json.dumps(body).encode(), as_user("root")).status == 200
+        script.run(0.3)
+
+    for user, grants in {"root": ["admin"], "ann": ["redis 0", "redis-pubsub"]}.items():
+        put(f"/v1/roles/{user}", grants=grants)
+        token = token_of(user)
+        put(f"/v1/users/{user}", roles=[user], tokens={tokens.id_of(token): tokens.hash_of(token)})
+    put("/v1/auth", mode="on")
+    ann, root, listener, other = (Client(script, N2) for _ in range(4))
+    for client, user in ((ann, "ann"), (root, "root"), (listener, "ann"), (other, "root")):
+        assert client("AUTH", token_of(user)) == "OK"
+    other("SUBSCRIBE __keyspace@1__:secret")
+    other("SUBSCRIBE __keyspace@0__:open")
+    assert len(root("PUBSUB CHANNELS")) == 2
+    for database in (16, 0):
+        assert (ann("SELECT", database), ann("PUBSUB CHANNELS")) == ("OK", ["__keyspace@0__:open"])
+        assert ann("PUBSUB NUMSUB __keyspace@1__:secret")[1] == 0
+        for channel in ("__keyevent@1__:expired", "__keyevent@00__:expired", "__keyspace@x"):
+            assert ann("PUBLISH", channel, "session").startswith("NOPERM")
+    assert ann("EVAL", "return redis.call('publish', '__keyevent@1__:del', 'a')", 0).startswith("NOPERM")
+    assert (ann("PUBLISH __keyspace@0__:open del"), ann("PUBLISH news m")) == (1, 0)
+
+    listener("PSUBSCRIBE __keyevent@*")
+    assert (root("SET a 1"), listener.messages()) == ("OK", [event("set", "a")])
+    put("/v1/roles/ann", grants=["redis-pubsub"])
+    assert (root("SET a 2"), listener.messages()) == ("OK", [])

@@ -47,7 +47,8 @@ def spublish(database: Database, arguments: Arguments) -> Work[Reply]:
 def _register_report(name: str) -> None:
     @command(name, 2 if name == "pubsub|numpat" else -2, "pubsub", NO_KEYS, LEVEL)
     def report(database: Database, arguments: Arguments) -> Work[Reply]:
-        return REPORTS[name](database.records.audience(), arguments, database.pace)
+        records = database.records
+        return REPORTS[name](records.audience(), arguments, database.pace, records.may_use_channel)
 
 
 for _name in REPORTS:

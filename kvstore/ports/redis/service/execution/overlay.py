@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
-from kvstore.ports.redis.engine.audience import Audience
+from kvstore.ports.redis.engine.audience import Audience, is_denied
 from kvstore.ports.redis.engine.native import CROSS_SLOT
 from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
@@ -72,7 +72,7 @@ class Overlay:
         """The keys that cross-shard transactions had write-locked when the snapshot was taken. Such a
         transaction may be visible in other shards already, while the snapshot lacks its writes."""
         self._receivers: dict[bytes, int] = {}
-        self._may_publish = False
+        self._may_publish: bool | tuple[int, ...] = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
         self.now_ms = self.wall_ms = 0
         self.read_clocks()
@@ -167,8 +167,17 @@ class Overlay:
             raise Stopped(NotRun.COUNTING)
         return found
 
+    def may_use_channel(self, channel: bytes, /) -> bool:
+        return (
+            self._may_publish
+            if isinstance(self._may_publish, bool)
+            else not is_denied(channel, self._may_publish)
+        )
+
     def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
         self._check_channels()
+        if not self.may_use_channel(channel):
+            raise CommandError("NOPERM a channel of key events needs the grant of their database")
         if not self._prefix:
             raise CommandError(f"ERR database {NATIVE_DB} carries no messages: publish in another database")
         self._add_message((channel, message, route) if route else (channel, message))

@@ -172,7 +172,11 @@ class NativeSender:
             commands = [part.command for part in parts]
             self._sender.run(
                 Pipeline(
-                    pipeline.database, pipeline.protocol, commands, routing_key=self._routing_keys[shard]
+                    pipeline.database,
+                    pipeline.protocol,
+                    commands,
+                    may_publish=pipeline.may_publish,
+                    routing_key=self._routing_keys[shard],
                 ),
                 context.deadline,
                 answer.resolve,

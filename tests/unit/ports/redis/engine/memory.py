@@ -72,6 +72,9 @@ class MemoryRecords:
     def audience(self):
         return self.subscribers
 
+    def may_use_channel(self, channel):
+        return True
+
     def mark(self):
         return len(self._journal)
 
