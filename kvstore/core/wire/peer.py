@@ -509,6 +509,7 @@ class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
     """The rows are the changes after this position, up to `position`. With 0 they replace the whole copy."""
     position: int
     is_complete: bool
+    """The reply is a lease on the copy. If not, the receiver asks again."""
     rows: tuple[tuple[Annotated[int, Meta(ge=0, le=2)], bytes, Annotated[int, Meta(ge=0)]], ...]
     """Each has the kind of subscription, the channel or pattern, and its number of subscribers."""
 

@@ -1,12 +1,14 @@
 """Copies each node's subscriber counts to all other nodes, so that PUBLISH can count without asking them.
 
-Each node numbers the changes of its own counts (`_Journal`). Its peers poll for new changes twice a second,
-and whenever it announces some. A reply that brings a peer's copy up to date is a *lease* on that copy. A node
-confirms a subscription only when every peer with a lease has acknowledged it, or that lease has ended.
+Each node numbers the changes of its own counts (`_Journal`). The others fetch them whenever it announces
+some. Nodes that may have to count also ask twice a second. A reply that brings a copy up to date is a *lease*
+on that copy. A node confirms a subscription only when every holder of a lease has acknowledged it, or that
+lease has ended.
 
-Counting waits while the lease on some node's copy is missing. After `SILENT_TICKS` without a reply, that
-node's subscribers are left out. So that a new subscriber is not left out, its subscription also needs the
-acknowledgement of each database's leader. Nothing here is stored, so elections and splits do not affect it.
+A leader that lacks a lease waits for it, but only for `SILENT_TICKS`. Then it counts with what it has, which
+is nothing for a silent node. So a subscription also needs the acknowledgement of each database's leader.
+
+Nothing here is stored, or belongs to a shard, so elections and splits do not affect it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
@@ -50,20 +54,39 @@ class _Journal:
         self.process = process
         self.position = 0
         self._rows: list[_Row] = []
+        self._newest: dict[tuple[int, bytes], _Row] = {}
+        """The last change of each name, in the order of their positions."""
+        self._newest_bytes = 0
         self._floor = 0
         """Compaction has dropped the rows up to this position that set a subscriber count to zero."""
         self._compacted_at = 0
+        self._removals: deque[_Row] = deque()
         self._bytes_left = PAGE_BYTES
+        """How much may be added before the next compaction."""
 
     def add(self, kind: Kind, name: bytes, count: int) -> None:
         self.position += 1
-        self._rows.append((self.position, _KINDS.index(kind), name, count))
+        row = self.position, _KINDS.index(kind), name, count
+        self._rows.append(row)
+        if self._newest.pop(key := row[1:3], None) is None:
+            self._newest_bytes += len(name) + _ROW_BYTES
+        self._newest[key] = row
+        if not count:
+            self._removals.append(row)
         self._bytes_left -= len(name) + _ROW_BYTES
         if self._bytes_left < 0:
-            self._floor, self._compacted_at = self._compacted_at, self.position
-            newest = {row[1:3]: row for row in self._rows}
-            self._rows = sorted(row for row in newest.values() if row[3] or row[0] > self._floor)
-            self._bytes_left = PAGE_BYTES + sum(len(row[2]) + _ROW_BYTES for row in self._rows)
+            self._compact()
+
+    def _compact(self) -> None:
+        """Keeps the removals since the previous compaction, for copies that are a little behind."""
+        self._floor, self._compacted_at = self._compacted_at, self.position
+        while self._removals and self._removals[0][0] <= self._floor:
+            row = self._removals.popleft()
+            if self._newest[key := row[1:3]] is row:
+                del self._newest[key]
+                self._newest_bytes -= len(row[2]) + _ROW_BYTES
+        self._rows = list(self._newest.values())
+        self._bytes_left = PAGE_BYTES + self._newest_bytes
 
     def reply_to(self, request: SubscribersRequest) -> SubscribersReply:
         # A peer that began copying after the last compaction has no use for the rows that were dropped.
@@ -85,6 +108,8 @@ class _Copy:
 
     def __init__(self, silent_ticks: int) -> None:
         self.silent_ticks = silent_ticks
+        self.unleased_ticks = silent_ticks
+        """The ticks since the last reply that gave a lease with time to spare."""
         self.asked: dict[int, float] = {}
         """When each unanswered poll for that node's subscriber counts was sent, by the poll's id."""
         self.clear()
@@ -132,11 +157,13 @@ class Census:
         self._copies: dict[NodeId, _Copy] = {}
         self._last_id = self._journal.process
         self._acknowledged: dict[NodeId, int] = {}
+        self._confirmed = 0
+        """The position of the last change that was confirmed to a client."""
         self._leased_until: dict[NodeId, float] = {}
         self._inherited_until = started_s + HELD_S
         """Until then, a peer may still use subscriber counts that it copied before this node restarted."""
         self._waits: deque[_Wait] = deque()
-        self._is_started = self._is_notice_due = False
+        self._is_started = self._is_polling = self._is_notice_due = False
 
     @property
     def is_in_force(self) -> bool:
@@ -148,10 +175,9 @@ class Census:
         return () if self._host is None else self._host.peers
 
     def start(self) -> None:
-        """Starts polling the peers for their subscriber counts. Further calls do nothing."""
+        """Starts the timer, unless it runs already."""
         if not self._is_started:
             self._is_started = True
-            self._copies = {node: _Copy(0) for node in self._peers}
             self._tick()
 
     def on_message(
@@ -164,22 +190,20 @@ class Census:
             self._on_request(node, message)
         elif isinstance(message, SubscribersReply):
             self._on_reply(node, message)
-        else:
+        elif not self._awaits_reply(node):
+            # A reply that is still to come has this change too, because a link keeps its messages in order.
             self._ask(node)
 
     def _tick(self) -> None:
         if self._host is None or self._host.is_stopped:
             return
         self._runtime.call_later(TICK_S, self._tick)
-        if not self.is_in_force:
-            return
-        for node in sorted({*self._peers, *self._copies}):
-            copy = self._ask(node)
-            copy.silent_ticks += 1
-            if copy.silent_ticks >= SILENT_TICKS:
-                copy.clear()
-                if node not in self._peers:
-                    del self._copies[node]
+        if self._is_polling:
+            self._poll()
+        elif any(self._backend.router.shard_of(prefix) in self._host.replicas for prefix in PREFIXES):
+            self._start_polling()
+        else:
+            self._copies = {node: copy for node, copy in self._copies.items() if node in self._peers}
         self._end_waits()
 
     def _post(self, node: NodeId, message: PeerMessage) -> None:
@@ -189,15 +213,38 @@ class Census:
     # ---- the other nodes' subscribers ------------------------------------------------------------
 
     def audience(self) -> Audience | None:
-        """Returns each node's subscriber counts, or None while those of a responsive peer are out of date."""
+        """Returns the counts of all nodes, or None while it is worth waiting for those of some node."""
         self.start()
+        if not self._is_polling:
+            self._start_polling()
         now, found = self._runtime.now(), [self.own]
         for copy in self._copies.values():
-            if now < copy.valid_until:
-                found.append(copy.counts)
-            elif copy.silent_ticks < SILENT_TICKS:
+            if now >= copy.valid_until and copy.unleased_ticks < SILENT_TICKS:
                 return None
+            found.append(copy.counts)
         return found
+
+    def _start_polling(self) -> None:
+        """Polling is for nodes that have a replica of a database, or have had to count. It never ends."""
+        self._is_polling = True
+        for node in self._peers:
+            copy = self._copies.setdefault(node, _Copy(0))
+            copy.silent_ticks = copy.unleased_ticks = 0
+        self._poll()
+
+    def _poll(self) -> None:
+        for node in sorted({*self._peers, *self._copies}) if self.is_in_force else ():
+            copy = self._ask(node)
+            copy.silent_ticks += 1
+            copy.unleased_ticks += 1
+            if copy.silent_ticks >= SILENT_TICKS:
+                copy.clear()
+                if node not in self._peers:
+                    del self._copies[node]
+
+    def _awaits_reply(self, node: NodeId) -> bool:
+        copy = self._copies.get(node)
+        return copy is not None and any(self._runtime.now() < at + TICK_S for at in copy.asked.values())
 
     def _ask(self, node: NodeId) -> _Copy:
         # A new peer starts as unresponsive, so that PUBLISH does not wait for it. It has no subscribers yet.
@@ -217,6 +264,8 @@ class Census:
         before = copy.process, copy.floor, copy.position
         if copy.take(reply, asked_at) and before != (copy.process, copy.floor, copy.position):
             self._ask(node)  # The next poll acknowledges these changes, and fetches the next page.
+        if self._runtime.now() + TICK_S < copy.valid_until:
+            copy.unleased_ticks = 0
 
     # ---- this node's subscribers -----------------------------------------------------------------
 
@@ -246,10 +295,17 @@ class Census:
             self._post(node, SubscribersChanged())
 
     def _on_request(self, node: NodeId, request: SubscribersRequest) -> None:
-        if request.process == self._journal.process:
-            self._acknowledged[node] = max(self._acknowledged.get(node, 0), request.position)
-        self._leased_until[node] = self._runtime.now() + HELD_S
-        self._post(node, self._journal.reply_to(request))
+        position = request.position if request.process == self._journal.process else 0
+        before = self._acknowledged.get(node, 0)
+        self._acknowledged[node] = max(before, position)
+        reply = self._journal.reply_to(request)
+        if position >= self._confirmed or position > before:
+            self._leased_until[node] = self._runtime.now() + HELD_S
+        else:
+            # The node is behind and has made no progress, so our replies may not reach it. If it held a lease
+            # all that time, it would delay every subscription.
+            reply = replace(reply, is_complete=False)
+        self._post(node, reply)
         self._end_waits()
 
     def _end_waits(self) -> None:
@@ -271,6 +327,7 @@ class Census:
                 lacks_leader = any(leader is None or leader in behind for leader in leaders)
                 if lacks_leader and now < wait.deadline:
                     return
+            self._confirmed = wait.position
             self._runtime.call_soon(self._waits.popleft().done.resolve, not lacks_leader)
 
 

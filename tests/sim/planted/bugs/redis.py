@@ -343,3 +343,21 @@ def redis_key_counts_never_age() -> Iterator[None]:
 
     with patch.object(KeyCounts, "recent", only_uncounted):
         yield
+
+
+@planted(
+    0,
+    "a node that gets no replies keeps its lease on the subscriber counts",
+    shown_by="tests/sim/stories/redis/test_counts.py::"
+    "test_a_node_that_asks_and_hears_nothing_soon_stops_delaying_subscriptions",
+    sign="^wrong",
+)
+def redis_lease_without_progress() -> Iterator[None]:
+    on_request = Census._on_request
+
+    def always_leases(census, node, request):
+        census._confirmed = 0
+        on_request(census, node, request)
+
+    with patch.object(Census, "_on_request", always_leases):
+        yield

@@ -5,6 +5,7 @@ import math
 import pytest
 
 from kvstore.core.wire import peer
+from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.service import census
 from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
@@ -137,3 +138,64 @@ def test_counts_hold_through_a_split_and_the_death_of_the_leader():
     script.wait_for_splits(2)
     script.kill(N1)
     assert [script.say(N2, "PUBLISH news m", database) for database in range(16)] == [b":2\r\n"] * 16
+
+
+def seconds_for(script, action):
+    began = script.cluster.world.now
+    action()
+    return script.cluster.world.now - began
+
+
+def test_a_node_that_asks_and_hears_nothing_soon_stops_delaying_subscriptions():
+    script = RedisScript()
+    assert count(script) == b":0\r\n"
+    script.hold(lambda _, target, message: target == N3 and isinstance(message, CENSUS_MESSAGES))
+    delays = [seconds_for(script, lambda: subscriber(script, N2, "SUBSCRIBE news")) for _ in range(4)]
+    assert max(delays) < 4
+    assert max(delays[2:]) < 0.1, "wrong: every subscription waits"
+    script.mend()
+    script.run(census.TICK_S + 0.1)
+    script.lead(N3)
+    assert count(script) == b":4\r\n"
+
+
+def test_a_node_whose_counts_arrive_slowly_delays_publishing_only_briefly(monkeypatch):
+    monkeypatch.setattr(census, "PAGE_BYTES", 1)
+    script = RedisScript()
+    client = subscriber(script, N3, "SUBSCRIBE news")
+    on_reply = (leader := script.process(N1).redis.census)._on_reply
+    leader._on_reply = lambda node, reply: leader._runtime.call_later(node == N3, on_reply, node, reply)
+    client.link.send(("SUBSCRIBE", *map(str, range(30))))
+    script.run(0.1)
+    for _ in range(4):
+        script.run(0.5)
+        began = script.cluster.world.now
+        assert count(script) == b":1\r\n", "wrong: PUBLISH waits for a slow node"
+        assert script.cluster.world.now - began < 3
+
+
+def test_a_node_that_is_behind_does_not_fetch_the_same_changes_for_every_notice():
+    script = RedisScript()
+    assert count(script) == b":0\r\n"
+    replies = script.hold(lambda _, target, message: isinstance(message, peer.SubscribersReply))
+    for number in range(50):
+        script.process(N2).redis.census.set(Kind.CHANNEL, b"%d" % number, 1)
+        script.run(0.005)
+    assert sum(bool(reply.rows) for reply in replies) <= 4
+
+
+@pytest.mark.slow
+def test_only_nodes_that_may_have_to_count_ask_while_nothing_changes():
+    script = RedisScript(nodes=5)
+    names = [f"n{number}" for number in range(1, 6)]
+    replicas = {name for name in names if 0 in script.process(name).node.host.replicas}
+    for name in names:
+        subscriber(script, name, "SUBSCRIBE news")
+    script.run(0.2)
+    askers = set()
+    script.hold(
+        lambda source, _, message: isinstance(message, peer.SubscribersRequest) and askers.add(source)
+    )
+    script.run(4.0)
+    assert askers == replicas != set(names)
+    assert [count(script, name) for name in names] == [b":5\r\n"] * 5
