@@ -94,6 +94,23 @@ def test_client_kill_closes_what_matches_all_filters(node, client):
     assert (client.send("CLIENT KILL 10.9.9.9:5000", "PING"), client.ending) == (["+OK"], "closed")
 
 
+def test_client_kill_does_not_wait_for_a_client_that_has_stopped_reading(node, client):
+    stuck = node.client()
+    stuck.send("SUBSCRIBE c")
+    stuck.connection.socket.is_paused = True
+    assert (client("CLIENT", "KILL", "TYPE", "pubsub"), stuck.ending) == (1, "dropped")
+
+
+def test_client_kill_in_the_middle_of_a_write_runs_no_later_command(node, client):
+    writer = node.client()
+    node.redis.held = []
+    writer.send("SET a 1", "CLIENT ID", "SET b 1")
+    assert (client("CLIENT", "KILL", "ID", writer.connection.id), writer.ending) == (1, "closed")
+    [finish_write], node.redis.held = node.redis.held, None
+    finish_write()
+    assert (writer.read(), client("EXISTS", "b")) == ([], 0)
+
+
 def test_only_an_administrator_kills_the_connections_of_others(node):
     root, ann, bob = users_of(node)
     assert bob.send("CLIENT KILL USER ann", f"CLIENT KILL ID {ann.connection.id}") == [0, 0]
