@@ -11,12 +11,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore import __version__
+from kvstore.errors import KvError
 from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.engine.replies import CommandError, Reply, Verbatim
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import handles
 from kvstore.ports.redis.resp.server import REDIS_VERSION, names_of
 from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
 if TYPE_CHECKING:
@@ -173,12 +175,21 @@ async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
     """Returns INFO's key counts. Only `INFO keyspace` is exact, as clients often send INFO on connecting."""
     counts, databases = connection.port.key_counts, _databases_of(connection)
     connection.flush()
-    counting = counts.exact(databases, lambda: connection.is_open) if is_exact else counts.recent(databases)
-    stale_count = await counting
-    fields: Fields = {"kvstore_stale_databases": stale_count} if stale_count else {}
-    for database in databases:
-        if (found := counts.last.get(database)) and found.keys:
-            fields[f"db{database}"] = "keys={},expires={},avg_ttl={}".format(*found)
+    fields: Fields = {}
+    if is_exact:
+        try:
+            found = await counts.exact(databases, lambda: connection.is_open)
+        except KvError as error:
+            raise CommandError(reply_for(error)[1:-2]) from error
+    else:
+        if stale_count := await counts.recent(databases):
+            fields["kvstore_stale_databases"] = stale_count
+        found = [counts.last.get(each) for each in databases]
+    for database, count in zip(databases, found, strict=True):
+        if count and count.keys:
+            fields[f"db{database}"] = (
+                f"keys={count.keys},expires={count.expires},avg_ttl={count.average_ttl_ms}"
+            )
     return fields
 
 

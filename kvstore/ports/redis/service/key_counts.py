@@ -11,11 +11,12 @@ from kvstore.errors import KvError
 from kvstore.ports.redis.engine.cursors import KEY_SEGMENTS
 from kvstore.ports.redis.engine.layout import HASH_BYTES, HASHES
 from kvstore.service.backend import Backend
-from kvstore.store.redis.queries import CountRedisKeys
+from kvstore.store.redis.queries import PAGE_KEYS_MAX, CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 
 AGE_S_MAX: Final = 1.0
-"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys."""
+"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys. Every page but
+the last counts as a full one, because deleted and expired keys also take time to skip."""
 KEYS_PER_S: Final = 5000
 WAIT_S_MAX: Final = 0.25
 """A plain INFO waits for a fresh key count until this long after the counting began."""
@@ -29,11 +30,11 @@ class KeyCount(NamedTuple):
     keys: int
     expires: int
     average_ttl_ms: int
+    page_count: int
 
 
 class KeyCounts:
-    """Caches each database's key count in `last`. `exact` and `recent` return how many of the counts are
-    outdated or missing because a shard did not answer in time. The caller checks permissions."""
+    """Counts keys, and caches each database's count in `last`. The caller checks permissions."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -47,12 +48,14 @@ class KeyCounts:
     def is_available(self) -> bool:
         return self._backend.router.may_ask(CountRedisKeys)
 
-    async def exact(self, databases: Sequence[int], is_wanted: Callable[[], bool]) -> int:
-        """Counts the keys of these databases afresh, however long that takes."""
-        return (await gather(spawn(self._count(each, is_wanted)) for each in databases)).count(False)
+    async def exact(self, databases: Sequence[int], is_wanted: Callable[[], bool]) -> list[KeyCount | None]:
+        """Counts the keys of these databases afresh, however long that takes. Raises `KvError` if a shard
+        does not answer. A count is None only if `is_wanted` has become false."""
+        return await gather(spawn(self._count(each, is_wanted)) for each in databases)
 
     async def recent(self, databases: Sequence[int]) -> int:
-        """Recounts the databases whose cached key count is too old. Slow counts go on in the background."""
+        """Recounts the databases whose cached key count is too old. Slow counts go on in the background.
+        Returns for how many of the databases the count in `last` is still outdated or missing."""
         now_s = self._runtime.now()
         due = [each for each in databases if self._good_until_s.get(each, now_s) <= now_s]
         await gather(self._waits.get(each) or self._renew(each) for each in due)
@@ -62,31 +65,30 @@ class KeyCounts:
         wait = self._waits[database] = Promise()
         self._runtime.call_later(WAIT_S_MAX, wait.resolve, None)
 
-        def on_counted(counted: Promise[bool]) -> None:
+        def on_counted(counted: Promise[KeyCount | None]) -> None:
             del self._waits[database]
             wait.resolve(None)
-            counted.result()
+            if not isinstance(counted.error, KvError):
+                counted.result()
 
         spawn(self._count(database, lambda: True)).on_done(on_counted)
         return wait
 
-    async def _count(self, database: int, is_wanted: Callable[[], bool]) -> bool:
-        try:
-            found = await self._read(database, [b""], SKIPPED_MAX, is_wanted)
-            found = found or await self._read(database, _SEGMENTS, None, is_wanted)
-        except KvError:
-            return False
+    async def _count(self, database: int, is_wanted: Callable[[], bool]) -> KeyCount | None:
+        found = await self._read(database, [b""], SKIPPED_MAX, is_wanted)
+        found = found or await self._read(database, _SEGMENTS, None, is_wanted)
         if found is not None:
             self.last[database] = found
-            self._good_until_s[database] = self._runtime.now() + AGE_S_MAX + found.keys / KEYS_PER_S
-        return found is not None
+            read_count = max(found.keys, (found.page_count - 1) * PAGE_KEYS_MAX)
+            self._good_until_s[database] = self._runtime.now() + AGE_S_MAX + read_count / KEYS_PER_S
+        return found
 
     async def _read(
         self, database: int, starts: list[bytes], skipped_max: int | None, is_wanted: Callable[[], bool]
     ) -> KeyCount | None:
         """Counts the keys page by page, in the hash ranges that begin at `starts`. This is no snapshot."""
         backend, prefix = self._backend, prefix_of(database)
-        count, expiring_count, sum_ms = 0, 0, 0.0
+        count, expiring_count, sum_ms, page_count = 0, 0, 0.0, 0
         start: bytes | None
         for start, end in zip_longest(starts, starts[1:]):
             while start is not None:
@@ -99,9 +101,10 @@ class KeyCounts:
                 answer = await backend.router.read(shard, query, "linearizable", deadline, None, prefix)
                 if (page := answer.value) is None:
                     return None
+                page_count += 1
                 count += page.count
                 expiring_count += page.expiring_count
                 sum_ms += page.deadline_sum_ms
                 start = page.rest
         ttl_ms = sum_ms / expiring_count - answer.clock_ms if expiring_count else 0
-        return KeyCount(count, expiring_count, max(0, int(ttl_ms)))
+        return KeyCount(count, expiring_count, max(0, int(ttl_ms)), page_count)

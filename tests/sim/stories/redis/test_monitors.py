@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.ports.redis.service import key_counts
 from kvstore.store.engine.interface import TooManyDeleted
@@ -47,8 +48,8 @@ def test_info_counts_keys_and_their_times_to_live_over_pages(script, monkeypatch
 
     monkeypatch.setattr(CountRedisKeys, "_page", page_behind_deleted_keys)
     client = client_of(script)
-    client.send("SELECT 3", *(f"SADD s{n} a b" for n in range(8)), "SET a 1 EX 100", "SET b 1 EX 300")
-    client.send("SET gone 1 PX 1")
+    client.send("SELECT 3", *(f"SADD s{n} a b" for n in range(8)), "SET a 1 EX 100", "HSET b f 1")
+    client.send("EXPIRE b 300", "SET gone 1 PX 1")
     script.run(0.01)
     [(name, line)] = keyspace(client("INFO", "keyspace")).items()
     counts, _, ttl_ms = line.partition(",avg_ttl=")
@@ -78,7 +79,45 @@ def test_without_a_leader_info_shows_the_last_counts_and_says_so(script):
     expected["db0"], began_s = "keys=1,expires=0,avg_ttl=0", now()
     assert [keyspace(client("INFO")) for _ in range(5)] == [expected] * 5
     assert now() - began_s < 2 * key_counts.WAIT_S_MAX
-    assert keyspace(client("INFO", "keyspace")) == expected
+    assert str(client("INFO", "keyspace")).startswith("-TRYAGAIN"), "an exact count is never an old one"
+
+
+def test_a_count_that_began_before_a_write_does_not_hide_it_from_info_keyspace(script, monkeypatch):
+    """The counts of databases 0 and 1 end in an order that the test chooses."""
+    client, read, held = client_of(script), key_counts.KeyCounts._read, {0: [], 1: []}
+
+    async def read_and_wait(counts, database, *arguments):
+        found = await read(counts, database, *arguments)
+        if database in held:
+            held[database].append(turn := Promise())
+            await turn
+        return found
+
+    monkeypatch.setattr(key_counts.KeyCounts, "_read", read_and_wait)
+    client.send("INFO", "SET a 1")
+    client.connection.receive(b"INFO keyspace\r\n")
+    script.run_until(lambda: len(held[0]) == len(held[1]) == 2, 5.0, "both counts")
+    for turn in (*reversed(held[0]), *held[1]):
+        turn.resolve(None)
+    assert keyspace(client.read()[0]) == {"db0": "keys=1,expires=0,avg_ttl=0"}
+
+
+def test_a_count_that_had_to_skip_many_deleted_keys_is_kept_longer(script, monkeypatch):
+    monkeypatch.setattr(key_counts, "_SEGMENTS", key_counts._SEGMENTS[::16])
+    client, page, reads = client_of(script), CountRedisKeys._page, []
+
+    def page_behind_deleted_keys(query, *arguments):
+        if b"db3" in query.prefix:
+            reads.append(query)
+            if query.skipped_max:
+                raise TooManyDeleted
+        return page(query, *arguments)
+
+    monkeypatch.setattr(CountRedisKeys, "_page", page_behind_deleted_keys)
+    client("INFO", "keyspace")
+    reads.clear()
+    script.run(1.5 * key_counts.AGE_S_MAX)
+    assert (keyspace(client("INFO")), reads) == ({}, [])
 
 
 @pytest.mark.parametrize(("protocol", "is_upgraded"), [(2, True), (3, False)])
