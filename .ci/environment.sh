@@ -28,10 +28,14 @@ install_programs() {
   for each in "${programs[@]}"; do
     command -v "${each%%:*}" >/dev/null || missing+=("${each#*:}")
   done
-  [[ ${#missing[@]} -gt 0 && $EUID -eq 0 ]] && command -v apt-get >/dev/null || return 0
+  [[ ${#missing[@]} -gt 0 ]] || return 0
+  if [[ $EUID -ne 0 ]] || ! command -v apt-get >/dev/null; then
+    echo "ci: without root and apt, these packages stay missing: ${missing[*]}" >&2
+    return 0
+  fi
   echo "== apt-get install ${missing[*]}"
   apt-get update -qq
-  # In runlevel 1, packages do not start their services.
+  # In runlevel 1, packages do not start their services, unless systemd runs.
   RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 

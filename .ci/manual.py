@@ -27,6 +27,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         pages = Path(folder, "pages")
         copy_pages(pages)
+        (pages / "manual.css").write_text(".md-typeset td code { word-break: normal; }\n")
         Path(folder, "mkdocs.yml").write_text("site_name: kvstore\n")
         config = load_config(
             str(Path(folder, "mkdocs.yml")),
@@ -36,6 +37,8 @@ def main() -> int:
             use_directory_urls=False,
             nav=menu(),
             theme={"name": "material", "font": False, "features": ["content.code.copy"]},
+            plugins=[{"material/search": {"separator": r"[\s\-/.,:=()`]+"}}],
+            extra_css=["manual.css"],
             validation={"anchors": "warn", "unrecognized_links": "warn", "absolute_links": "warn"},
             markdown_extensions=[
                 "pymdownx.superfences",
@@ -59,6 +62,8 @@ def copy_pages(place: Path) -> None:
             shutil.copy(file, copy)
     for page in place.rglob("*.md"):
         text = re.sub(rf"(\]\([./]*?){re.escape(HIDDEN)}", rf"\1{SHOWN}", page.read_text())
+        # A page's title is its first line, so the notes for the tests must go.
+        text = re.sub(r"(?m)^<!--.*-->\n", "", text).lstrip()
         page.write_text(text.replace("](decisions)", f"]({decisions()[0].removeprefix('docs/')})"))
 
 
