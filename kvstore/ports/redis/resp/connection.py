@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 import msgspec
 
 from kvstore.base.runtime.promises import Promise, spawn
-from kvstore.base.runtime.turns import Slices
+from kvstore.base.runtime.turns import Slices, detach
 from kvstore.node.meta.access import Credentials
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
@@ -189,7 +189,8 @@ class Connection:
             # Free the buffers now. Reference cycles keep the connection until the next collection.
             self._parser = Parser(0)
             self.transaction.clear()
-            self.subscriber.clear()
+            if self.subscriber.count:
+                detach(self.subscriber.clear())
             self.pipeline.cancel()
             self.on_drain()
 

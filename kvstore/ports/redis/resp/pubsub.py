@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.runtime.turns import Slices
 from kvstore.ports.redis.engine.audience import REPORTS, Kind
 from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply, encode
@@ -63,10 +64,12 @@ class Subscriber:
             del self.names[kind][name]
             self.count -= 1
 
-    def clear(self) -> None:
+    async def clear(self) -> None:
+        slices = Slices(self._connection.port.backend.turns)
         for kind, names in self.names.items():
             for name in list(names):
                 self.remove(kind, name)
+                await slices.pause()
 
     def count_with(self, kind: Kind) -> int:
         """The subscription count in a (UN)SUBSCRIBE reply. As in Redis, shard channels count separately."""
@@ -101,7 +104,7 @@ class Subscriber:
     async def leave_all(self) -> None:
         if self.count:
             await self.catch_up()
-            self.clear()
+            await self.clear()
             await self._connection.port.census.spread()
 
     async def catch_up(self) -> None:
@@ -111,6 +114,8 @@ class Subscriber:
 
     def on_message(self, encoded: bytes) -> None:
         connection = self._connection
+        if not connection.is_open:
+            return
         if connection.unsent_bytes + self._held_bytes > UNSENT_BYTES_MAX:
             connection.drop()
             return

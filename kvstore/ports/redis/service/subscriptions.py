@@ -141,10 +141,13 @@ class Subscriptions:
         self._held_bytes -= _bytes_of(name)
         self._count.value -= 1
         if not self._held_bytes:
-            tails, self._tails = self._tails, []
-            for tail in tails:
-                tail.close()
-            self._undelivered.clear()
+            self._close_tails()
+
+    def _close_tails(self) -> None:
+        tails, self._tails = self._tails, []
+        for tail in tails:
+            tail.close()
+        self._undelivered.clear()
 
     async def catch_up(self, deadline: float) -> None:
         """Waits until this node has delivered the messages for which PUBLISH counted its subscribers, or
@@ -216,6 +219,8 @@ class Subscriptions:
             detach(self._deliver())
 
     def on_compacted(self, oldest: int) -> None:
+        # The old subscriptions may take several turns to end, and a new one meanwhile needs new tails.
+        self._close_tails()
         by_names = self._subscribers.values()
         for subscriber in {each: None for by_name in by_names for some in by_name.values() for each in some}:
             subscriber.on_messages_lost()

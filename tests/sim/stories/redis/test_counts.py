@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from kvstore.base.runtime import turns
 from kvstore.core.wire import peer
 from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.service import census
@@ -199,3 +200,15 @@ def test_only_nodes_that_may_have_to_count_ask_while_nothing_changes():
     script.run(4.0)
     assert askers == replicas != set(names)
     assert [count(script, name) for name in names] == [b":5\r\n"] * 5
+
+
+def test_the_subscriptions_of_a_closed_connection_end_in_slices(monkeypatch):
+    script = RedisScript()
+    client = Client(script, N3)
+    client("SUBSCRIBE", *map(str, range(20)))
+    script.run(0.1)
+    monkeypatch.setattr(turns, "SLICE_S", 0.0)
+    client.link._connection.drop()
+    assert script.process(N3).redis.census.own.of[Kind.CHANNEL], "all ended in one turn of the loop"
+    script.run(0.5)
+    assert Client(script, N1)("PUBSUB CHANNELS") == []
