@@ -21,7 +21,6 @@ from kvstore.ports.etcd.api.methods import METHODS, VERSION, Method
 from kvstore.ports.etcd.api.status import Status, over_limit, request_too_large
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.handlers.health import problems_of
 from kvstore.ports.etcd.probe_paths import PROBE_PATHS
 from kvstore.ports.etcd.transport import monitoring
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
@@ -63,7 +62,9 @@ class JsonApi:
                 problem = Status(status.UNIMPLEMENTED, f"kvstore: {path} takes only POST, and no WebSocket")
                 request.respond(Response(405, JSON + b"Allow: POST\r\n", _failure(problem).body))
             elif path in ("/version", "/health") and request.method in ("GET", "HEAD"):
-                request.respond(self._health() if path == "/health" else _version())
+                request.respond(
+                    monitoring.health(self._port.service, request.target) if path == "/health" else _version()
+                )
             elif path in PROBE_PATHS and request.method in ("GET", "HEAD"):
                 then(monitoring.probe(self._port.service, request.target), partial(_respond, request))
             elif path == "/metrics" and request.method in ("GET", "HEAD"):
@@ -117,11 +118,6 @@ class JsonApi:
         if call.request_bytes > SMALL_BODY_BYTES:
             channel.hold_body()
         port.start(call)
-
-    def _health(self) -> Response:
-        if problems := problems_of(self._port.service.backend):
-            return Response.json(503, {"health": "false", "reason": "; ".join(problems)})
-        return Response.json(200, {"health": "true"})
 
 
 class _Channel:

@@ -1,4 +1,4 @@
-"""`GET /livez`, `/readyz` and `/metrics`, in etcd's form.
+"""`GET /livez`, `/readyz`, `/health` and `/metrics`, in etcd's form.
 
 The probes need no credentials, so they say only which check fails, and write nothing.
 """
@@ -39,6 +39,14 @@ async def probe(service: Etcd, target: str) -> Response:
     if not is_ok:
         return Response(503, _TEXT, f"{report}\n".encode())
     return Response(200, _TEXT, f"{report if 'verbose' in options else ''}ok\n".encode())
+
+
+def health(service: Etcd, target: str) -> Response:
+    """With `serializable=true`, etcd's users ask whether this member lives, even without a majority."""
+    is_local = parse_qs(target.partition("?")[2]).get("serializable") == ["true"]
+    if problem := _liveness(service) if is_local else "; ".join(problems_of(service.backend)):
+        return Response.json(503, {"health": "false", "reason": problem})
+    return Response.json(200, {"health": "true"})
 
 
 def _liveness(service: Etcd) -> str:

@@ -207,6 +207,7 @@ def test_version_and_health():
     node.view.checks.append(Check("disk", False))
     sick = ask(node, "/health", method="GET")
     assert (sick.status, sick.content["health"], node.call("Check").status) == (503, "false", 2)
+    assert ask(node, "/health?serializable=true", method="GET").content == {"health": "true"}
 
 
 def test_below_feature_level_2_calls_are_refused_with_the_remedy():
