@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from unittest.mock import patch
 
 import pytest
 
 from kvstore.core.wire import peer
-from kvstore.ports.redis.service.execution.executor import Executor
+from kvstore.ports.redis.service.execution.executor import FULL_BYTES, Executor
 from kvstore.ports.redis.service.wire import NotRun
 from kvstore.store.slices import steps_of
 from tests.sim.checks.pace import DRIFT_MAX
-from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript
+from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, popped
 from tests.sim.stages.script import N1, N2, N3
 
 GONE = b"-UNBLOCKED the stream key no longer exists\r\n"
@@ -145,3 +146,43 @@ def test_an_idle_time_does_not_jump_at_a_change_of_leader(script) -> None:
     assert ids([script.say(N2, f"XCLAIM s g b {idle_ms + 500} 1")]) == []
     script.run(0.6)
     assert ids([script.say(N2, f"XCLAIM s g b {idle_ms + 500} 1")]) == [1]
+
+
+@pytest.mark.parametrize(
+    ("wait", "push"),
+    [("BLPOP l 0", "RPUSH l"), ("BZPOPMIN z 0", "ZADD z 1"), (read("a"), "XADD s 1 f")],
+    ids=["list", "sorted set", "group"],
+)
+def test_a_large_element_passes_a_client_that_is_just_leaving(script, wait, push) -> None:
+    leaving, staying = script.block(N1, wait), script.block(N1, wait)
+    # While one write waits for its quorum, the push and then the end of the first wait queue up.
+    script.hold(lambda source, *_: source == N1)
+    script.block(N1, "SET a 1")
+    script.block(N1, f"{push} {'x' * FULL_BYTES}")
+    leaving.end_wait(True)
+    script.run(0.01)
+    script.mend()
+    with patch.object(Executor, "run_blocking", counted(Executor.run_blocking, runs_max=1)):
+        assert len(script.replies(staying, 3.0)[0]) > FULL_BYTES
+    assert script.replies(leaving) == [NO_ARRAY]
+
+
+def test_nothing_is_popped_for_the_other_clients_of_a_silent_node(script) -> None:
+    for _ in range(5):
+        script.block(N2, "BLPOP l 0")
+    there = script.block(N3, "BLPOP l 0")
+    script.process(N2).runtime.paused_until = script.world.now + 1.0
+    with patch.object(Executor, "run_blocking", counted(Executor.run_blocking, runs_max=2)):
+        script.say(N1, "RPUSH l x")
+        assert script.replies(there, 0.5) == [popped("l", "x")]
+
+
+def counted(run_blocking, runs_max):
+    """Fails the group commit once more than `runs_max` blocked commands have run."""
+    runs = itertools.count(1)
+
+    def run(*arguments, **options):
+        assert next(runs) <= runs_max
+        return run_blocking(*arguments, **options)
+
+    return run

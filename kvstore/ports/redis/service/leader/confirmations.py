@@ -47,21 +47,27 @@ class Confirmations:
         self._commit_number += 1
         self._ahead_count = 0
 
+    def turns_down(self, pending: PendingRequest, wait: Wait) -> bool:
+        """Returns whether it is clear without waiting that the blocked request may not be served now. The
+        client of a silent origin is asked and skipped."""
+        if pending.request.origin in self._silent and self._must_ask(pending):
+            if pending.calls:
+                self._ask(pending)
+            wait.is_skipped = True
+        return wait.is_skipped or pending.request.ends_early
+
     def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
         """Returns whether the blocked client is known to be connected, and so may be served now. `later` are
-        the requests that wait behind it for the same key."""
-        origin = pending.request.origin
+        the requests that wait behind it for the same key. Call `turns_down` first."""
         if self._must_ask(pending):
-            is_awaited = origin not in self._silent
-            for each in (pending, *islice(later, self._ahead_count if is_awaited else 0)):
+            for each in (pending, *islice(later, self._ahead_count)):
                 if self._must_ask(each) and each.calls:
                     self._ask(each)
-            if is_awaited:
-                self._ahead_count = min(2 * self._ahead_count + 1, _AHEAD_MAX)
-                yield from self._await(pending)
+            self._ahead_count = min(2 * self._ahead_count + 1, _AHEAD_MAX)
+            yield from self._await(pending)
             if self._must_ask(pending):
                 wait.is_skipped = True
-                self._silent.add(origin)
+                self._silent.add(pending.request.origin)
         return pending.wait is wait and not pending.request.ends_early and not self._must_ask(pending)
 
     def on_resent(self, pending: PendingRequest, wait: Wait) -> None:

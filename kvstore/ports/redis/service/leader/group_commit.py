@@ -202,10 +202,15 @@ class GroupCommit:
         return True
 
     def _serve(self, key: bytes, pending: PendingRequest, wait: Wait) -> Work[bool]:
-        """Runs a blocked command again, and returns False if it still finds nothing. Its writes, such as a
-        pop, are undone unless its client is confirmed to be connected."""
-        mark = self._overlay.mark()
+        """Runs a blocked command again if its client is still connected. Returns False if it finds nothing.
+
+        If confirming the client takes a round trip, the command runs first, since it may find nothing, and is
+        undone if the client has gone. Undone bytes still fill the group commit, so a client that is known to
+        be gone must not run: it would keep every later group commit from reaching the next one."""
+        mark, confirmations = self._overlay.mark(), self._confirmations
         if not self._replay(pending):
+            if confirmations.turns_down(pending, wait):
+                return True
             pipeline = replace(pending.request.pipelines[0], commands=[wait.command])
             overrun, self.executor.overrun = self.executor.overrun, partial(self._overrun, None)
             outcome = yield from self.executor.run_blocking(pipeline, is_woken=True)
@@ -215,7 +220,7 @@ class GroupCommit:
             if isinstance(outcome, Blocked | NotRun):
                 return False
             later = self._waiters.all_after(key, pending)
-            if not (yield from self._confirmations.confirm(pending, wait, later)):
+            if not (yield from confirmations.confirm(pending, wait, later)):
                 self._overlay.undo(mark)
                 return True
             self._finish(pending, [outcome], mark)
