@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.commands.sorted_sets import combining
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.globs import matcher
 from kvstore.ports.redis.engine.outcomes import Unfinished, finish
@@ -310,3 +311,18 @@ def test_a_range_of_names_takes_exactly_its_members_whatever_their_scores(redis,
     assert redis("zrevrangebylex", "z", *bounds[::-1], "limit", 3, 20) == inside[::-1][3:23]
     assert redis("zlexcount", "z", *bounds) == redis("zremrangebylex", "z", *bounds) == len(inside)
     assert redis("zrange", "z", 0, -1) == [name for name in names if name not in inside]
+
+
+def test_an_intersection_scans_a_source_of_like_size_and_looks_into_a_larger_one(redis, monkeypatch):
+    for name, numbers in {"a": range(300), "b": range(290, 590), "large": range(295, 2295)}.items():
+        redis("zadd", name, *(each for number in numbers for each in (number, number)))
+    redis("sadd", "few", 1, 299, "none")
+    for sources, count in (("a b", 10), ("few large", 1), ("large a b", 5)):
+        redis.records.steps = 0
+        assert redis("zinterstore", "out", len(sources.split()), *sources.split()) == count
+        assert redis.records.steps < 70, sources
+    commands = [(name, 2, "a", other) for name in ("zinter", "zdiff", "zintercard") for other in ("b", "few")]
+    whole = [redis(*words) for words in commands]
+    monkeypatch.setattr(combining, "_BATCH_BYTES", 1)
+    monkeypatch.setattr(combining, "_SCANNED_PER_LOOKUP", 0)
+    assert [redis(*words) for words in commands] == whole

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 from msgspec import Struct
 
 from kvstore.ports.redis.engine import ordering, pops
-from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, count, double, integer
+from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, count, double, integer
 from kvstore.ports.redis.engine.commands.sets import NEGATIVE_LIMIT, Members
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.layout import Kind
@@ -34,6 +34,10 @@ _Scores: TypeAlias = dict[bytes, float]
 _MEMBER_OVERHEAD_BYTES: Final = 48
 """The fewest bytes that a member adds to the Raft log besides its name, to refuse a large result early."""
 _REPLIED_OVERHEAD_BYTES: Final = 6
+_SCANNED_PER_LOOKUP: Final = 5
+"""Looking up one member takes about as long as scanning this many."""
+_BATCH_BYTES: Final = 8 << 20
+"""An intersection or difference holds this much of its first source at a time, with the members' overhead."""
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda a, b: _zero_for_nan(a + b),
     b"min": min,
@@ -60,14 +64,21 @@ class _Source:
         self._zset = None if is_plain else sorted_set_of(database, name)
         self.size = self._zset.tree.size if self._zset else self._members.size if self._members else 0
 
-    def pages(self) -> Iterator[_Scores]:
+    def pages(self, weight: float = 1.0) -> Iterator[_Scores]:
+        """Yields the members with their weighted scores."""
         if self._members:
-            yield from (dict.fromkeys(page, 1.0) for page in self._members.pages())
+            yield from (dict.fromkeys(page, weight) for page in self._members.pages())
         elif self._zset:
             for _, run in self._zset.tree.runs(0, self.size):
-                yield {item[SCORE_BYTES:]: unpack_score(item) for item in run}
+                yield {item[SCORE_BYTES:]: _zero_for_nan(weight * unpack_score(item)) for item in run}
 
-    def score(self, member: bytes) -> float | None:
+    def pages_with(self, wanted: _Scores) -> Iterator[_Scores]:
+        """Yields pages that include the `wanted` members of this set, by a scan if that beats lookups."""
+        if self.size <= _SCANNED_PER_LOOKUP * len(wanted):
+            return self.pages()
+        return ({} if (score := self._score(each)) is None else {each: score} for each in wanted)
+
+    def _score(self, member: bytes) -> float | None:
         if self._zset:
             return self._zset.score(member)
         return 1.0 if self._members and member in self._members else None
@@ -112,8 +123,9 @@ _register("diff")
 def zintercard(database: Database, arguments: Arguments) -> Work[Reply]:
     request = yield from _parse(database, arguments, "zintercard", "inter", (b"limit",))
     total = 0
-    for page in _Source(database, request.sources[0][0]).pages():
-        total += len((yield from _filter(database, request, page)))
+    pages = _Source(database, request.sources[0][0]).pages()
+    while batch := (yield from _next_batch(database, pages, request.count_max or INTEGER_MAX)):
+        total += len((yield from _filter(database, request, batch)))
         if 0 < request.count_max <= total:
             return request.count_max
     return total
@@ -124,15 +136,20 @@ def _combine(
 ) -> Work[_Scores]:
     """Computes the union, intersection or difference. `check_size` is called with the result's size as it
     grows, in which each member counts `overhead_bytes` extra."""
-    is_union = request.operation == "union"
     scores: _Scores = {}
     size_bytes = 0
-    for name, weight in request.sources if is_union else request.sources[:1]:
-        for page in _Source(database, name).pages():
-            found = {member: _zero_for_nan(weight * score) for member, score in page.items()}
-            if not is_union:
-                found = yield from _filter(database, request, found)
-            for member, score in found.items():
+    if request.operation != "union":
+        name, weight = request.sources[0]
+        pages = _Source(database, name).pages(weight)
+        while batch := (yield from _next_batch(database, pages)):
+            found = yield from _filter(database, request, batch)
+            size_bytes += sum(map(len, found)) + overhead_bytes * len(found)
+            check_size(size_bytes)
+            scores |= found
+        return scores
+    for name, weight in request.sources:
+        for page in _Source(database, name).pages(weight):
+            for member, score in page.items():
                 if member in scores:
                     scores[member] = request.aggregate(scores[member], score)
                 else:
@@ -144,21 +161,37 @@ def _combine(
     return scores
 
 
-def _filter(database: Database, request: _Request, page: _Scores) -> Work[_Scores]:
-    """Returns those members of a page of the first source that are in the intersection or difference."""
-    for name, weight in islice(request.sources, 1, None):
-        source, kept = _Source(database, name), {}
-        for member, score in page.items():
-            other = source.score(member)
-            if other is None and request.operation == "diff":
-                kept[member] = score
-            elif other is not None and request.operation == "inter":
-                kept[member] = request.aggregate(score, weight * other)
-            yield from database.pace(1)
-        if not (page := kept):
+def _next_batch(database: Database, pages: Iterator[_Scores], count: int = INTEGER_MAX) -> Work[_Scores]:
+    """Joins the next pages, until they have `count` members or `_BATCH_BYTES`."""
+    batch: _Scores = {}
+    size_bytes = 0
+    for page in pages:
+        batch |= page
+        size_bytes += sum(map(len, page)) + _MEMBER_OVERHEAD_BYTES * len(page)
+        yield from database.pace(len(page) // 2)
+        if size_bytes >= _BATCH_BYTES or len(batch) >= count:
             break
-    yield from database.pace()
-    return page
+    return batch
+
+
+def _filter(database: Database, request: _Request, batch: _Scores) -> Work[_Scores]:
+    """Returns those members of a batch of the first source that are in the intersection or difference."""
+    for name, weight in islice(request.sources, 1, None):
+        common: _Scores = {}
+        for page in _Source(database, name).pages_with(batch):
+            for member in filter(batch.__contains__, page):
+                common[member] = request.aggregate(batch[member], weight * page[member])
+            yield from database.pace(1 + len(page) // 2)
+        if request.operation == "inter":
+            batch = common
+        else:
+            for member in common:
+                del batch[member]
+                yield from database.pace(1)
+        yield from database.pace()
+        if not batch:
+            break
+    return batch
 
 
 def _parse(
