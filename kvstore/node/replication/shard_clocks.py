@@ -26,7 +26,7 @@ LOG_EVERY_S: Final = 10.0
 SEND_ALL_EVERY: Final = 10
 """Every n-th heartbeat also carries the clocks of shards that have nothing to expire."""
 HEARD_FOR_S: Final = 60.0
-"""How long a received clock value is extrapolated. A shard's clock stands still while the shard has no
+"""How long a received clock value is extrapolated. A shard's clock falls behind while the shard has no
 leader, so an older estimate could be ahead of it."""
 
 Clocks = tuple[tuple[ShardId, int, Term], ...]

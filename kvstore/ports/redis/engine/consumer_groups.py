@@ -8,13 +8,16 @@ makes the sweep delete a stream, a group or a consumer with everything in it.
     group id, C             the names of the group's consumers, each with its number
     group id, c, number     a consumer, with the ids of its pending entries
 
-Numbers have 6 bytes and are never used twice. Times are in milliseconds of the shard clock.
+Numbers have 6 bytes and are never used twice. Times are in milliseconds of the group's clock, which is the
+shard clock without the jumps that a restore or a standby gives it.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.arguments import INTEGER_MAX
@@ -27,6 +30,8 @@ PURGED_MAX: Final = 200
 """Each write of a consumer group cleans up at most this many pending entries of deleted consumers."""
 _PURGING_BYTES_MAX: Final = 256 << 10
 """A MULTI or script that has written this much skips the cleanup of deleted consumers, to stay in limits."""
+_JUMP_MS: Final = 2000
+"""The shard clock has jumped if it has gained this much on the wall clock since a group was last written."""
 _OPEN_CONSUMERS_MAX: Final = 256
 _PAGE_ENTRIES: Final = 500
 _NUMBER_BYTES: Final = 6
@@ -49,6 +54,10 @@ class _GroupRecord(_Record):
     pending_count: int = 0
     leaving: list[int] = []
     """The numbers of deleted consumers whose formerly pending entries are not yet cleaned up."""
+    skipped_ms: int = 0
+    """The sum of the shard clock's jumps."""
+    written_ms: tuple[int, int] | None = None
+    """The shard clock and the wall clock when the group was last written."""
 
 
 class _ConsumerRecord(_Record):
@@ -93,6 +102,13 @@ class _Part(Generic[R]):
         if (encoded := _encode(self.record)) != self._stored:
             self.database.put(layout.MEMBERS + self.id, encoded)
             self._stored = encoded
+
+    def copy(self, stream_id: bytes) -> Work[None]:
+        """Copies the record and its pages to another stream, but not the parts within."""
+        if self._stored is not None:
+            id_ = stream_id + self.id[layout.ID_BYTES :]
+            top = yield from self.tree.copy_pages(id_)
+            self.database.put(layout.MEMBERS + id_, _encode(replace(self.record, top=top)))
 
     def drop(self) -> None:
         """Deletes this record, and marks everything stored under its id for deletion in the background."""
@@ -159,6 +175,17 @@ class Groups:
         group.drop()
         yield from self._names.remove(name)
 
+    def copy(self, stream_id: bytes) -> Work[None]:
+        """Gives another stream these groups, with their consumers and pending entries."""
+        yield from self._names.copy(stream_id)
+        for _, group in self:
+            yield from group.copy(stream_id)
+            yield from (names := group.names()).copy(stream_id)
+            for number in chain(group.record.leaving, (each for _, each in names)):
+                yield from group.consumer(number).copy(stream_id)
+                yield from group.pace(2)
+            yield from group.pace(4)
+
 
 Consumer = _Part[_ConsumerRecord]
 
@@ -174,8 +201,18 @@ class Group(_Part[_GroupRecord]):
         self.stream = stream
         self._open: dict[int, Consumer] = {}
         self._changed: dict[int, Consumer] = {}
+        record, records = self.record, self.database.records
+        if record.written_ms is not None:
+            wall_passed_ms = records.wall_ms - record.written_ms[1]
+            gained_ms = records.now_ms - record.written_ms[0] - wall_passed_ms
+            # A wall clock that has gone back tells nothing about the time that has passed.
+            if gained_ms >= _JUMP_MS and wall_passed_ms >= 0:
+                record.skipped_ms += gained_ms
+        record.written_ms = records.now_ms, records.wall_ms
+        self.now_ms = records.now_ms - record.skipped_ms
 
-    # The group's read position in the stream
+    def idle_ms(self, since_ms: int) -> int:
+        return max(self.now_ms - since_ms, 0)
 
     @property
     def last_id(self) -> int:
@@ -203,8 +240,6 @@ class Group(_Part[_GroupRecord]):
             count = stream.added_up_to(self.last_id)
         return None if count is None else stream.added_count - count
 
-    # Consumers
-
     def names(self) -> _Names:
         return _Names(self.database, self.id + b"C")
 
@@ -219,14 +254,14 @@ class Group(_Part[_GroupRecord]):
         consumer = self._changed[number] = self.consumer(number)
         return consumer
 
-    def see(self, name: bytes) -> Work[int]:
+    def mark_active(self, name: bytes) -> Work[int]:
         """Notes that a consumer is active now, and creates it if needed. Returns its number."""
         names = self.names()
         if (number := names.number_of(name)) is None:
             number = yield from names.add(name)
             self.database.notify(b"xgroup-createconsumer", self.stream.header.name)
         record = self._changing(number).record
-        record.name, record.seen_ms = name, self.database.records.now_ms
+        record.name, record.seen_ms = name, self.now_ms
         return number
 
     def delete_consumer(self, name: bytes, number: int) -> Work[int]:
@@ -240,8 +275,6 @@ class Group(_Part[_GroupRecord]):
         else:
             self.consumer(number).drop()
         return count
-
-    # Pending entries
 
     def pending(self, id_: int) -> Pending | None:
         position = self.tree.position_of(id_)
@@ -282,7 +315,7 @@ class Group(_Part[_GroupRecord]):
 
     def add_delivered(self, ids: Sequence[int], consumer: int) -> Work[None]:
         """Marks the entries that a consumer has just read with `>` as pending for that consumer."""
-        delivered = (Pending(id_, consumer, self.database.records.now_ms, 1) for id_ in ids)
+        delivered = (Pending(id_, consumer, self.now_ms, 1) for id_ in ids)
         if self.tree.count_below(ids[0]) < self.tree.size:
             # These ids do not sort last: XGROUP SETID rewound the group, or an unread entry was claimed.
             for each in delivered:
@@ -299,8 +332,6 @@ class Group(_Part[_GroupRecord]):
         _remove(self.tree, old.id)
         _remove(self._changing(old.consumer).tree, old.id)
         self.record.pending_count -= 1
-
-    # Writing
 
     def pace(self, work: int = 1) -> Work[None]:
         """Yields to the event loop when due, and saves and unloads consumers if too many are in memory."""

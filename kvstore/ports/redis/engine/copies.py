@@ -3,11 +3,13 @@
 from msgspec.structs import replace
 
 from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.consumer_groups import Groups
 from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.engine.database import Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.scores import store_items
+from kvstore.ports.redis.engine.stream import Stream
 from kvstore.ports.redis.engine.tree import Tree
 
 
@@ -19,17 +21,8 @@ def copy_collection(database: Database, source: Collection, name: bytes) -> Work
         yield from store_items(database, name, items, source.deadline_ms)
         return
     target = replace(source, name=name, id=database.create(name, source.kind).id)
-    if source.kind == Kind.LIST:
-        tree = Tree(database, Collection(name, Kind.LIST, target.id, source.deadline_ms))
-        size_bytes = 0
-        for _, run in Tree(database, source).runs(0, source.size):
-            size_bytes += len(run) + sum(map(len, run))
-            database.check_write(size_bytes)
-            yield from tree.insert(tree.size, run)
-        yield from tree.save()
-        return
-    copy = {Kind.HASH: _copy_hash, Kind.SET: _copy_set, Kind.STREAM: _copy_stream}[source.kind]
-    yield from copy(database, source, target)
+    copies = {Kind.HASH: _copy_hash, Kind.SET: _copy_set, Kind.LIST: _copy_list, Kind.STREAM: _copy_stream}
+    yield from copies[source.kind](database, source, target)
     database.save(target)
 
 
@@ -53,11 +46,11 @@ def _copy_set(database: Database, source: Collection, target: Collection) -> Wor
         yield from database.pace()
 
 
+def _copy_list(database: Database, source: Collection, target: Collection) -> Work[None]:
+    target.extra = yield from Tree(database, source).copy_pages(target.id)
+
+
 def _copy_stream(database: Database, source: Collection, target: Collection) -> Work[None]:
-    """Copies a stream's records as they are: entries, consumer groups, and deleted groups' markers."""
-    for prefix in (layout.ORDER, layout.MEMBERS, layout.DROPPED):
-        start = prefix + source.id
-        for rows in database.pages(start, layout.end_of(start)):
-            for key, value, _ in rows:
-                database.put(prefix + target.id + key.removeprefix(start), value)
-            yield from database.pace()
+    stream = Stream(database, source)
+    target.extra = yield from stream.copy_pages(target.id)
+    yield from Groups(stream).copy(target.id)

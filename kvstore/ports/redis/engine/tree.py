@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
+from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.database import Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
@@ -188,6 +189,17 @@ class Tree:
 
     def _key(self, number: int) -> bytes:
         return self.header.order + number.to_bytes(8)
+
+    def copy_pages(self, id_: bytes) -> Work[bytes]:
+        """Copies the stored pages, without the garbage, to the tree `id_`. Returns its header's `extra`."""
+        numbers = list(self._top.root.children)
+        while numbers:
+            page = self._page(number := numbers.pop(), is_kept=False)
+            self.database.put(layout.ORDER + id_ + number.to_bytes(8), _encode(page))
+            numbers += page.children
+            yield from self.database.pace(1)
+        fields = self._top.root, self._top.last_number, ()
+        return _encode((*fields, self.note) if self.note else fields)
 
     # Writing
 

@@ -123,6 +123,24 @@ def test_moves_work_in_a_full_redis_database_but_cannot_grow_it_without_bound() 
     assert full < _used(script)[0] <= 1.1 * full + 3000
 
 
+@pytest.mark.slow
+def test_a_consumer_group_drains_a_full_redis_database() -> None:
+    script = RedisScript()
+    adds = [f"XADD s {number} f {'v' * 100}" for number in range(1, 61)]
+    script.replies(script.begin(N2, "XGROUP CREATE s g 0 MKSTREAM", *adds))
+    _set(script, redis=0, max_bytes=1000)
+    assert script.say(N2, "XADD s 99 f v").startswith(b"-OOM")
+    assert script.say(N2, "XREADGROUP GROUP g a COUNT 40 BLOCK 0 STREAMS s >").count(b"vvv\r") == 40
+    assert script.say(N2, "XAUTOCLAIM s g b 0 0 COUNT 5").count(b"vvv\r") == 5
+    with patch.object(ledger, "MOVE_SLACK", Use(0, 0)):
+        assert script.say(N2, "XREADGROUP GROUP g a STREAMS s >").startswith(b"-OOM")
+        freeing = [f"{name} {number}" for number in range(1, 40) for name in ("XACK s g", "XDEL s")]
+        freeing += "XGROUP DELCONSUMER s g a", "XGROUP DESTROY s g", "XTRIM s MAXLEN 20", "DEL s"
+        assert script.replies(script.begin(N2, *freeing)) == [b":1\r\n"] * len(freeing)
+    script.run(2.0)
+    assert _used(script) == (0, 0)
+
+
 def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> None:
     script = RedisScript(shards=2)
     _set(script, prefix="app/", max_keys=1)

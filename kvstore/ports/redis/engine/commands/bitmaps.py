@@ -160,9 +160,6 @@ def _flip(value: bytearray, offset: int, width: int, bits: int) -> None:
     value[start:stop] = number.to_bytes(stop - start)
 
 
-# Bit fields
-
-
 class _Field(NamedTuple):
     """One GET, SET or INCRBY of BITFIELD."""
 

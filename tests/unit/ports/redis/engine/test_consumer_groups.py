@@ -196,14 +196,73 @@ def test_the_stored_bytes():
     queue("xdel s 2")
     stored = {key[9:]: value for key, (value, _) in queue.records.rows.items() if key[:1] == b"m"}
     one, first_id, now_ms = (1).to_bytes(6), (1 << 64).to_bytes(16), queue.records.now_ms
+    clocks = now_ms, queue.records.wall_ms
 
     def part(item, *rest):
         return msgpack.encode([1, msgpack.encode([[[item], [], []], 0, []]), *rest])
 
     assert stored == {
         b"G": part(b"g\0\0" + one, 1),
-        b"g" + one: part(first_id + msgpack.encode([1, now_ms, 1]), first_id, 1, 1, []),
+        b"g" + one: part(first_id + msgpack.encode([1, now_ms, 1]), first_id, 1, 1, [], 0, clocks),
         b"g" + one + b"C": part(b"a\0\0" + one, 1),
         b"g" + one + b"c" + one: part(first_id, b"a", now_ms),
     }
     assert queue.records.rows[layout.key_of(b"s")][0].endswith(b"\x00\x90\xc4\x10" + (2 << 64).to_bytes(16))
+
+
+def test_idle_times_leave_out_the_jump_of_the_shard_clock_at_a_restore():
+    queue = Queue(2)
+    queue.read("a", "count 1")
+    queue.records.now_ms += 600_000 + 70
+    queue.records.wall_offset_ms -= 600_000
+    assert queue("xautoclaim s g b 71 0")[1] == []
+    queue.read("b")
+    queue.records.now_ms += 5
+    assert queue("xpending s g - + 2") == [(b"1-0", b"a", 75, 1), (b"2-0", b"b", 5, 1)]
+    assert [fields(each)[b"idle"] for each in queue("xinfo consumers s g")] == [75, 5]
+    queue.records.wall_offset_ms -= 3_600_000
+    assert queue("xclaim s g b 75 1 justid") == [b"1-0"], "a wall clock that is set back stops nothing"
+
+
+@pytest.mark.parametrize("poll", ["xreadgroup group g b block 1 streams s >", "xautoclaim s g b 0 0"])
+def test_polls_of_an_idle_group_purge_a_deleted_consumer(poll):
+    queue = Queue(3 * consumer_groups.PURGED_MAX)
+    queue.read("a")
+    queue("xgroup delconsumer s g a")
+    for _ in range(2):
+        queue(poll)
+    list(sweep(queue.records))
+    assert not [key for key in queue.records.rows if key.startswith(layout.ORDER + STREAM_ID + b"g")]
+
+
+def test_streams_whose_next_entries_exceed_a_reply_together_are_read_in_turn():
+    queue = Queue(1, "v" * 6000, reply_bytes_max=10_000)
+    queue("copy s t")
+    replies = [queue("xreadgroup group g a streams s t > >") for _ in range(2)]
+    assert [[name for name, _ in reply] for reply in replies] == [[b"s"], [b"t"]]
+
+
+def test_a_copy_reads_only_what_the_stream_still_has(monkeypatch):
+    monkeypatch.setattr(tree, "PAGE_BYTES_MAX", 300)
+    monkeypatch.setattr(tree, "FREED_WORK_MAX", 20)
+    monkeypatch.setattr(consumer_groups, "PURGED_MAX", 5)
+    queue = Queue(1000)
+    for command in (
+        *(f"xreadgroup group g {name} count 30 streams s >" for name in "abc"),
+        *("xgroup delconsumer s g b", "xgroup create s gone 0", "xreadgroup group gone a streams s >"),
+        *("xgroup destroy s gone", "xtrim s maxlen 50", "xdel s 990"),
+    ):
+        queue(command)
+    assert queue.steps("copy s t") < 200
+    assert queue.records.removed_steps == 0
+    described = queue("xinfo stream s full count 0")
+    queue("del s")
+    list(sweep(queue.records))
+    assert queue("xinfo stream t full count 0") == described
+    for _ in range(6):
+        queue("xadd t * f v")
+        queue("xreadgroup group g a streams t >")
+    assert queue("xpending t g")[0] == 60 + 49 + 6
+    queue("del t")
+    list(sweep(queue.records))
+    assert set(queue.records.rows) == {layout.LAST_ID}

@@ -47,17 +47,22 @@ class _Delivery:
     """Collects one stream's entries for a reply, up to half the reply size limit. If the command were refused
     instead, a consumer that asks for too much would never get anything."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, may_be_empty: bool = False) -> None:
         self._database = database
+        self._may_be_empty = may_be_empty
         self._bytes_max = min(database.limits.reply_bytes_max, database.limits.write_bytes_max) // 2
         self.entries: list[Reply] = []
 
     def add(self, entry: bytes | tuple[bytes, list[bytes] | NullArray]) -> bool:
-        """Adds an entry, or only its id. Returns False if the reply is full. The first entry always fits."""
+        """Adds an entry, or only its id. Returns False if it does not fit.
+
+        The first entry always fits, unless the delivery may be empty. Even then it gets more room than the
+        others, so that one stream's backlog does not starve the next stream."""
         database = self._database
         fields = entry[1] if isinstance(entry, tuple) and isinstance(entry[1], list) else []
         size_bytes = _ENTRY_BYTES + sum(map(len, fields)) + _FIELD_BYTES * len(fields)
-        if self.entries and database.reply_bytes + size_bytes > self._bytes_max:
+        bytes_max = self._bytes_max if self.entries else self._bytes_max * 3 // 2
+        if (self.entries or self._may_be_empty) and database.reply_bytes + size_bytes > bytes_max:
             return False
         database.reply_bytes += size_bytes
         database.work += 1 + len(fields) // 64
@@ -76,9 +81,6 @@ def group_of(database: Database, key: bytes, name: bytes, context: bytes = b"") 
             b"NOGROUP No such key '%b' or consumer group '%b'%b" % (shown(key), shown(name), context)
         )
     return group
-
-
-# Reading
 
 
 @command("xreadgroup", -7, "write blocking", read_keys, GROUPS_LEVEL)
@@ -104,7 +106,7 @@ def xreadgroup(database: Database, arguments: Arguments) -> Work[Outcome]:
             found += key, (yield from _read_again(group, options.consumer, seen, count_max))
         elif entries := (yield from _read_new(group, options.consumer, count_max, options.needs_ack)):
             found += key, entries
-        # Each stream adds at least one entry. The size is an estimate, so refuse only at twice the limit.
+        # A reread adds at least one entry per stream. The size is an estimate, so allow twice the limit.
         database.check_reply(database.reply_bytes // 2)
         yield from database.pace(4)
     if found:
@@ -123,11 +125,15 @@ def _check_still_there(database: Database, key: bytes, name: bytes) -> None:
 
 
 def _read_new(group: Group, name: bytes, count_max: int, needs_ack: bool) -> Work[list[Reply]]:
-    """Delivers the group's unread entries to the consumer `name`. Writes nothing if there are none."""
+    """Delivers the group's unread entries to the consumer `name`. If there are none, it only cleans up after
+    deleted consumers."""
     start, stop = group.stream.span(group.last_id + 1, ID_MAX, count_max)
     if start >= stop:
+        if group.record.leaving:
+            yield from group.save()
         return []
-    consumer, delivery = (yield from group.see(name)), _Delivery(group.database)
+    consumer = yield from group.mark_active(name)
+    delivery = _Delivery(group.database, may_be_empty=group.database.reply_bytes > 0)
     for _, items in group.stream.runs(start, stop):
         ids = [id_of(item) for item in takewhile(lambda item: delivery.add(entry_of(item)), items)]
         if ids:
@@ -143,8 +149,8 @@ def _read_new(group: Group, name: bytes, count_max: int, needs_ack: bool) -> Wor
 
 def _read_again(group: Group, name: bytes, seen: int, count_max: int) -> Work[list[Reply]]:
     """Delivers a consumer's own pending entries once more. A deleted entry has no fields."""
-    consumer, delivery = (yield from group.see(name)), _Delivery(group.database)
-    stream, now_ms = group.stream, group.database.records.now_ms
+    consumer, delivery = (yield from group.mark_active(name)), _Delivery(group.database)
+    stream, now_ms = group.stream, group.now_ms
     walk = PendingWalk(group, seen + 1, ID_MAX, count_max, consumer)
     while old := (yield from walk.next()):
         position = stream.position_of(old.id)
@@ -173,9 +179,6 @@ def xack(database: Database, arguments: Arguments) -> Work[Reply]:
     return count
 
 
-# Claiming
-
-
 class _Claim(Struct):
     """Moves pending entries to the consumer `name`, which is created when it claims its first entry."""
 
@@ -189,16 +192,12 @@ class _Claim(Struct):
     consumer: int | None = None
 
     def is_due(self, old: Pending) -> bool:
-        return idle_ms(self.group.database, old.delivered_ms) >= self.idle_ms_min
+        return self.group.idle_ms(old.delivered_ms) >= self.idle_ms_min
 
     def take(self, id_: int, old_count: int) -> Work[None]:
-        self.consumer = self.consumer or (yield from self.group.see(self.name))
+        self.consumer = self.consumer or (yield from self.group.mark_active(self.name))
         count = self.delivery_count if self.delivery_count >= 0 else old_count + (not self.only_ids)
         self.group.set_pending(Pending(id_, self.consumer, self.delivered_ms, count))
-
-
-def idle_ms(database: Database, since_ms: int) -> int:
-    return max(database.records.now_ms - since_ms, 0)
 
 
 @command("xclaim", -6, "write", level=GROUPS_LEVEL)
@@ -212,7 +211,7 @@ def xclaim(database: Database, arguments: Arguments) -> Work[Reply]:
         except CommandError:
             break
         yield from database.pace(1)
-    claim = _Claim(group, arguments[2], idle_ms_min, database.records.now_ms)
+    claim = _Claim(group, arguments[2], idle_ms_min, group.now_ms)
     last_id = _parse_claim_options(claim, arguments[4 + len(ids) :])
     is_changed = last_id > group.last_id
     group.last_id = max(group.last_id, last_id)
@@ -271,7 +270,7 @@ def xautoclaim(database: Database, arguments: Arguments) -> Work[Reply]:
     cursor = parse_bound(start, is_end=False)
     count_max, only_ids = _autoclaim_options(options)
     group = group_of(database, key, name)
-    claim = _Claim(group, consumer, idle_ms_min, database.records.now_ms, only_ids)
+    claim = _Claim(group, consumer, idle_ms_min, group.now_ms, only_ids)
     delivery, deleted = _Delivery(database), list[bytes]()
     walk = PendingWalk(group, cursor, ID_MAX, count_max * _ATTEMPTS_PER_CLAIM)
     while len(delivery.entries) + len(deleted) < count_max and (old := (yield from walk.next())):
@@ -285,7 +284,7 @@ def xautoclaim(database: Database, arguments: Arguments) -> Work[Reply]:
                 break
             yield from claim.take(old.id, old.delivery_count)
         cursor = old.id + 1
-    if delivery.entries or deleted:
+    if delivery.entries or deleted or group.record.leaving:
         yield from group.save()
     rest = yield from group.pending_page(cursor)
     return [format_id(rest[0].id if rest else 0), delivery.entries, deleted]

@@ -42,9 +42,6 @@ class _Options(Struct):
         return self.length_max is not None or self.id_min is not None
 
 
-# Writing
-
-
 @command("xadd", -5, "write")
 def xadd(database: Database, arguments: Arguments) -> Work[Reply]:
     options, rest = _options(arguments[1:], is_xadd=True)
@@ -163,9 +160,6 @@ def xdel(database: Database, arguments: Arguments) -> Work[Reply]:
     if stream.size < size:
         yield from stream.save()
     return size - stream.size
-
-
-# Reading
 
 
 @command("xlen", 2, "readonly")

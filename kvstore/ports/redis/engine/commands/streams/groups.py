@@ -73,7 +73,7 @@ def create_consumer(database: Database, arguments: Arguments) -> Work[Reply]:
     group = group_in(_stream(database, key), name)
     if group.names().number_of(consumer) is not None:
         return 0
-    yield from group.see(consumer)
+    yield from group.mark_active(consumer)
     yield from group.save()
     return 1
 

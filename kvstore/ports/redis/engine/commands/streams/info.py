@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, integer
-from kvstore.ports.redis.engine.commands.streams.deliveries import group_of, idle_ms
+from kvstore.ports.redis.engine.commands.streams.deliveries import group_of
 from kvstore.ports.redis.engine.commands.streams.groups import NO_KEY, SECOND_WORD, bad_subcommand, group_in
 from kvstore.ports.redis.engine.consumer_groups import Group, Groups, PendingWalk
 from kvstore.ports.redis.engine.database import Database
@@ -35,7 +35,7 @@ def xpending(database: Database, arguments: Arguments) -> Work[Reply]:
     rows: list[Reply] = []
     walk = PendingWalk(group, low, high, INTEGER_MAX if idle_ms_min > 0 else count_max, consumer)
     while len(rows) < count_max and (each := (yield from walk.next())):
-        if (idle := idle_ms(database, each.delivered_ms)) >= idle_ms_min:
+        if (idle := group.idle_ms(each.delivered_ms)) >= idle_ms_min:
             owner = group.consumer(each.consumer).record.name
             database.count_reply(len(owner), _ROW_STRINGS)
             rows.append((format_id(each.id), owner, idle, each.delivery_count))
@@ -62,7 +62,7 @@ def consumers(database: Database, arguments: Arguments) -> Work[Reply]:
     for name, number in group.names():
         consumer = group.consumer(number).record
         database.count_reply(len(name), _ROW_STRINGS)
-        rows.append(_map(name=name, pending=consumer.size, idle=idle_ms(database, consumer.seen_ms)))
+        rows.append(_map(name=name, pending=consumer.size, idle=group.idle_ms(consumer.seen_ms)))
         yield from group.pace()
     return rows
 
@@ -119,7 +119,7 @@ def _full_group(name: bytes, group: Group, count_max: int) -> Work[Reply]:
     for consumer_name, number in group.names():
         consumer = group.consumer(number).record
         database.count_reply(len(consumer_name), 2 * _ROW_STRINGS)
-        seen_ms, own = _unix_ms(database, consumer.seen_ms), (yield from _pending(group, count_max, number))
+        seen_ms, own = _unix_ms(group, consumer.seen_ms), (yield from _pending(group, count_max, number))
         rows.append(_map(name=consumer_name, seen_time=seen_ms, pel_count=consumer.size, pending=own))
     count, pending = group.record.pending_count, (yield from _pending(group, count_max, None))
     return _map(name=name, **_progress(group), pel_count=count, pending=pending, consumers=rows)
@@ -131,7 +131,7 @@ def _pending(group: Group, count_max: int, consumer: int | None) -> Work[list[Re
     while each := (yield from walk.next()):
         owner = [group.consumer(each.consumer).record.name] if consumer is None else []
         group.database.count_reply(sum(map(len, owner)), _ROW_STRINGS)
-        delivered_ms = _unix_ms(group.database, each.delivered_ms)
+        delivered_ms = _unix_ms(group, each.delivered_ms)
         rows.append((format_id(each.id), *owner, delivered_ms, each.delivery_count))
     return rows
 
@@ -141,8 +141,8 @@ def _progress(group: Group) -> dict[str, Reply]:
     return {"last_delivered_id": format_id(group.last_id), "entries_read": read_count, "lag": group.lag()}
 
 
-def _unix_ms(database: Database, time_ms: int) -> int:
-    return database.records.wall_ms - idle_ms(database, time_ms)
+def _unix_ms(group: Group, time_ms: int) -> int:
+    return group.database.records.wall_ms - group.idle_ms(time_ms)
 
 
 def _map(**fields: Reply) -> Map:
