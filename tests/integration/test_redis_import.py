@@ -12,6 +12,7 @@ import pytest
 
 from chaos.targets.local import free_ports
 from kvstore.base.config import split_address
+from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.redis_import import connection, elements
 from kvstore.cli.keys.redis_import.source import Source
 from kvstore.cli.keys.redis_import.target import Target
@@ -156,9 +157,12 @@ def test_every_type_arrives_with_its_deadline_and_a_repetition_doubles_nothing(c
     new("RPUSH", "bits", "of another type")
     new("HSET", b"1\xff\r\n\0 0", "old", "field")
     new("EXPIRE", "bits", 1000)
+    counts = {"imported": old("DBSIZE"), "vanished": 0, "refused": 0}
     for _ in range(2):
         result = import_(cluster, server.url)
-        assert json.loads(result.stdout) == {"imported": old("DBSIZE"), "refused": 0, "left_out": []}
+        assert json.loads(result.stdout) == counts | {"left_out": []}
+        assert f"imported {counts['imported']} keys" in result.stderr
+        assert "warning" not in result.stderr
         assert "those of the same name are replaced" in result.stderr
         assert_equal(old, new)
 
@@ -309,6 +313,63 @@ def test_the_import_outlives_its_node_and_asks_for_a_repetition_without_nodes(
         assert "repeat the command" in import_(nodes, server.url, exit_code=6).stderr
 
 
+@pytest.mark.parametrize(
+    ("change", "words"), [("RENAME long other", "1 vanished"), ("MSET a 1 b 2", "had 1 key(s) and now has 3")]
+)
+def test_a_source_that_changes_is_reported(cluster, server, old, new, monkeypatch, change, words):
+    old("RPUSH", "long", *range(1500))
+    before_a_write(monkeypatch, b"RPUSH", 1, lambda _: old(*change.split()))
+    assert words in import_(cluster, server.url).stderr
+
+
+@pytest.mark.parametrize("rights", ["+info", "-info"])
+def test_other_databases_with_keys_are_named(cluster, server, old, new, rights):
+    for database in (7, 0):
+        old("SELECT", database)
+        old("SET", "a", database)
+    old("ACL", "SETUSER", "default", rights)
+    assert "their own import: /7 (1)\n" in import_(cluster, server.url).stderr
+    assert_equal(old, new)
+
+
+def test_a_growing_stream_is_copied_as_it_was_first_seen(cluster, server, old, new, monkeypatch):
+    old("XGROUP", "CREATE", "log", "g", 0, "MKSTREAM")
+    exchange, seen = Source.exchange, []
+
+    def appending(self, commands):
+        old("XADD", "log", "*", "f", "v")
+        if commands and tuple(commands[0][:2]) == (b"XINFO", b"STREAM"):
+            if not seen:  # A delivery is a change, so the first attempt must fail.
+                old("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "log", ">")
+            seen.append(content(old, "log"))
+        return exchange(self, commands)
+
+    monkeypatch.setattr(Source, "exchange", appending)
+    import_(cluster, server.url)
+    assert (len(seen), content(new, "log")) == (2, seen[-1])
+
+
+def test_urls_may_have_the_forms_of_other_clients(cluster, server, old, new):
+    old("SELECT", 2)
+    old("SET", "a", "b")
+    place, to = f"127.0.0.1:{server.port}", f"redis://{cluster.redis['n1']}/0"
+    assert "has no password" in import_(cluster, f"redis://:{SECRET}@{place}/2", "--to", to).stderr
+    old("CONFIG", "SET", "requirepass", SECRET)
+    for rest in (f"{SECRET}@{place}/2", f"{place}?db=2&password={SECRET}&socket_timeout=15"):
+        new("FLUSHDB")
+        import_(cluster, f"redis://{rest}", "--to", to)
+        assert_equal(old, new)
+    assert "expected redis[s]://" in import_(cluster, place, exit_code=2).stderr
+
+
+def test_the_import_waits_for_a_new_cluster_to_announce_its_ports(cluster, server, old, new, monkeypatch):
+    old("SET", "a", "b")
+    fetch, early = Settings.fetch, [{"nodes": [{}]}]
+    monkeypatch.setattr(Settings, "fetch", lambda *arguments: early.pop() if early else fetch(*arguments))
+    import_(cluster, server.url)
+    assert_equal(old, new)
+
+
 def test_a_lost_source_asks_for_a_repetition(cluster, server, old, new, monkeypatch):
     old("RPUSH", "long", *range(3500))
     before_a_write(monkeypatch, b"RPUSH", 1, lambda _: old("CLIENT", "KILL", "TYPE", "normal"))
@@ -378,6 +439,7 @@ def test_wrong_servers_are_refused_by_name(cluster, server, new):
         [f"valkey://:{SECRET}@127.0.0.1:1"],
         [f"ann:{SECRET}@127.0.0.1:1"],
         ["redis://127.0.0.1:1/16"],
+        ["redis://127.0.0.1:1/1?db=2"],
         ["redis://127.0.0.1:1", "--from-line", "2"],
         ["redis://127.0.0.1:1", "--to", "redis://127.0.0.1:1/1", "--database", "2"],
         ["-", "--database", "2"],

@@ -110,11 +110,12 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
 
 
 class _FileOrUrl(click.File):
-    """Leaves a URL as text, even a wrong one: the error for a missing file would show its password."""
+    """Leaves a URL as text, even a wrong one: the error for a missing file would show its password.
+    HOST:PORT counts as a wrong URL, so that the error says what to write."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        is_url = isinstance(value, str) and re.search("://|:.*@", value) and not os.path.exists(value)
-        return value if is_url else super().convert(value, param, ctx)
+        is_url = isinstance(value, str) and re.search(r"://|:.*@|:\d+(/\d*)?$", value)
+        return value if is_url and not os.path.exists(value) else super().convert(value, param, ctx)
 
 
 @click.command("import", cls=Command)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import closing
 from dataclasses import replace
 
 import click
 
-from kvstore.cli import exit_codes
+from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.redis_import import urls
@@ -19,13 +20,13 @@ from kvstore.cli.keys.redis_import.urls import Server
 from kvstore.cli.progress import Progress
 
 _DATABASES = range(16)
+_ANNOUNCING_S = 3.0
+"""The nodes of a new cluster announce their Redis ports a moment after these begin to answer."""
 
 
 def run(settings: Settings, url: str, to: str | None, database: int | None, timeout_s: float) -> None:
-    server = urls.parse(url, "the source")
-    if not server.password:
-        server = replace(server, password=os.fsencode(os.environ.get("REDISCLI_AUTH", "")))
-    named = None if to is None else urls.parse(to, "--to")
+    server = urls.parse(url, "the source", os.environ.get("REDISCLI_AUTH", ""))
+    named = None if to is None else urls.parse(to, "--to", settings.token() or "")
     database = _database_of(server, named, database)
     with closing(Source(server, timeout_s)) as source:
         source.prepare()
@@ -35,11 +36,14 @@ def run(settings: Settings, url: str, to: str | None, database: int | None, time
             settings.tell(
                 f"copying {count:,} key(s) from database {source.database} of {server} to database {database}"
             )
+            if others := source.other_databases():
+                listed = ", ".join(f"/{number} ({keys:,})" for number, keys in others.items())
+                settings.tell(f"other databases of the source have keys, and need their own import: {listed}")
             if target.retrying(target.delete_leftovers):
                 settings.tell(
                     f"database {database} has keys: those of the same name are replaced, others stay"
                 )
-            _copy(settings, source, target)
+            _copy(settings, source, target, count)
 
 
 def _database_of(source: Server, named: Server | None, option: int | None) -> int:
@@ -54,20 +58,27 @@ def _database_of(source: Server, named: Server | None, option: int | None) -> in
 
 def _ports(settings: Settings, named: Server | None) -> list[Server]:
     """Returns the Redis ports to try. What the URL of --to lacks comes from kvctl's settings."""
-    token = os.fsencode(settings.token() or "")
     if named is not None:
         if named.tls is not None and not named.has_tls_files:
             named = replace(named, tls=settings.tls([f"https://{named}"]))
-        return [replace(named, password=named.password or token)]
-    nodes = settings.fetch("GET", "/v1/routes")["nodes"]
-    tls = settings.tls(settings.endpoint_list())
-    ports = [urls.parse(f"redis://{node['resp']}", "a node's `resp`") for node in nodes if node.get("resp")]
-    if not ports:
-        raise Failure(
-            "no node announces a Redis port",
-            next_step="give the nodes a `resp` in cluster.yaml, or name the port: --to redis://HOST:PORT",
-        )
-    return [replace(each, tls=tls, password=token) for each in ports]
+        return [named]
+    token, tls = settings.token() or "", settings.tls(settings.endpoint_list())
+    ports = [urls.parse(f"redis://{each}", "a node's `resp`", token) for each in _announced(settings)]
+    return [replace(each, tls=tls) for each in ports]
+
+
+def _announced(settings: Settings) -> list[str]:
+    deadline = time.monotonic() + _ANNOUNCING_S
+    while True:
+        nodes = settings.fetch("GET", "/v1/routes")["nodes"]
+        if addresses := [node["resp"] for node in nodes if node.get("resp")]:
+            return addresses
+        if time.monotonic() >= deadline:
+            raise Failure(
+                "no node announces a Redis port",
+                next_step="give the nodes a `resp` in cluster.yaml, or name the port: --to redis://HOST:PORT",
+            )
+        time.sleep(0.1)
 
 
 def _check_different(source: Source, target: Target) -> None:
@@ -83,7 +94,7 @@ def _check_different(source: Source, target: Target) -> None:
         )
 
 
-def _copy(settings: Settings, source: Source, target: Target) -> None:
+def _copy(settings: Settings, source: Source, target: Target, count_before: int) -> None:
     with Progress("imported", is_quiet=settings.is_quiet) as progress:
         copier = Copier(source, target, progress)
         try:
@@ -92,9 +103,15 @@ def _copy(settings: Settings, source: Source, target: Target) -> None:
         except KeyboardInterrupt:
             progress.say(f"next: {REPEAT}")
             raise
-    settings.show_on_request(
-        {"imported": progress.keys, "refused": copier.left_out_count, "left_out": copier.left_out}
-    )
-    settings.hint(progress.text())
+    count_after = source.key_count()
+    counts = {"imported": progress.keys, "vanished": copier.vanished_count, "refused": copier.left_out_count}
+    settings.show_on_request(counts | {"left_out": copier.left_out})
+    settings.tell(progress.text())
+    if copier.vanished_count or count_after != count_before:
+        output.warn(
+            f"the source changed during the copy: it had {count_before:,} key(s) and now has "
+            f"{count_after:,}, and {copier.vanished_count:,} vanished before they were copied. That is "
+            "normal if keys expire. Otherwise stop the programs that write, and repeat the command"
+        )
     if copier.left_out_count:
         raise Failure(f"{copier.left_out_count} key(s) were left out, and {progress.keys:,} imported")

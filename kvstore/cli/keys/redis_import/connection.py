@@ -77,7 +77,13 @@ class Connection:
         if isinstance(reply, Error):
             if reply.code in ("LOADING", "TRYAGAIN") or "max number of clients" in reply.text:
                 raise Unavailable(f"{self.server} is not ready")
-            raise Failure(f"{self.server} does not accept the user or the password", exit_codes.DENIED)
+            if "without any password configured" not in reply.text:
+                raise Failure(
+                    f"{self.server} does not accept the user or the password",
+                    exit_codes.DENIED,
+                    "write redis://USER:PASSWORD@HOST, or redis://:PASSWORD@HOST for the default user",
+                )
+            output.warn(f"{self.server} has no password, so the given one is not used")
 
     def close(self) -> None:
         with suppress(OSError):

@@ -40,6 +40,8 @@ class Copier:
         self._source = source
         self._target = target
         self._progress = progress
+        self.vanished_count = 0
+        """Keys that the source listed, and no longer had when their turn came."""
         self.left_out_count = 0
         self.left_out: list[dict[str, str]] = []
 
@@ -99,6 +101,7 @@ class Copier:
     def _attempt(self, name: bytes) -> None:
         kind = elements.ask(self._source, b"TYPE", name)
         if kind == b"none":
+            self.vanished_count += 1
             return
         if kind == b"string":
             self._copy_string(name)
@@ -129,14 +132,15 @@ class Copier:
         name, kind = key
         # The store writes more than it is sent: a member of a sorted set twice, and whole pages.
         piece_bytes = min(_BYTES_AT_ONCE, self._target.write_bytes_max // 8)
-        sized = ((each, _size(each)) for each in elements.read(self._source, kind, name))
+        read = elements.reader(self._source, kind, name)
+        sized = ((each, _size(each)) for each in read())
         count = difference = 0
         for piece in _batches(sized, piece_bytes):
             draft.write(elements.writes(kind, draft.name, piece))
             difference += sum(elements.fingerprint(kind, *each) for each in enumerate(piece, count))
             count += len(piece)
             self._progress.add(0, sum(len(word) for each in piece for word in each))
-        for index, element in enumerate(elements.read(self._source, kind, name)):
+        for index, element in enumerate(read()):
             difference -= elements.fingerprint(kind, index, element)
             draft.keep_alive()
         ttl_ms = elements.ask(self._source, b"PTTL", name)

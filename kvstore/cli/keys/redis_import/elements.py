@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from itertools import chain, groupby
 from typing import Any, NamedTuple
 
@@ -73,14 +74,16 @@ def fingerprint(kind: bytes, index: int, element: Element) -> int:
     return hash(b"%d" % hash((index if kind == b"list" else 0, element)))
 
 
-def read(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
-    """Yields the elements of a collection or stream of any size. Raises Changed or LeftOut."""
+def reader(source: Source, kind: bytes, name: bytes) -> Callable[[], Iterator[Element]]:
+    """Returns a function that yields the elements of a collection or stream of any size, or raises Changed or
+    LeftOut. Every reading of a stream ends where the first did, so that appending to it is no change."""
     if kind == b"stream":
-        return _stream(source, name)
+        first_facts = cache(lambda: fields_of(ask(source, b"XINFO", b"STREAM", name)))
+        return partial(_stream, source, name, first_facts)
     if kind in (b"hash", b"set"):
-        return _scanned(source, kind, name)
+        return partial(_scanned, source, kind, name)
     if kind in KINDS:
-        return _ranked(source, kind, name)
+        return partial(_ranked, source, kind, name)
     raise LeftOut(f"its type {kind.decode(errors='replace')!r} belongs to a module")
 
 
@@ -138,18 +141,20 @@ def _ranked(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
 # Streams
 
 
-def _stream(source: Source, name: bytes) -> Iterator[Element]:
+def _stream(source: Source, name: bytes, first_facts: Callable[[], dict[bytes, Any]]) -> Iterator[Element]:
     """Redis 6 reports no counts of added and read entries, and no highest deleted id."""
-    facts = fields_of(ask(source, b"XINFO", b"STREAM", name))
-    groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)] if facts[b"groups"] else []
+    # The groups are read first, so that none has been delivered an entry beyond `last_id`.
+    groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)]
+    facts = first_facts()
+    length, last_id = facts[b"length"], facts[b"last-generated-id"]
     for group in groups:
         read_count = group.get(b"entries-read")
         options = () if read_count is None else (b"ENTRIESREAD", b"%d" % read_count)
         yield b"XGROUP CREATE", group[b"name"], group[b"last-delivered-id"], b"MKSTREAM", *options
         for consumer in ask(source, b"XINFO", b"CONSUMERS", name, group[b"name"]):
             yield b"XGROUP CREATECONSUMER", group[b"name"], fields_of(consumer)[b"name"]
-    yield from _entries_and_claims(source, name, [group[b"name"] for group in groups if group[b"pending"]])
-    length, last_id = facts[b"length"], facts[b"last-generated-id"]
+    claiming = [group[b"name"] for group in groups if group[b"pending"]]
+    yield from _entries_and_claims(source, name, claiming, length, last_id)
     if not length and not groups:
         yield b"XADD", b"MAXLEN", b"0", b"0-1", b"", b""
     added_count = facts.get(b"entries-added", length)
@@ -160,19 +165,27 @@ def _stream(source: Source, name: bytes) -> Iterator[Element]:
         yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id
 
 
-def _entries_and_claims(source: Source, name: bytes, groups: list[bytes]) -> Iterator[Element]:
+def _entries_and_claims(
+    source: Source, name: bytes, groups: list[bytes], length: int, last_id: bytes
+) -> Iterator[Element]:
     """An entry can be pending although it was deleted, but XCLAIM takes only one that exists. So such an
     entry is added, claimed and removed again."""
 
     def entries() -> Iterator[tuple[int, Element]]:
-        rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, b"+", b"COUNT", count])
+        rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, last_id, b"COUNT", count])
+        left = length
         for number, (id_, fields) in rows:
+            left -= 1
             yield number, (b"XADD", id_, *fields)
+        if left:
+            raise Changed
 
     def claims(group: bytes) -> Iterator[tuple[int, Element]]:
         pages = _Pages(source, max(1, ELEMENTS_AT_ONCE // len(groups)))
         rows = _rows(pages, lambda start, count: [b"XPENDING", name, group, start, b"+", count])
         for number, (id_, consumer, idle_ms, deliveries) in rows:
+            if number > _number_of(last_id):
+                raise Changed
             options = b"FORCE", b"JUSTID", b"RETRYCOUNT", b"%d" % deliveries, b"IDLE", b"%d" % idle_ms
             yield number, (b"XCLAIM", group, consumer, b"0", id_, *options)
 
@@ -200,6 +213,10 @@ def _rows(pages: _Pages, command: Callable[[bytes, bytes], Words]) -> Iterator[t
     number = -1
     while number < _LAST_ID and (page := pages.next(page_from, number + 1)):
         for row in page:
-            ms, sequence = row[0].split(b"-")
-            number = int(ms) << 64 | int(sequence)
+            number = _number_of(row[0])
             yield number, row
+
+
+def _number_of(id_: bytes) -> int:
+    ms, sequence = id_.split(b"-")
+    return int(ms) << 64 | int(sequence)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -48,6 +49,21 @@ class Source:
 
     def key_count(self) -> int:
         return int(self._require([b"DBSIZE"]))
+
+    def other_databases(self) -> dict[int, int]:
+        """Returns the number of keys of each other database that has any, as far as the user may see it."""
+        [info] = self.exchange([[b"INFO"]])
+        if isinstance(info, bytes):
+            counts = {int(number): int(keys) for number, keys in re.findall(rb"\ndb(\d+):keys=(\d+)", info)}
+        else:
+            counts = {}
+            for number in range(16):
+                selected, keys = self.exchange([[b"SELECT", b"%d" % number], [b"DBSIZE"]])
+                if selected == b"OK":
+                    counts[number] = keys if isinstance(keys, int) else 0
+            if counts:
+                self._require([b"SELECT", b"%d" % self.database])
+        return {number: keys for number, keys in counts.items() if keys and number != self.database}
 
     def names(self) -> Iterator[list[bytes]]:
         """Yields the names of all keys, in pages. A name may come twice."""
