@@ -1,10 +1,11 @@
 """MEMORY USAGE and OBJECT, which describe how a key is stored."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer
+from kvstore.ports.redis.engine.commands.sets import POSITION_BYTES
 from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.engine.database import PAGE_ROWS_MAX, Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
@@ -15,6 +16,8 @@ from kvstore.ports.redis.engine.table import Arguments, command
 from kvstore.ports.redis.engine.tree import Tree
 
 _KEY: Final = (2, 2, 1)
+_PLACES: Final = 16
+"""MEMORY USAGE spreads its samples over at most this many places."""
 _ENCODINGS: Final = {
     Kind.STRING: b"raw",
     Kind.HASH: b"hashtable",
@@ -38,15 +41,23 @@ def usage(database: Database, arguments: Arguments) -> Work[Reply]:
         return byte_count
     count = min(samples or header.size, header.size)
     if kind in (Kind.HASH, Kind.ZSET):
+        # Members are stored in the order of their hashes, so the first are a random sample.
         members = Walk.of_members(database, header).pages(rows_max=min(count, PAGE_ROWS_MAX))
         byte_count += yield from _estimate(database, _row_sizes(members), count, header.size)
     if kind is Kind.SET:
+
+        def positions(start: int, stop: int) -> Iterator[list[int]]:
+            low, high = (header.order + each.to_bytes(POSITION_BYTES) for each in (start, stop))
+            return _row_sizes(database.pages(low, high))
+
         # Each set member has a second record of the same size, with key and value swapped.
-        positions = database.pages(header.order, layout.end_of(header.order), count)
-        byte_count += 2 * (yield from _estimate(database, _row_sizes(positions), count, header.size))
+        byte_count += 2 * (yield from _estimate_in_order(database, positions, count, header.size))
     elif kind is not Kind.HASH and (tree := Tree(database, header)).has_pages:
-        leaves = (list(map(len, items)) for _, items in tree.runs(0, count))
-        byte_count += yield from _estimate(database, leaves, count, header.size)
+
+        def leaves(start: int, stop: int) -> Iterator[list[int]]:
+            return (list(map(len, items)) for _, items in tree.runs(start, stop))
+
+        byte_count += yield from _estimate_in_order(database, leaves, count, header.size)
     if kind is Kind.STREAM:
         byte_count += yield from _group_bytes(database, header)
     return byte_count
@@ -70,10 +81,25 @@ def _estimate(database: Database, pages: Iterable[list[int]], count: int, size: 
     byte_count, left = 0, count
     for sizes in pages:
         byte_count, left = byte_count + sum(sizes[:left]), left - len(sizes)
+        yield from database.pace(1)
         if left <= 0:
             break
-        yield from database.pace(1)
     return byte_count * size // max(count, 1)
+
+
+def _estimate_in_order(
+    database: Database, sizes_between: Callable[[int, int], Iterable[list[int]]], count: int, size: int
+) -> Work[int]:
+    """Cuts a sequence of `size` items into equal parts, and estimates each from the items in its middle."""
+    byte_count, parts = 0, min(count, _PLACES)
+    for part in range(parts):
+        start, stop = size * part // parts, size * (part + 1) // parts
+        sampled = min(-(-count // parts), stop - start)
+        first = (start + stop - sampled) // 2
+        byte_count += yield from _estimate(
+            database, sizes_between(first, first + sampled), sampled, stop - start
+        )
+    return byte_count
 
 
 def _group_bytes(database: Database, header: Collection) -> Work[int]:

@@ -17,7 +17,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Reply, Set
 from kvstore.ports.redis.engine.table import ALL_KEYS, TWO_KEYS, Arguments, command
 
 NEGATIVE_LIMIT: Final = "ERR LIMIT can't be negative"
-_POSITION_BYTES: Final = 6
+POSITION_BYTES: Final = 6
 
 
 class Members:
@@ -76,11 +76,11 @@ class Members:
         return None if stored is None else int.from_bytes(stored)
 
     def _place(self, member: bytes, position: int) -> None:
-        self._database.put(self._header.members + member, position.to_bytes(_POSITION_BYTES))
+        self._database.put(self._header.members + member, position.to_bytes(POSITION_BYTES))
         self._database.put(self._key_at(position), member)
 
     def _key_at(self, position: int) -> bytes:
-        return self._header.order + position.to_bytes(_POSITION_BYTES)
+        return self._header.order + position.to_bytes(POSITION_BYTES)
 
 
 @command("sadd", -3, "write")

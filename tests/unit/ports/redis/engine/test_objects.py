@@ -32,6 +32,14 @@ def test_memory_usage_is_near_the_stored_bytes_and_a_sample_reads_little(encodin
     assert redis("OBJECT", "ENCODING", "k") == encoding.strip()
 
 
+@pytest.mark.parametrize("encoding", [b"hashtable ", b"quicklist", b"skiplist", b"stream"])
+def test_memory_usage_is_not_misled_by_short_first_items(encoding):
+    redis = MemoryRedis()
+    for number in range(105):
+        redis(*WRITES[encoding].format(number if number < 5 else f"{number:y>1000}").split())
+    assert redis("MEMORY", "USAGE", "k") == pytest.approx(stored_bytes(redis), 0.25)
+
+
 def test_what_is_not_tracked_is_refused_by_name():
     redis = MemoryRedis()
     redis("SET", "k", 1)
