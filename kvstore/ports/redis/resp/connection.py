@@ -136,6 +136,8 @@ class Connection:
         self.is_serving = False
         self.is_trusted = False
         """The client has authenticated, or authentication is off."""
+        self.is_monitor = False
+        """The client has sent `INFO all`. It takes a database without a line in INFO to be empty."""
         self.is_ending = False
         """The connection closes once the input so far is answered."""
         self.input_bytes = 0

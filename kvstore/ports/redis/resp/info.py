@@ -17,7 +17,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Reply, Verbatim
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import handles
 from kvstore.ports.redis.resp.server import REDIS_VERSION, names_of
-from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.checks import may_monitor, may_use
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
@@ -37,6 +37,7 @@ async def info(connection: Connection, arguments: Arguments) -> Reply:
     wanted = set(names_of(arguments))
     is_all = not wanted.isdisjoint((b"all", b"everything"))
     is_default = is_all or not wanted or b"default" in wanted
+    connection.is_monitor |= is_all
     sections = {
         title: fields_of(connection.port)
         for title, fields_of in _SECTIONS.items()
@@ -44,7 +45,9 @@ async def info(connection: Connection, arguments: Arguments) -> Reply:
     }
     if connection.port.key_counts.is_available:
         if is_default or b"keyspace" in wanted:
-            sections["Keyspace"] = await _keyspace(connection, is_exact=b"keyspace" in wanted)
+            sections["Keyspace"] = await _keyspace(
+                connection, is_exact=b"keyspace" in wanted, is_patient=is_all
+            )
     elif b"keyspace" in wanted:
         sections["Keyspace"] = await _sizes(connection)
     texts = [
@@ -171,9 +174,10 @@ def _databases_of(connection: Connection) -> list[int]:
     return [database for database in range(NATIVE_DB) if may_use(caller, database)]
 
 
-async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
+async def _keyspace(connection: Connection, *, is_exact: bool, is_patient: bool) -> Fields:
     """Returns INFO's key counts. Only `INFO keyspace` is exact, as clients often send INFO on connecting."""
-    counts, databases = connection.port.key_counts, _databases_of(connection)
+    counts = connection.port.key_counts
+    databases = range(NATIVE_DB) if may_monitor(connection.caller) else _databases_of(connection)
     connection.flush()
     fields: Fields = {}
     if is_exact:
@@ -182,9 +186,14 @@ async def _keyspace(connection: Connection, *, is_exact: bool) -> Fields:
         except KvError as error:
             raise CommandError(reply_for(error)[1:-2]) from error
     else:
-        if stale_count := await counts.recent(databases):
+        if stale_count := await counts.recent(databases, is_patient=is_patient):
             fields["kvstore_stale_databases"] = stale_count
         found = [counts.last.get(each) for each in databases]
+        # After a failed `INFO all`, redis_exporter tries a plain INFO, which must not hide a database either.
+        if connection.is_monitor and None in found:
+            raise CommandError(
+                f"TRYAGAIN the keys of database {databases[found.index(None)]} are not counted yet"
+            )
     for database, count in zip(databases, found, strict=True):
         if count and count.keys:
             fields[f"db{database}"] = (

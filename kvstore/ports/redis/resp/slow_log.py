@@ -10,7 +10,7 @@ from kvstore.ports.redis.engine.arguments import integer_between
 from kvstore.ports.redis.engine.replies import OK, CommandError, Map, Reply
 from kvstore.ports.redis.engine.table import Arguments, lookup
 from kvstore.ports.redis.resp.handlers import handles
-from kvstore.ports.redis.service.checks import may_see, may_see_arguments
+from kvstore.ports.redis.service.checks import may_monitor, may_see, may_see_arguments
 from kvstore.ports.redis.service.wire import CommandOrMulti, Multi
 from kvstore.rules.access.caller import Caller
 
@@ -55,6 +55,9 @@ class SlowLog:
     def seen_by(self, caller: Caller) -> list[_Entry]:
         return [entry for entry in self._entries if may_see(caller, entry.user)]
 
+    def length_for(self, caller: Caller) -> int:
+        return len(self._entries if may_monitor(caller) else self.seen_by(caller))
+
     def reset(self, caller: Caller) -> None:
         self._entries = deque((each for each in self._entries if not may_see(caller, each.user)), ENTRIES_MAX)
 
@@ -89,7 +92,7 @@ async def get(connection: Connection, arguments: Arguments) -> Reply:
 
 @handles("slowlog|len")
 async def length(connection: Connection, arguments: Arguments) -> Reply:
-    return len(connection.port.slow_log.seen_by(connection.caller))
+    return connection.port.slow_log.length_for(connection.caller)
 
 
 @handles("slowlog|reset")

@@ -114,6 +114,11 @@ def may_use(caller: Caller, database: int) -> bool:
     return caller.is_observed or caller.rights.may_use_database(database)
 
 
+def may_monitor(caller: Caller) -> bool:
+    """Whether the caller may see how many keys every database has, and how many commands were slow."""
+    return caller.is_observed or caller.rights.may("metrics")
+
+
 def may_see(caller: Caller, user: str) -> bool:
     """Whether the caller may see and close that user's connections, and see that its commands were slow."""
     return caller.is_observed or caller.rights.is_admin or caller.name == user

@@ -43,6 +43,8 @@ class KeyCounts:
         self._good_until_s: dict[int, float] = {}
         self._waits: dict[int, Promise[None]] = {}
         """For each database whose keys are being recounted, the promise that callers of `recent` wait for."""
+        self._long_waits: dict[int, Promise[None]] = {}
+        """The same for patient callers."""
 
     @property
     def is_available(self) -> bool:
@@ -53,21 +55,29 @@ class KeyCounts:
         does not answer. A count is None only if `is_wanted` has become false."""
         return await gather(spawn(self._count(each, is_wanted)) for each in databases)
 
-    async def recent(self, databases: Sequence[int]) -> int:
+    async def recent(self, databases: Sequence[int], *, is_patient: bool) -> int:
         """Recounts the databases whose cached key count is too old. Slow counts go on in the background.
-        Returns for how many of the databases the count in `last` is still outdated or missing."""
+        Returns for how many of the databases the count in `last` is still outdated or missing.
+
+        With `is_patient`, a database that would look empty is waited for up to `timeouts.request_s`."""
         now_s = self._runtime.now()
         due = [each for each in databases if self._good_until_s.get(each, now_s) <= now_s]
         await gather(self._waits.get(each) or self._renew(each) for each in due)
+        if is_patient:
+            empty = [each for each in due if each not in self.last or not self.last[each].keys]
+            await gather([self._long_waits[each] for each in empty if each in self._long_waits])
         return sum(self._good_until_s.get(each, now_s) <= now_s for each in due)
 
     def _renew(self, database: int) -> Promise[None]:
         wait = self._waits[database] = Promise()
         self._runtime.call_later(WAIT_S_MAX, wait.resolve, None)
+        long_wait = self._long_waits[database] = Promise()
+        self._runtime.call_later(self._backend.config.timeouts.request_s, long_wait.resolve, None)
 
         def on_counted(counted: Promise[KeyCount | None]) -> None:
-            del self._waits[database]
+            del self._waits[database], self._long_waits[database]
             wait.resolve(None)
+            long_wait.resolve(None)
             if not isinstance(counted.error, KvError):
                 counted.result()
 
@@ -101,6 +111,9 @@ class KeyCounts:
                 answer = await backend.router.read(shard, query, "linearizable", deadline, None, prefix)
                 if (page := answer.value) is None:
                     return None
+                if page.count and database in self.last and not self.last[database].keys:
+                    # It is no longer empty, and its new count is not known yet.
+                    del self.last[database], self._good_until_s[database]
                 page_count += 1
                 count += page.count
                 expiring_count += page.expiring_count

@@ -338,8 +338,8 @@ def redis_undone_write_sends_events() -> Iterator[None]:
 def redis_key_counts_never_age() -> Iterator[None]:
     recent = KeyCounts.recent
 
-    def only_uncounted(counts, databases):
-        return recent(counts, [each for each in databases if each not in counts.last])
+    def only_uncounted(counts, databases, **options):
+        return recent(counts, [each for each in databases if each not in counts.last], **options)
 
     with patch.object(KeyCounts, "recent", only_uncounted):
         yield

@@ -10,6 +10,7 @@ from kvstore.ports.redis.service import key_counts
 from kvstore.store.engine.interface import TooManyDeleted
 from kvstore.store.redis import queries
 from kvstore.store.redis.queries import CountRedisKeys
+from kvstore.store.redis.space import prefix_of
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2, N3
 from tests.support.redis_calls import PortClient
@@ -80,6 +81,31 @@ def test_without_a_leader_info_shows_the_last_counts_and_says_so(script):
     assert [keyspace(client("INFO")) for _ in range(5)] == [expected] * 5
     assert now() - began_s < 2 * key_counts.WAIT_S_MAX
     assert str(client("INFO", "keyspace")).startswith("-TRYAGAIN"), "an exact count is never an old one"
+
+
+@pytest.mark.parametrize(("was_empty", "page_s"), [(False, 1.0), (True, 1.0), (False, 0.3), (True, 0.3)])
+def test_a_monitor_never_sees_a_full_database_as_empty(script, monkeypatch, was_empty, page_s):
+    client, runtime = client_of(script), script.process(N2).api.service.backend.runtime
+    router = client.connection.port.backend.router
+    read = type(router).read
+
+    async def slow_read(self, shard, query, *arguments):
+        if isinstance(query, CountRedisKeys) and query.prefix == prefix_of(0):
+            runtime.call_later(page_s, (pause := Promise()).resolve, None)
+            await pause
+        return await read(self, shard, query, *arguments)
+
+    if was_empty:
+        client("INFO")
+    client("MSET", *range(16))
+    script.run(key_counts.AGE_S_MAX)
+    monkeypatch.setattr(queries, "PAGE_KEYS_MAX", 1)
+    monkeypatch.setattr(type(router), "read", slow_read)
+    assert keyspace(client("INFO")) == {"kvstore_stale_databases": "1"}
+    if page_s == 1.0:
+        assert client.send("INFO all", "INFO") == ["-TRYAGAIN the keys of database 0 are not counted yet"] * 2
+        script.run(5.0)
+    assert keyspace(client("INFO", "all"))["db0"] == "keys=8,expires=0,avg_ttl=0"
 
 
 def test_a_count_that_began_before_a_write_does_not_hide_it_from_info_keyspace(script, monkeypatch):

@@ -19,13 +19,19 @@ def all_are_slow(monkeypatch):
 
 
 def users_of(node):
-    for name, grant in {"root": "admin", "ann": "redis 0", "bob": "redis 0"}.items():
+    for name, grant in {"root": "admin", "ann": "redis 0", "bob": "redis 0", "exporter": "metrics"}.items():
         add_user(node, name, grant)
     set_mode(node, "on")
     clients = [node.client() for _ in range(3)]
     for client, name in zip(clients, ("root", "ann", "bob"), strict=True):
         assert client("AUTH", token_of(name)) == "+OK"
     return clients
+
+
+def monitor_of(node):
+    client = node.client()
+    assert client("AUTH", token_of("exporter")) == "+OK"
+    return client
 
 
 def test_info_counts_commands_their_time_and_errors(node, client):
@@ -58,6 +64,7 @@ def test_info_shows_only_the_callers_databases_and_no_flushed_keys(node):
         store(database, layout.key_of(b"a"))
     store(2, FLUSHING)
     assert [re.findall(rb"db\d+", each("INFO")) for each in (root, ann)] == [[b"db0", b"db1"], [b"db0"]]
+    assert re.findall(rb"db\d+", monitor_of(node)("INFO", "all")) == [b"db0", b"db1"]
 
 
 def test_the_slow_log_is_bounded_and_has_no_passwords(client, all_are_slow):
@@ -77,6 +84,7 @@ def test_no_user_sees_the_arguments_of_another(node, all_are_slow):
     root, ann, bob = users_of(node)
     ann("SET", "a", "private")
     assert bob.send("SLOWLOG GET", "SLOWLOG LEN", "SLOWLOG RESET") == [[], 0, "+OK"]
+    assert monitor_of(node).send("SLOWLOG RESET", "SLOWLOG GET", "SLOWLOG LEN") == ["+OK", [], 1]
     assert [each("SLOWLOG", "GET")[0][3] for each in (ann, root)] == [[b"SET", b"a", b"private"], [b"SET"]]
     assert (root("SLOWLOG", "RESET"), ann("SLOWLOG", "LEN")) == ("+OK", 0)
 
