@@ -107,5 +107,6 @@ def _may_have_keys(machine: Machine) -> bool:
         return False
     try:
         return any(machine.engine.scan(HEAD + REDIS, HEAD + (prefix_end(REDIS) or b""), skipped_max=1000))
-    except (TooManyDeleted, Fatal):  # Assume keys: the background deletion handles both errors.
+    except (TooManyDeleted, Fatal):
+        # The shard may have Redis keys, so start the background deletion, which handles both errors.
         return True

@@ -39,8 +39,9 @@ MayUse: TypeAlias = Callable[[bytes], bool]
 
 
 def is_denied(channel: bytes, denied_databases: Sequence[int]) -> bool:
-    """Whether a caller who lacks the grants of these databases is denied the channel. A name that only begins
-    like a channel of key events is denied too, because patterns such as `__keyevent@*` match it."""
+    """Whether the channel carries keyspace notifications of one of `denied_databases`, which the caller may
+    not access. A name that starts with `__keyspace@` or `__keyevent@` but names no database is denied too,
+    because patterns such as `__keyevent@*` match it."""
     found = _EVENT_CHANNEL.match(channel)
     return found is not None and (found[1] is None or int(found[1]) in denied_databases)
 

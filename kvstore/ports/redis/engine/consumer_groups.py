@@ -55,7 +55,8 @@ class _GroupRecord(_Record):
     leaving: list[int] = []
     """The numbers of deleted consumers whose formerly pending entries are not yet cleaned up."""
     skipped_ms: int = 0
-    """The sum of the shard clock's jumps."""
+    """The total by which the shard's clock has jumped ahead of the wall clock, as after a restore. The
+    group's clock leaves it out, so that a jump does not lengthen idle times."""
     written_ms: tuple[int, int] | None = None
     """The shard clock and the wall clock when the group was last written."""
 
@@ -104,7 +105,8 @@ class _Part(Generic[R]):
             self._stored = encoded
 
     def copy(self, stream_id: bytes) -> Work[None]:
-        """Copies the record and its pages to another stream, but not the parts within."""
+        """Copies this record and its tree's pages to another stream. The caller copies the records that it
+        owns, such as a group's consumers."""
         if self._stored is not None:
             id_ = stream_id + self.id[layout.ID_BYTES :]
             top = yield from self.tree.copy_pages(id_)

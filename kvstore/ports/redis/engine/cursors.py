@@ -20,10 +20,12 @@ from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 
 KEY_SEGMENTS: Final = 128
-"""SCAN reads the hash range in this many segments. After a million deletions, a read skips under 10,000."""
+"""SCAN divides the range of key hashes into this many segments, and each storage read stays within one. So
+even after a million deletions, one read skips fewer than 10,000 deleted records."""
 _REMOVED_PER_SEGMENT: Final = 5000
 _SEGMENTS_MAX: Final = 256
-"""Caps a collection's scan segments. They grow with all removals ever, even those already compacted away."""
+"""A scan divides a collection's range of member hashes into at most this many segments. Their number needs a
+cap because it grows with all members ever removed, even those whose tombstones were compacted away."""
 _SEGMENT_WORK: Final = SLICE_WORK_MAX // 4
 _SMALL_SIZE_MAX: Final = 128
 """A collection with up to this many members is returned in one page, as in Redis."""

@@ -29,7 +29,8 @@ UNIT_BYTES: Final = 4096
 _WRITE_OVERHEAD_BYTES: Final = 24
 """The bytes that a write needs in the log in addition to its key and value."""
 _RESTORE_OVERHEAD_BYTES: Final = 128
-"""A restore request needs this many bytes on top of a record, and both must fit `limits.batch_bytes_max`."""
+"""A record must be this much smaller than the limit on a command's writes. That leaves room for the framing
+of the request that would restore the record from a backup."""
 _REPLY_OVERHEAD_BYTES: Final = 6
 """RESP adds at least this many bytes of framing to each string."""
 _HEADER: Final = struct.Struct(">B8sQQqq")
@@ -64,7 +65,8 @@ class Collection(Struct):
     first: int = 0
     last: int = 0
     extra: bytes = b""
-    """`first`, `last` (signed, 64 bits) and `extra` depend on the type: a list keeps its root in `extra`."""
+    """Lists, sorted sets and streams keep their tree's root in `extra`. A stream keeps its last id in `first`
+    and `last` (signed, 64 bits each), and a hash keeps the sequence number of its newest field in `last`."""
 
     @property
     def members(self) -> bytes:
@@ -105,7 +107,8 @@ class Database:
         """The names of the expired keys that the current command or MULTI has deleted."""
         self.work = 0
         self.freed_work = 0
-        """The units of work spent on deleting detached tree pages, which are capped per Raft log entry."""
+        """The work spent on deleting tree pages that range removals have unlinked, less an allowance for each
+        tree edit. `tree.FREED_WORK_MAX` limits it for each Raft log entry."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""

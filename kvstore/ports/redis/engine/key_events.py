@@ -126,7 +126,8 @@ class NotifyingDatabase(Database):
 
     def remove(self, name: bytes) -> bool:
         existed = super().remove(name)
-        # Note an absent first key, so that a SET with an expiry in the past still sends its events.
+        # A SET with an expiry time in the past only removes its key. If the command has written nothing yet,
+        # record even an absent key as written, so that such a SET still sends its keyspace notifications.
         if not existed and self._before == {}:
             self._before[name] = None
         return existed

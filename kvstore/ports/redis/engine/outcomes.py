@@ -27,7 +27,7 @@ class Blocked(Struct, frozen=True):
     reply_at_once: Reply = NULL_ARRAY
     """The reply inside a MULTI or a script, where commands do not block."""
     command: Sequence[bytes] | None = None
-    """If set, retries run this command instead of the original one."""
+    """If set, this command runs instead of the original one when a write wakes the blocked client."""
     group: bytes | None = None
     """The consumer group of a blocked XREADGROUP, which is also run again when its key is deleted."""
 

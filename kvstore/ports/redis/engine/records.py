@@ -48,7 +48,8 @@ class Records(Protocol):
         """Returns the subscriber counts of all nodes."""
 
     def may_use_channel(self, channel: bytes, /) -> bool:
-        """False for a channel of key events, if the caller lacks the grant of their database."""
+        """False if the channel carries keyspace notifications of a database that the caller may not
+        access."""
 
     def random(self, below: int, /) -> int:
         """Returns a random number from 0 to `below - 1`."""

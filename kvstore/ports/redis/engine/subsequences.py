@@ -43,7 +43,8 @@ def matches(database: Database, a: bytes, b: bytes) -> Work[list[Match]]:
         flat = ((flat + equal) | (flat - equal)) & all_columns
         rows.append(flat ^ all_columns)
         yield from database.pace(row_work)
-    # Walk back: in each row go left, until the bytes are equal or going further would lose length.
+    # Trace the subsequence back through the LCS table, which has a row for each byte of `a`. In each row go
+    # left, until the bytes of `a` and `b` are equal or going further would shorten the subsequence.
     found: list[Match] = []
     end = len(b)
     for at in reversed(range(len(a))):

@@ -25,7 +25,8 @@ from kvstore.ports.redis.engine.outcomes import Work
 PAGE_BYTES_MAX: Final = 2048
 """A page is split when it exceeds this size. A single larger item gets a page of its own."""
 FREED_WORK_MAX: Final = 500
-"""One Raft log entry deletes about this many records of detached pages, plus as many as its commands add."""
+"""Removing a range only unlinks the tree's pages, and later writes delete them. One Raft log entry deletes
+about this many such records, plus as many as its commands add."""
 INSERTED_ITEMS_MAX: Final = 500
 """An insertion checks after this many items whether it should yield to the event loop."""
 _CACHED_BYTES_MAX: Final = 4 << 20
@@ -274,7 +275,8 @@ class Tree:
         return self._top.last_number
 
     def save(self, release: Callable[[bytes], None] | None = None) -> Work[None]:
-        """Writes the changes, and deletes some detached pages, calling `release` for each item in them."""
+        """Writes the changed pages and the header. It also deletes some of the pages that range removals have
+        unlinked from the tree, and calls `release` for each item in those."""
         database, header, top, garbage = self.database, self.header, self._top, self._top.garbage
         while garbage and database.freed_work < FREED_WORK_MAX:
             work_before = database.work

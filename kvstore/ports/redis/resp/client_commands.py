@@ -191,7 +191,8 @@ async def kill(connection: Connection, arguments: Arguments) -> Reply | Answered
         is_chosen = each.is_open and all(_FILTERS[name](each) == value for name, value in filters.items())
         if is_chosen and may_see(caller, each.caller.name):
             if each is not connection:
-                # A client that has stopped reading would keep its socket and its unsent replies.
+                # `close` first sends the buffered replies, so a client that has stopped reading would keep
+                # its socket open. Drop such a client instead.
                 (each.drop if each.socket.is_paused else each.close)()
                 killed_count += 1
             elif not skips_me:

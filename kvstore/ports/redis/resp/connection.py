@@ -70,7 +70,8 @@ _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
 )
 _RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced"})
 _INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
-"""A blocking command that was interrupted replies with one of these: it found no element, or no leader."""
+"""The reply to a blocking command that was cut short starts with one of these: a null if it found no element,
+or an error if no shard leader answered."""
 _MINUS: Final = ord("-")
 
 

@@ -30,12 +30,13 @@ FULL_BYTES: Final = 1 << 20
 SAMPLED_MAX: Final = 8
 """The statistics of hot keys look at this many commands of a MULTI, and this many keys of a command."""
 SCRIPT_WORDS_MAX: Final = 32
-"""A script may PUBLISH to any of its arguments, so the subscribers of this many are counted in advance."""
+"""A script may PUBLISH to a channel named by any of its keys or arguments. So before it runs, this node
+counts its subscribers for each of them, up to this many."""
 _EXEC: Final = [b"exec"]
 
 
 class CommandQueue:
-    """Passes commands to the service, one pipeline at a time."""
+    """Queues one connection's commands, and hands them to `service.Redis` to run, one pipeline at a time."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -78,7 +79,8 @@ class CommandQueue:
         connection = self._connection
         while self._commands and connection.is_open:
             replies = await self.run(connection.database, self._commands)
-            # After large replies the service returns early, so the rest waits until the client has read them.
+            # `run` stops early after large replies. The remaining commands then wait in `pause` until the
+            # client has read those replies.
             self._commands = self._commands[len(replies) :]
             self._write(replies)
             if self._commands:
@@ -128,7 +130,8 @@ class CommandQueue:
         return replies
 
     def end_wait(self) -> None:
-        """Make a blocking command reply now, as if it had timed out. A long read gets a shorter deadline."""
+        """Make a running blocking command reply now, as if it had timed out. Any other running command gets a
+        shorter time limit, because the client may have disconnected."""
         if self._cancel and self._answer and not self._answer.is_done:
             self._cancel(True)
 

@@ -22,9 +22,11 @@ UNSENT_BYTES_MAX: Final = 8 << 20
 """A subscriber with more unsent bytes than this is disconnected."""
 PUBLISHING: Final = frozenset({"publish", "spublish"})
 LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|numpat"})
-"""Until all nodes are upgraded, the connection answers these itself, from its own node's subscribers."""
+"""Until all nodes are upgraded to share their subscriber counts, the connection answers these PUBSUB
+subcommands itself, from its own node's subscribers."""
 _NAMES_AT_ONCE: Final = 500
-"""A command with more names waits for the other nodes once for each such batch."""
+"""SUBSCRIBE, UNSUBSCRIBE and their variants handle this many channels or patterns at a time, and then wait
+until the other nodes know the new subscriber counts."""
 _UNSUBSCRIBE: Final = {
     Kind.CHANNEL: b"unsubscribe",
     Kind.PATTERN: b"punsubscribe",

@@ -35,7 +35,8 @@ REDIS_VERSION: Final = "7.0.15"
 NAMES_MAX: Final = 1000
 """One INFO, CONFIG GET or COMMAND may name this many sections, settings or commands."""
 _PATTERN_WAIT_S: Final = 1.0
-"""`CONFIG GET *` omits a setting that takes longer to read, because monitors send it during outages too."""
+"""CONFIG GET with a pattern such as `*` omits `notify-keyspace-events` if the shards take longer than this to
+return it. Monitoring tools send that command during outages too, and need the other settings."""
 _REPORTED_FLAGS: Final = {
     "write",
     "readonly",

@@ -36,8 +36,9 @@ LEASE_S: Final = 3.0
 HELD_S: Final = 3.2
 """A node assumes that peers use their copies of its counts this long: over `LEASE_S`, as clocks drift."""
 SILENT_TICKS: Final = 5
-"""After this many ticks without a reply, a peer's subscribers are left out. That is sooner than `LEASE_S`, so
-a dead peer delays no PUBLISH. With seconds instead of ticks, a frozen node would take its peers for dead."""
+"""After this many polls in a row without a reply, one every `TICK_S`, a peer counts as having no subscribers.
+That is sooner than `LEASE_S`, so a dead peer delays no PUBLISH. Polls are counted instead of seconds, because
+otherwise a node that was frozen would take its peers for dead."""
 PAGE_BYTES: Final = 128 << 10
 _ROW_BYTES: Final = 32
 _KINDS: Final = (Kind.CHANNEL, Kind.PATTERN, Kind.SHARD)
@@ -55,14 +56,14 @@ class _Journal:
         self.position = 0
         self._rows: list[_Row] = []
         self._newest: dict[tuple[int, bytes], _Row] = {}
-        """The last change of each name, in the order of their positions."""
+        """The latest change of each channel's or pattern's subscriber count, oldest change first."""
         self._newest_bytes = 0
         self._floor = 0
-        """Compaction has dropped the rows up to this position that set a subscriber count to zero."""
+        """`_compact` has dropped the changes up to this change number that set a subscriber count to zero."""
         self._compacted_at = 0
         self._removals: deque[_Row] = deque()
         self._bytes_left = PAGE_BYTES
-        """How much may be added before the next compaction."""
+        """How many bytes of changes may still be added to this journal before `_compact` runs again."""
 
     def add(self, kind: Kind, name: bytes, count: int) -> None:
         self.position += 1
@@ -78,7 +79,8 @@ class _Journal:
             self._compact()
 
     def _compact(self) -> None:
-        """Keeps the removals since the previous compaction, for copies that are a little behind."""
+        """Drops the changes that newer ones have superseded. A change to zero subscribers is kept until the
+        second compaction after it, so that peers that are a little behind need not copy all counts again."""
         self._floor, self._compacted_at = self._compacted_at, self.position
         while self._removals and self._removals[0][0] <= self._floor:
             row = self._removals.popleft()
@@ -89,7 +91,8 @@ class _Journal:
         self._bytes_left = PAGE_BYTES + self._newest_bytes
 
     def reply_to(self, request: SubscribersRequest) -> SubscribersReply:
-        # A peer that began copying after the last compaction has no use for the rows that were dropped.
+        # A peer that missed changes which `_compact` has dropped must copy the subscriber counts from the
+        # start. One that began copying after the last compaction has no use for those changes, and may go on.
         may_go_on = request.position >= self._floor or request.floor == self._floor
         after = request.position if request.process == self.process and may_go_on else 0
         start = end = bisect_right(self._rows, after, key=itemgetter(0))
@@ -109,9 +112,9 @@ class _Copy:
     def __init__(self, silent_ticks: int) -> None:
         self.silent_ticks = silent_ticks
         self.unleased_ticks = silent_ticks
-        """The ticks since the last reply that gave a lease with time to spare."""
+        """The number of periodic polls since a reply last made this copy valid for more than `TICK_S`."""
         self.asked: dict[int, float] = {}
-        """When each unanswered poll for that node's subscriber counts was sent, by the poll's id."""
+        """When each unanswered request for the peer's subscriber counts was sent, by the request's id."""
         self.clear()
 
     def clear(self) -> None:
@@ -140,7 +143,8 @@ class _Wait(NamedTuple):
     position: int
     leases_end_at: float
     deadline: float | None
-    """Until when to wait for the databases' leaders to copy new subscriber counts, or None not to wait."""
+    """Until when to wait for the leaders of all databases to fetch this node's changed subscriber counts, or
+    None not to wait for them."""
     done: Promise[bool]
 
 
@@ -158,7 +162,7 @@ class Census:
         self._last_id = self._journal.process
         self._acknowledged: dict[NodeId, int] = {}
         self._confirmed = 0
-        """The position of the last change that was confirmed to a client."""
+        """The number in `_journal` of the last subscription change that was confirmed to a client."""
         self._leased_until: dict[NodeId, float] = {}
         self._inherited_until = started_s + HELD_S
         """Until then, a peer may still use subscriber counts that it copied before this node restarted."""
@@ -175,7 +179,7 @@ class Census:
         return () if self._host is None else self._host.peers
 
     def start(self) -> None:
-        """Starts the timer, unless it runs already."""
+        """Starts the periodic timer that polls peers for their subscriber counts, unless it runs already."""
         if not self._is_started:
             self._is_started = True
             self._tick()
@@ -191,7 +195,8 @@ class Census:
         elif isinstance(message, SubscribersReply):
             self._on_reply(node, message)
         elif not self._awaits_reply(node):
-            # A reply that is still to come has this change too, because a link keeps its messages in order.
+            # The peer has announced changed subscriber counts. Ask for them only if no reply is awaited:
+            # messages from one peer arrive in order, so a reply that is still to come includes the change.
             self._ask(node)
 
     def _tick(self) -> None:
@@ -213,7 +218,8 @@ class Census:
     # ---- the other nodes' subscribers ------------------------------------------------------------
 
     def audience(self) -> Audience | None:
-        """Returns the counts of all nodes, or None while it is worth waiting for those of some node."""
+        """Returns the subscriber counts of all nodes. Returns None if the copy of some peer's counts has
+        expired, unless that peer has failed to renew it for `SILENT_TICKS` polls."""
         self.start()
         if not self._is_polling:
             self._start_polling()
@@ -225,7 +231,8 @@ class Census:
         return found
 
     def _start_polling(self) -> None:
-        """Polling is for nodes that have a replica of a database, or have had to count. It never ends."""
+        """Starts asking all peers for their subscriber counts every `TICK_S`, for as long as this node runs.
+        A node needs that once it has a replica of a Redis database, or a command has called `audience`."""
         self._is_polling = True
         for node in self._peers:
             copy = self._copies.setdefault(node, _Copy(0))
@@ -247,7 +254,8 @@ class Census:
         return copy is not None and any(self._runtime.now() < at + TICK_S for at in copy.asked.values())
 
     def _ask(self, node: NodeId) -> _Copy:
-        # A new peer starts as unresponsive, so that PUBLISH does not wait for it. It has no subscribers yet.
+        # A peer that has just joined has no subscribers yet. Treat it as if it had already missed
+        # `SILENT_TICKS` polls, so that PUBLISH does not wait for its subscriber counts.
         copy = self._copies.get(node) or self._copies.setdefault(node, _Copy(SILENT_TICKS))
         now = self._runtime.now()
         _forget_first(copy.asked, lambda number: copy.asked[number] + LEASE_S <= now)
@@ -263,7 +271,8 @@ class Census:
         _forget_first(copy.asked, lambda number: number <= reply.id)
         before = copy.process, copy.floor, copy.position
         if copy.take(reply, asked_at) and before != (copy.process, copy.floor, copy.position):
-            self._ask(node)  # The next poll acknowledges these changes, and fetches the next page.
+            # Ask again at once. That acknowledges the changes in `reply`, and fetches any that did not fit.
+            self._ask(node)
         if self._runtime.now() + TICK_S < copy.valid_until:
             copy.unleased_ticks = 0
 
@@ -302,8 +311,9 @@ class Census:
         if position >= self._confirmed or position > before:
             self._leased_until[node] = self._runtime.now() + HELD_S
         else:
-            # The node is behind and has made no progress, so our replies may not reach it. If it held a lease
-            # all that time, it would delay every subscription.
+            # The peer lacks a change that clients saw confirmed, and has made no progress, so our replies may
+            # not reach it. An incomplete reply does not renew its lease on its copy of our subscriber counts.
+            # Otherwise every new subscription would wait for that lease to expire.
             reply = replace(reply, is_complete=False)
         self._post(node, reply)
         self._end_waits()

@@ -15,13 +15,15 @@ from kvstore.store.redis.queries import PAGE_KEYS_MAX, CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 
 AGE_S_MAX: Final = 1.0
-"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys. Every page but
-the last counts as a full one, because deleted and expired keys also take time to skip."""
+"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys. Keys are counted
+in pages, and each page but the last is taken as `PAGE_KEYS_MAX` keys here, because deleted and expired keys
+also take time to skip."""
 KEYS_PER_S: Final = 5000
 WAIT_S_MAX: Final = 0.25
 """A plain INFO waits for a fresh key count until this long after the counting began."""
 SKIPPED_MAX: Final = 10_000
-"""If a scan meets more deleted keys in a row, the database is counted in segments, to keep scans short."""
+"""If counting a database's keys meets more than this many deleted keys in a row, it starts again with one
+scan for each of `_SEGMENTS`, so that each scan stays short."""
 
 _SEGMENTS: Final = [at.to_bytes(HASH_BYTES) for at in range(0, HASHES, HASHES // KEY_SEGMENTS)]
 

@@ -125,8 +125,9 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
         elif answer is None or answer.shard != replica.shard:
             call.fail(Unavailable(f"shard {replica.shard} has split"))
         elif answer.is_remote:
-            # This replica is cut off, so the leader answered the revision query. The replica may lack
-            # transactions' locks even at the same revision, so send the request to the leader too.
+            # This replica is cut off, so the shard's leader answered the `Revision` query below. Even at the
+            # same revision, the replica may lack locks that transactions hold, so send the Redis request to
+            # the leader too.
             backend.router.dispatch(call)
         else:
             executor = Executor(backend, replica)
@@ -148,7 +149,8 @@ def _read_overrun(backend: Backend, call: Call, ran_s: float) -> str | None:
     if call.done is None:
         return "ERR the client has left"
     limit_s = backend.config.timeouts.request_s
-    # The longer limit is only for local clients: a node that forwarded the read would not wait that long.
+    # `READ_S_MAX` is only for clients that are still connected to this node: another node that forwarded the
+    # read would not wait that long.
     if not (call.is_forwarded or call.payload.ends_early):
         limit_s = max(limit_s, READ_S_MAX)
     return f"ERR the command ran longer than its limit of {limit_s:g} s" if ran_s >= limit_s else None

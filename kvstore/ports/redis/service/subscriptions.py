@@ -74,8 +74,9 @@ class Subscriptions:
         self._delivered_to: list[int] = []
         """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
-        """The databases in which a PUBLISH has counted this node's subscribers. Each such PUBLISH stores a
-        new object, so that `catch_up` can tell whether another PUBLISH came while it waited."""
+        """The databases in which a PUBLISH has counted this node's subscribers. Each such PUBLISH replaces
+        the value by a fresh `object()`, so that `catch_up` can tell whether another PUBLISH came while it
+        waited."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -181,7 +182,8 @@ class Subscriptions:
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
         """Returns the number of matching subscriptions on this node for each channel that has any. Once nodes
-        share their counts, the leader does the counting, and this only says whether to call `on_counted`."""
+        share their subscriber counts, the shard's leader computes PUBLISH's reply, and the caller uses this
+        result only to decide whether to call `on_counted`."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
@@ -219,7 +221,8 @@ class Subscriptions:
             detach(self._deliver())
 
     def on_compacted(self, oldest: int) -> None:
-        # The old subscriptions may take several turns to end, and a new one meanwhile needs new tails.
+        # Close the message feeds now. Ending the old subscriptions may take several event loop iterations,
+        # and a subscription made meanwhile needs new feeds.
         self._close_tails()
         by_names = self._subscribers.values()
         for subscriber in {each: None for by_name in by_names for some in by_name.values() for each in some}:

@@ -32,9 +32,11 @@ from kvstore.types import ShardId, Term
 LOOK_EVERY_S: Final = 0.5
 SLICE_KEYS_MAX: Final = 1000
 SLICE_BYTES_MAX: Final = 1 << 20
-"""One batch of background deletions covers at most this many bytes, as the values are copied to history."""
+"""One batch of background deletions covers at most this many bytes, because each deleted value is copied into
+the store's history of old versions."""
 SKIPPED_MAX: Final = 10_000
-"""One scan may skip this many tombstones, at 0.2 microseconds each, before its range is halved."""
+"""If a storage scan meets more tombstones than this, the rest of its key range is halved. Skipping one
+takes 0.2 microseconds, and the scan cannot yield to the event loop."""
 HALVINGS_MAX: Final = 256
 
 _Change = tuple[bytes, Record | None, int]
@@ -51,7 +53,8 @@ class RedisSweeps:
         self._sweeps: dict[bytes, _Sweep] = {}
 
     def sweep(self) -> None:
-        """Starts background deletion in each changed database that this node leads. Called on each tick."""
+        """Starts background deletion in each database that this node leads and that has changed since it was
+        last found clean. The node calls this periodically."""
         now = self._host.runtime.now()
         if now < self._look_at or self._host.features.level < REDIS_LEVEL:
             return
@@ -108,8 +111,9 @@ class RedisSweeps:
 
 
 class _Sweep:
-    """One cleanup pass over a database. It remembers its position, because tombstones slow every scan that
-    starts before them. It ends at the last deleted collection; the next pass finds any that sort earlier."""
+    """One pass of background deletion over a database. It remembers its position, because tombstones slow
+    every scan that starts before them. It visits deleted collections in the order of their ids, so one that
+    is deleted meanwhile and has a lower id is left to the next pass."""
 
     def __init__(self, replica: Replica, term: Term, prefix: bytes) -> None:
         self.replica = replica

@@ -67,8 +67,9 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     receivers: dict[bytes, int] = {}
     """Each channel's subscriber count on the client's node, for PUBLISH until all nodes are upgraded."""
     may_publish: bool | tuple[int, ...] = True
-    """Whether the caller's grants let it use channels, also from a script. From feature level 3 this may be
-    the databases whose grant it lacks: it may then use all channels but those of their key events."""
+    """Whether the caller may use pub/sub channels, also from a script. From feature level 3 this may instead
+    list the databases that the caller may not access: it may then use all channels except those of these
+    databases' keyspace notifications."""
     routing_key: bytes = b""
     """In database 16 (the HTTP API's keys), the pipeline goes to this key's shard, which must hold all of the
     pipeline's keys."""
@@ -93,7 +94,8 @@ class Request(msgspec.Struct, array_like=True, tag=1):
     may_wait: bool = False
     """Whether the request consists of one command that may block, such as BLPOP."""
     held_until_s: float = 0.0
-    """If the command is still blocked at this time, the leader asks for a resend. Timed like `began_s`."""
+    """If the command is still blocked at this time, the leader asks the client's node to resend the request.
+    On the wire it is relative to the time of sending, as `began_s` is."""
     ends_early: bool = False
     """The client may have disconnected. A blocking command then ends as at its timeout, and other commands
     get less time."""

@@ -30,7 +30,8 @@ _OPERATORS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"xor": operator.xor,
     b"not": operator.or_,
 }
-"""The operator of each BITOP operation. NOT has a single source, so it only inverts the result."""
+"""The operator with which each BITOP operation combines its source strings. NOT has a single source, which
+`or_` leaves unchanged; the result is inverted afterwards."""
 
 
 @command("getbit", 3, "readonly")

@@ -16,7 +16,8 @@ from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Argume
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _DROPPED_KEYS_MAX: Final = 1000
-"""A command that scans the database deletes at most this many keys. The rest go in the background."""
+"""One FLUSHDB outside MULTI deletes at most this many keys itself, and a scan such as KEYS at most this many
+expired keys. The remaining ones are deleted in the background."""
 _RANDOM_CANDIDATES: Final = 16
 """RANDOMKEY picks among this many keys. Taking the first key after a random hash would be biased."""
 

@@ -103,7 +103,8 @@ def _estimate_in_order(
 
 
 def _group_bytes(database: Database, header: Collection) -> Work[int]:
-    """Returns the bytes of a stream's consumer groups. It skips the entries, whose keys go on with byte 0."""
+    """Returns the bytes of a stream's consumer groups. The scan skips the records of the stream's entries,
+    whose keys have a zero byte after the prefix."""
     byte_count = 0
     for prefix in (header.members, header.order):
         for sizes in _row_sizes(database.pages(prefix + b"\1", layout.end_of(prefix))):

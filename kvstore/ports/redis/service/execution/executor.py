@@ -47,7 +47,7 @@ _TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {C
 _MOVES: Final = frozenset(
     b"lmove blmove rpoplpush brpoplpush smove rename renamenx xreadgroup xclaim xautoclaim".split()
 )
-"""These commands move data that is already stored, which quotas treat more leniently than new data."""
+"""These commands move data that is already stored, so they may exceed a quota by a margin."""
 
 T = TypeVar("T")
 _Hook = Callable[[int], Work[None] | None]

@@ -63,7 +63,8 @@ class Overlay:
         was none. A published message adds (the key under which messages are stored, True)."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """`merge` has compacted the undo log up to `_merged_to`, and met `_merged_keys` in this command."""
+        """`merge` has compacted the undo log up to the index `_merged_to`. `_merged_keys` are the keys for
+        which it has already kept an undo entry of the current command."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
@@ -81,8 +82,9 @@ class Overlay:
         self._prefix = b"" if pipeline.database == NATIVE_DB else prefix_of(pipeline.database)
         self._receivers, self._may_publish = pipeline.receivers, pipeline.may_publish
         if not self._prefix and not self._is_writable and self._prepared is None:
-            # A read gets here before it first yields, so these locks are as of the snapshot. A batch that
-            # writes does not need them, because the keys that it reads are checked again at commit.
+            # A read-only request calls `select` before it first yields to the event loop, so these
+            # transaction locks are as of the snapshot. A batch that writes does not need them, because the
+            # keys that it reads are checked again at commit.
             locks = self.snapshot.machine.intents.locks
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
@@ -248,7 +250,8 @@ class Overlay:
         return [key for key, _ in self._effects[mark:]]
 
     def adds_data(self, mark: int) -> bool:
-        """Whether the writes since savepoint `mark` do more than free space, set TTLs and notify of that."""
+        """Whether the writes since the savepoint `mark` count as adding data: they publish a message other
+        than a keyspace notification, or change values without reducing their total size."""
         grown, has_changed = 0, False
         for key, before in self._first_effects(mark):
             if before is True:

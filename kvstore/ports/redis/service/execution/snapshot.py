@@ -98,7 +98,8 @@ class Snapshot:
             return revision_of(head) > since
         if not self.machine.compacted - 1 <= since <= self.revision:
             return True
-        # The key is absent now. Every deletion leaves a marker in the history, so look for one after `since`.
+        # The key is absent now. The key's history has a deletion marker for each revision that deleted it, so
+        # look for one after `since`.
         return any(self.machine.engine.scan(keys.markers_of(key), keys.marker(key, since)))
 
 

@@ -35,7 +35,8 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """How many later blocked clients are checked in advance, to save round trips. Doubles per check."""
+        """How many clients blocked behind the current one are asked to confirm their connection along with
+        it, to save round trips. It starts at 0 in each batch, and about doubles with each round trip."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
@@ -48,8 +49,9 @@ class Confirmations:
         self._ahead_count = 0
 
     def turns_down(self, pending: PendingRequest, wait: Wait) -> bool:
-        """Returns whether it is clear without waiting that the blocked request may not be served now. The
-        client of a silent origin is asked and skipped."""
+        """Returns whether it is clear without waiting that the blocked request may not be served now. If the
+        client's node has failed to confirm a client in time before, it is asked to confirm this one, but the
+        request is skipped instead of waited for."""
         if pending.request.origin in self._silent and self._must_ask(pending):
             if pending.calls:
                 self._ask(pending)
@@ -72,8 +74,8 @@ class Confirmations:
 
     def on_resent(self, pending: PendingRequest, wait: Wait) -> None:
         self._silent.discard(pending.request.origin)
-        # A late confirmation that the client is connected also counts for the next batch of commands.
-        # Otherwise a client behind a slow link would never be served.
+        # If the client was skipped because this confirmation that it is connected came too late, the
+        # confirmation counts for the next batch. Otherwise a client behind a slow link would never be served.
         wait.confirmed_for_commit = self._commit_number + wait.is_skipped
         wait.is_skipped = False
         self.stop_awaiting(pending)

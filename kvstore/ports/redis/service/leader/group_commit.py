@@ -24,7 +24,8 @@ from kvstore.types import Term
 
 REQUESTS_MAX: Final = 1000
 ABANDONED_S_MAX: Final = 1.0
-"""A write whose client has disconnected may run this long, because some clients send and do not wait."""
+"""A write is stopped after running this long if its client has disconnected. It is not stopped at once,
+because some clients send a write and close without waiting for the reply."""
 _ANSWER_MARGIN_S: Final = 0.1
 """A command is stopped this long before its deadline, so the client can be told that nothing was written."""
 _WAITERS_PER_TURN: Final = 200
@@ -58,7 +59,8 @@ class GroupCommit:
         """The answers that the shard must store in case their requests are resent, or has stored already."""
         self._replayed: set[PendingRequest] = set()
         self.woken_keys: dict[bytes, None] = {}
-        """The keys whose blocked commands this batch retried. If it fails to commit, the next batch does."""
+        """The keys whose blocked commands this batch retried. If this batch fails to commit, the next batch
+        retries those commands again."""
 
     @property
     def _is_full(self) -> bool:
@@ -205,8 +207,9 @@ class GroupCommit:
         """Runs a blocked command again if its client is still connected. Returns False if it finds nothing.
 
         If confirming the client takes a round trip, the command runs first, since it may find nothing, and is
-        undone if the client has gone. Undone bytes still fill the group commit, so a client that is known to
-        be gone must not run: it would keep every later group commit from reaching the next one."""
+        undone if the client has gone. Undone writes still count towards the batch's size limit, so the
+        command of a client that is known to be gone must not run: it could fill every batch before the next
+        blocked client has its turn."""
         mark, confirmations = self._overlay.mark(), self._confirmations
         if not self._replay(pending):
             if confirmations.turns_down(pending, wait):

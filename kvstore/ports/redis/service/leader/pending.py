@@ -28,7 +28,8 @@ _PLACE_BYTES: Final = 150
 
 
 class PendingRequest:
-    """An unanswered request at the leader. The original and each resend add a call; all get one answer."""
+    """A request that the leader has not answered yet. `calls` has one router `Call` for each time that the
+    request arrived, first or as a resend, and all of them get the same answer."""
 
     def __init__(self, request: Request, number: int) -> None:
         assert request.identity is not None, "a request that only reads needs no leader"
@@ -45,7 +46,8 @@ class PendingRequest:
         self.timer: Timer | None = None
 
     def has_caller(self, now: float) -> bool:
-        """Fails the calls that are past their deadline, and returns whether any is left."""
+        """Fails each arrival of this request (`calls`) that is past its deadline, and returns whether any
+        still waits for the answer."""
         for call in self.calls:
             if call.deadline <= now:
                 call.expire()
@@ -106,7 +108,8 @@ class Waiters:
         self.ready: dict[bytes, None] = {}
         """An ordered set of the keys that were written, and whose blocked commands are yet to be retried."""
         self.postponed: dict[bytes, None] = {}
-        """The keys with a blocked command that was woken but could not run. The next tick retries them."""
+        """The keys with a blocked command that was woken but could not run, for example because of a lock.
+        The sequencer's periodic timer retries those commands."""
 
     @property
     def is_full(self) -> bool:

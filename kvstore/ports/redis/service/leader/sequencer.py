@@ -79,7 +79,8 @@ class Sequencer:
         self._commit: GroupCommit | None = None
         self._is_proposed = False
         self._conflict_count = 0
-        """Counts, modulo 3, the batches in a row that used keys shared with the HTTP API and had to rerun."""
+        """Counts, modulo 3, the batches in a row that used keys shared with the HTTP API and had to rerun.
+        Other APIs' writes are paused while it is not 0, so for at most two batches in a row."""
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
@@ -122,7 +123,8 @@ class Sequencer:
             self._end_early(pending)
         elif (wait := pending.wait) is not None and not pending.is_in_commit:
             self._set_wait_timer(pending)
-            # Only a resent request that arrives in time proves that the client is still connected.
+            # A resent request proves that the client is still connected only if it arrives before its
+            # `held_until_s`. If it is later, the client's node may have been frozen and missed a disconnect.
             if message.held_until_s > self._runtime.now():
                 if wait.is_skipped:
                     self._waiters.note_written(wait.keys)
@@ -269,8 +271,8 @@ class Sequencer:
         return not answer.result_of(Write).is_void
 
     def _call_replica(self, payload: bytes | list[Any], consistency: str | None) -> Promise[Any]:
-        """Proposes a command, or runs a query, at this replica only. There is no deadline, because the next
-        batch of requests must not begin before the outcome is known."""
+        """Proposes a Raft log command, or runs a query, at this replica only. There is no deadline, because
+        the next batch of Redis requests must not begin before the outcome is known."""
         promise: Promise[Any] = Promise()
         call = pinned_call(
             self._replica.shard, payload, math.inf, promise.settle, consistency, is_direct=True
@@ -351,7 +353,7 @@ class Sequencer:
 
     def _answer_waiting(self, pending: PendingRequest) -> None:
         assert pending.wait is not None
-        # If the client is connected to this node, its request is resent before `answer` returns.
+        # If the client is connected to this node, its request is resent before `pending.answer` returns.
         pending.answer(pack(Waiting(pending.wait.command)), self._replica.known_clock_ms)
         if pending.wait is not None:
             self._set_wait_timer(pending)
@@ -365,7 +367,8 @@ class Sequencer:
             self._end()
             return
         if self._replica.machine.is_closed:
-            # A restore writes keys without waking the commands blocked on them, so have `_work` fail those.
+            # A restore has closed the shard, and writes keys without waking the commands blocked on them.
+            # Start `_work`, which fails the blocked commands.
             self._start()
         self._wake_without_write()
         now = self._runtime.now()
@@ -374,8 +377,9 @@ class Sequencer:
         self._runtime.call_later(TICK_S, self._tick)
 
     def _wake_without_write(self) -> None:
-        """Retries blocked commands that no write will wake: postponed ones, and XREADGROUP on a deleted key.
-        Expiry and background flushes delete keys without a command, so each tick checks a few keys."""
+        """Retries blocked commands that no write will wake: those that were woken but could not run, and
+        XREADGROUP on a deleted key. Expiry and background flushes delete keys without a command, so each call
+        checks whether a few of the keys that XREADGROUP waits for still exist."""
         waiters = self._waiters
         woken, waiters.postponed = list(waiters.postponed), {}
         unchecked = self._unchecked_keys = self._unchecked_keys or list(waiters.group_readers)

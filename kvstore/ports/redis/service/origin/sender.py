@@ -46,10 +46,12 @@ from kvstore.store.request_identity import REDIS_PRINCIPAL
 REQUEST_BYTES_MAX: Final = 512 << 10
 """A request to a shard, which bundles many commands, exceeds this size only if it holds a single command."""
 STORED_BYTES_MAX: Final = 16 << 10
-"""A larger answer is acknowledged at once, so that the shard can delete the copy kept for retries."""
+"""If a shard's answer is larger than this, the client's node acknowledges it at once, so that the shard can
+delete the copy that it keeps for resent requests."""
 RETRY_S: Final = 0.05
 LATE_RETRY_S: Final = 0.5
-"""Seconds between resends of a blocking command past its deadline. Thousands may retry for minutes."""
+"""Seconds between resends of a blocking command past its deadline. This is longer than `RETRY_S`, because in
+an outage thousands of blocked clients may retry for minutes."""
 PAUSE_S: Final = {NotRun.LOCKED: 0.01, NotRun.FLUSHING: 0.05, NotRun.QUOTA: 0.01, NotRun.COUNTING: 0.05}
 """A pipeline that could not run waits this long, depending on the reason, before it is sent again."""
 _TEMPORARY_ERRORS: Final = (OutcomeUnknown, Unavailable, ReadTimeout, ShardSealed)
@@ -87,7 +89,8 @@ class _Pending(msgspec.Struct, eq=False):
     done: Done | None = None
     """Called with the pipeline's replies, or an error, when the current attempt to send it has ended."""
     end_request: Callable[[bool], None] | None = None
-    """Tells the request in flight with this pipeline, if any, that the client may have disconnected."""
+    """Tells the request that is carrying this pipeline to its shard, if any, that the client may have
+    disconnected. The argument is `wants_reply`, as in `EndWait`."""
     ends_early: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
@@ -124,7 +127,8 @@ class Sender:
         self._request_s = backend.config.timeouts.request_s
         self._remembered_s = backend.config.sessions.lifetime_s / 2
         """A shard keeps an answer for retries at least this long. A request resent later could run twice."""
-        # A session deduplicates retries. Each request gets its own, so one that blocks delays no other.
+        # A shard recognizes a resent request by its session and sequence number. Each request in flight has a
+        # session to itself, so that a blocked request delays no other.
         self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
         self._waves: dict[Mode, Waves[_Pending]] = {}
         for mode in (Mode.READS, Mode.WRITES):
@@ -263,7 +267,8 @@ class Sender:
                 return outcome
             request.pipelines = [replace(request.pipelines[0], commands=[outcome.command])]
             is_blocked, closed = True, None
-            # Keep the wait short: if the answer is lost, the shard must still have it stored when we resend.
+            # Have the leader ask for the next resend soon. If it pops an element and its answer is lost, the
+            # shard must still have that answer stored when we resend.
             request.held_until_s = now() + min(WAIT_SLICE_S, self._remembered_s / 4)
             safe_until = sent_at + self._remembered_s
             deadline = min(request.held_until_s + WAIT_SLACK_S + self._request_s, safe_until)

@@ -54,10 +54,10 @@ class _Delivery:
         self.entries: list[Reply] = []
 
     def add(self, entry: bytes | tuple[bytes, list[bytes] | NullArray]) -> bool:
-        """Adds an entry, or only its id. Returns False if it does not fit.
+        """Adds a stream entry, or only its id, to the reply. Returns False if it does not fit.
 
-        The first entry always fits, unless the delivery may be empty. Even then it gets more room than the
-        others, so that one stream's backlog does not starve the next stream."""
+        A stream's first entry always fits, unless `may_be_empty` was given. Even then it has a higher size
+        limit than later entries, so that one stream's backlog does not starve the next stream."""
         database = self._database
         fields = entry[1] if isinstance(entry, tuple) and isinstance(entry[1], list) else []
         size_bytes = _ENTRY_BYTES + sum(map(len, fields)) + _FIELD_BYTES * len(fields)
@@ -106,7 +106,8 @@ def xreadgroup(database: Database, arguments: Arguments) -> Work[Outcome]:
             found += key, (yield from _read_again(group, options.consumer, seen, count_max))
         elif entries := (yield from _read_new(group, options.consumer, count_max, options.needs_ack)):
             found += key, entries
-        # A reread adds at least one entry per stream. The size is an estimate, so allow twice the limit.
+        # Rereading pending entries returns at least one per stream even if the reply is full, so check the
+        # reply's size here. That size is an estimate, so allow twice the limit.
         database.check_reply(database.reply_bytes // 2)
         yield from database.pace(4)
     if found:
