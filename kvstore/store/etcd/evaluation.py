@@ -42,7 +42,7 @@ of `READ_BYTES_MAX`. They take time and disk space, but do not stay in memory.""
 LARGE_DELETED_KEYS_MAX: Final = 250_000
 DELETED_NAME_BYTES_MAX: Final = 64 << 20
 """A large tree may delete this many keys, with names of this size together. They count as read only if they
-are returned. The bounds are those of the one atomic write, which holds every name and cannot pause."""
+are returned. Both limits bound the final atomic write, which holds every name and cannot pause."""
 KEPT_BYTES_MAX: Final = 2048
 """The records of the first `DELETED_KEYS_MAX` deleted keys are kept in memory up to this size. Others are
 read again when needed."""

@@ -78,7 +78,7 @@ class EtcdGrowth(Query[Growth], frozen=True, tag="etcd_growth"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         history.readable(meta, self.until)
-        # A restore and a standby's full copy write keys without changes, and then compact through there.
+        # This also refuses to count across a restore or a standby's full copy, which log no changes.
         history.readable(meta, self.revision - 1)
         start, end = stored_range(self.key, self.range_end)
         count = work = 0

@@ -29,8 +29,8 @@ KEYS_MAX: Final = 1 << 20
 SORTED_AT_ONCE: Final = 10_000
 REVISIONS_PER_KEY: Final = 10
 REVISIONS_MIN: Final = 10_000
-"""A count is brought up to date from the change log, unless so many revisions have passed, for each of its
-keys and at least, that reading the keys is likely to be quicker."""
+"""A count is updated from the change log if it is at most `REVISIONS_MIN` revisions old, or at most
+`REVISIONS_PER_KEY` for each of its keys. For an older one, reading the keys is likely to be quicker."""
 
 
 class Found(Struct, frozen=True):
@@ -86,7 +86,8 @@ class Ranges:
     def note(self, request: Range, revision: int, count: int, last: bytes | None, row_count: int) -> None:
         """Remembers the count of a long range. `last` is the last key of an answer that has more."""
         key, range_end = request.key, request.range_end
-        if len(key + range_end) > self._bounds_bytes_max:
+        # A restore may add keys to an empty shard without taking a revision, so 0 may not stay true.
+        if not count or len(key + range_end) > self._bounds_bytes_max:
             return
         is_next_page = (revision, key, range_end) in self._counts and (key, range_end) not in self._latest
         if not is_next_page and revision >= self._latest.get((key, range_end), (0, 0))[0]:

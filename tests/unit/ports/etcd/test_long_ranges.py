@@ -6,7 +6,11 @@ from random import Random
 import pytest
 
 from kvstore.ports.etcd.api.messages import pb
+from kvstore.store import commands
 from kvstore.store.etcd import apply, pages, queries, tree
+from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.restore.ops import BeginRestore, EndRestore
 from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, token_of
 
@@ -87,3 +91,14 @@ def test_a_range_that_was_counted_before_is_counted_without_reading_its_keys(mon
                 present = {each for each in present if not key <= each < end}
         option = rng.choice([{"count_only": True}, {"limit": 2}])
         assert node.call("Range", **ALL, **option).count == sum(each[:1] == b"k" for each in present)
+
+
+def test_a_count_is_not_remembered_through_a_restore_that_keeps_the_revision():
+    node = fill(EtcdNode(shard_count=1))
+    assert node.call("Range", **ALL).count == 50
+    node.call("DeleteRange", **ALL)
+    assert node.open("RangeStream", **ALL, count_only=True).result().range_response.count == 0
+    rows = [EtcdRow(PREFIX + b"k%02d" % number, b"", None, 1, 1, 1) for number in range(40)]
+    for op in (BeginRestore(b"id", 2), EtcdRestore(b"id", rows), EndRestore(b"id", True)):
+        node.router.write_then(0, commands.encode(None, [op]), True, 99, lambda *_: None)
+    assert node.call("Range", **ALL, limit=1).count == 40
