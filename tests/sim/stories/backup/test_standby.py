@@ -164,6 +164,31 @@ def test_no_watch_goes_on_through_a_full_copy_that_has_only_etcds_keys() -> None
     assert standby.replica(N1).machine.compacted > wanted, "a watch misses a key"
 
 
+@pytest.mark.slow
+@patch("kvstore.store.etcd.apply.PART_CHANGES", 3)
+@patch("kvstore.store.stream.rows.SLICE_WORK", 4)
+def test_a_delete_that_is_logged_in_parts_reaches_the_standby_whole() -> None:
+    source, standby = Standby(seed=1, nodes=1, shards=1), Standby(nodes=1, shards=1)
+    mirror, everything = Mirror(source, standby, Random(0)), {"key": b"k", "range_end": b"l"}
+
+    def counts_until(wanted: int) -> set[int]:
+        counts: set[int] = set()
+        while wanted not in counts:
+            assert source.world.now < 60, f"the standby had {counts} keys"
+            source.run(0.05)
+            standby.run(0.05)
+            mirror.poll()
+            if mirror.cuts and not (call := etcd(standby, "Range", **everything)).failure:
+                counts.add(call.result().count)
+        return counts
+
+    etcd(source, "Txn", success=[{"request_put": {"key": b"k%02d" % each}} for each in range(20)]).result()
+    mirror.restart()
+    counts_until(20)
+    assert etcd(source, "DeleteRange", key=b"k01", range_end=b"l").result().deleted == 19
+    assert counts_until(1) == {20, 1}
+
+
 def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_time() -> None:
     standby = Standby(nodes=1, shards=2)
     standby.claim()

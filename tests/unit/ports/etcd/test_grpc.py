@@ -16,7 +16,9 @@ from kvstore.ports.etcd.api.methods import METHODS, Handler
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frame_meter, grpc, http2
 from kvstore.ports.etcd.transport.grpc import GrpcConnection
+from kvstore.store import commands
 from kvstore.store.etcd import pages
+from kvstore.store.kv.ops import CompactHistory
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
@@ -598,6 +600,25 @@ def test_a_long_answer_is_read_no_further_once_its_client_has_left(monkeypatch, 
     node.router.calls.clear()
     peer.send(reset(1))
     assert (node.router.calls, peer.held.total, node.etcd.service.keys.line.running) == ([], 0, {})
+
+
+@pytest.mark.parametrize(
+    ("method", "is_stopped", "code"),
+    [("Range", False, "11"), ("RangeStream", False, "11"), ("RangeStream", True, "14")],
+)
+def test_a_long_answer_fails_if_it_is_compacted_or_its_node_stops(monkeypatch, method, is_stopped, code):
+    node, request = large_range(monkeypatch)
+    peer = Peer(node, window=1000)
+    peer.send(unary(1, method, request))
+    if is_stopped:
+        node.port.stop()
+    else:
+        revision = [node.call("Put", key=b"k50").header.revision for _ in range(2)][0]
+        command = commands.encode(None, [CompactHistory(revision)])
+        node.router.write_then(node.etcd.service.space.shard, command, False, 99, lambda *_: None)
+    peer.send(credit(1, 5_000_000))
+    assert (peer.fields[1]["grpc-status"], peer.held.total) == (code, 0)
+    assert not node.etcd.service.keys.line.running
 
 
 def test_an_answer_that_fits_into_no_message_is_refused_by_name(monkeypatch):

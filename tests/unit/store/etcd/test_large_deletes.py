@@ -15,6 +15,7 @@ from kvstore.store.format import keys
 from kvstore.store.kv.ops import CompactHistory
 from kvstore.store.kv.queries import ChangePage
 from kvstore.store.leases.ops import Grant
+from kvstore.store.quotas.use import Use
 from kvstore.store.results import OK, TOO_MUCH
 from kvstore.store.stream import rows
 from tests.support.split_tablets import new_tablet, split
@@ -130,3 +131,14 @@ def test_deleted_keys_have_limits_of_their_own(tablet, monkeypatch, limit, fitti
     assert (tablet.run(op)[0][::2], tablet.machine.key_count) == ([TOO_MUCH, fitting - 1], 41)
     monkeypatch.setattr(evaluation, limit, fitting)
     assert (tablet.run(op)[0][0], tablet.machine.key_count) == (OK, 1)
+
+
+def test_a_meter_counts_the_delete_when_it_takes_effect(tablet):
+    machine = filled(tablet).machine
+    machine.meters.keep((PREFIX,))
+    while machine.meters.count_page():
+        pass
+    before, entries = machine.use_of(PREFIX), [tablet.entry([commands.encode(None, [DELETE])])]
+    while not machine.apply_slice(entries, work=60):
+        assert machine.use_of(PREFIX) == before
+    assert (before.keys, machine.use_of(PREFIX)) == (41, Use(3 * len(PREFIX + b"a"), 3))
