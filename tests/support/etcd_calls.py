@@ -2,6 +2,7 @@
 
 from collections import deque
 
+from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.api.status import CANCELLED
 from kvstore.ports.etcd.call import EtcdCall
@@ -90,6 +91,13 @@ class LocalCall:
         assert isinstance(message, self.call.method.response), message
         self.messages.append(type(message).FromString(message.SerializeToString()))
         self._on_message(self.messages[-1])
+
+    def encode_event(self, event):
+        return pb.WatchResponse(events=[event]).SerializeToString()
+
+    def send_events(self, response, pieces):
+        response.MergeFromString(b"".join(pieces))
+        self.send(response)
 
     def finish(self, last, failure):
         if last is not None:

@@ -1,7 +1,7 @@
-"""A *tail* follows keys that share a hash tag, and hands their changes over in whole revisions.
+"""A *tail* follows keys that share a hash tag, and tells its reader where each run of whole revisions ends.
 
-Such keys stay in one shard however often it splits, so a tail's position is simply a revision. A tail buffers
-nothing for a slow reader: it leaves the feed, and later reads the same changes again from the change log.
+Such keys stay in one shard however often it splits, so a tail has a single position. A tail buffers nothing
+for a slow reader: it leaves the feed, and later reads the same changes again from the change log.
 """
 
 from __future__ import annotations
@@ -24,9 +24,8 @@ if TYPE_CHECKING:
     from kvstore.node.watch.hub import Watches
 
 PREV_BYTES_MAX: Final = 16 << 20
-"""A revision is handed over whole, so its changes lose their replaced versions beyond this size."""
-UNPREPARED_COUNT: Final = 500
-"""Further events of a batch are prepared as they arrive, so that handing them over takes little time."""
+"""A reader holds a revision whole, so its changes lose their replaced versions beyond this size."""
+_REVISION: Final = attrgetter("revision")
 
 
 class Outlet(Protocol):
@@ -42,8 +41,9 @@ class Outlet(Protocol):
 class Reader(Protocol):
     def wants(self, event: Event) -> bool: ...
 
-    def on_events(self, events: list[Event]) -> None:
-        """Receives all wanted changes of one or more revisions."""
+    def on_events(self, events: list[Event], is_complete: bool) -> None:
+        """Receives the next wanted changes. Unless `is_complete`, they are a part of one large revision, and
+        a later call completes it, perhaps with no further change."""
 
     def on_compacted(self, oldest: int) -> None:
         """The tail is closed, because it still needed changes before revision `oldest`."""
@@ -53,16 +53,8 @@ class Tail:
     """A `watcher.Listener`. It counts as one of the node's watches until it is closed."""
 
     def __init__(
-        self,
-        watches: Watches,
-        interest: Interest,
-        reader: Reader,
-        outlet: Outlet,
-        *,
-        wants_prev: bool,
-        prepare: Callable[[Event], object] | None = None,
+        self, watches: Watches, interest: Interest, reader: Reader, outlet: Outlet, *, wants_prev: bool
     ) -> None:
-        self._prepare = prepare
         self.interest = interest
         self.wants_prev = wants_prev
         self.not_live_count = 0
@@ -72,6 +64,8 @@ class Tail:
         self._outlet = outlet
         self._is_paused = False
         self._batch: list[Event] = []
+        self._inside: At | None = None
+        """While the reader has only a part of a revision, the position after that part."""
         self._prev_revision = self._prev_bytes = 0
         """The size of the replaced values in the latest revision that had any."""
         self._subscription: Subscription
@@ -102,7 +96,7 @@ class Tail:
     def close(self) -> None:
         if not self.is_closed:
             self.is_closed = True
-            self._batch = []
+            self._batch, self._inside = [], None
             self._subscription.close()
             del self._watches.tails[self]
 
@@ -110,31 +104,43 @@ class Tail:
 
     def take(self, event: Event) -> None:
         if self._reader.wants(event):
-            self._batch.append(event if event.prev is None else self._bounded(event))
+            self._batch.append(event)
             self._watches.touched[self] = None
-            if len(self._batch) > UNPREPARED_COUNT and self._prepare is not None:
-                self._prepare(self._batch[-1])
+
+    def flush(self) -> None:
+        if self._batch or self._inside is not None:
+            self._hand_over(self._subscription.position)
+
+    def _hand_over(self, position: At) -> None:
+        """The tail must have taken every wanted change before `position`."""
+        batch, self._batch = self._batch, []
+        unfinished = revision_of(position)
+        count = bisect_left(batch, unfinished, key=_REVISION)
+        completes = count > 0 or (self._inside is not None and revision_of(self._inside) < unfinished)
+        if (batch or completes) and self._outlet.is_backed_up:
+            self._pause(self._inside or before(batch[0].revision))
+        else:
+            batch = [each if each.prev is None else self._bounded(each) for each in batch]
+            is_inside = count < len(batch) or not completes
+            self._inside = position if is_inside else None
+            if completes:
+                self._reader.on_events(batch[:count], True)
+            if count < len(batch) and not self.is_closed:
+                self._reader.on_events(batch[count:], False)
+        if self._inside is not None:
+            self._watches.holding[self] = None
 
     def _bounded(self, event: Event) -> Event:
         if event.revision != self._prev_revision:
             self._prev_revision, self._prev_bytes = event.revision, 0
         self._prev_bytes += len(event.prev and event.prev.value or b"")
-        return event if self._prev_bytes <= PREV_BYTES_MAX else replace(event, prev=None, encoded={})
-
-    def flush(self) -> None:
-        batch, self._batch = self._batch, []
-        if batch and batch[-1].revision >= (unfinished := revision_of(self._subscription.position)):
-            count = bisect_left(batch, unfinished, key=attrgetter("revision"))
-            self._batch, batch = batch, batch[:count]
-            del self._batch[:count]
-            self._watches.holding[self] = None
-        if batch and self._outlet.is_backed_up:
-            self._pause(batch[0].revision)
-        elif batch:
-            self._reader.on_events(batch)
+        # The copy shares `encoded` with the original.
+        return event if self._prev_bytes <= PREV_BYTES_MAX else replace(event, prev=None)
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
-        self.flush()
+        if self._batch:
+            # The cursor has skipped changes, so its position does not show that a revision is complete.
+            self._hand_over(self._subscription.at)
         if not self.is_closed:
             self._watches.compacted_count += 1
             self.close()
@@ -145,12 +151,11 @@ class Tail:
         if not self._is_paused:
             feed.join(self._subscription)
 
-    def _pause(self, revision: int) -> None:
+    def _pause(self, resume_at: At) -> None:
         self._is_paused = True
-        self._batch, self._prev_revision = [], 0
         self._watches.paused_count += 1
         self.feed.leave(self._subscription)
-        self._subscription.at = before(revision)
+        self._subscription.at = resume_at
         self._outlet.on_drain(self._resume)
 
     def _resume(self) -> None:

@@ -41,6 +41,12 @@ class Channel(Protocol):
 
     def send(self, message: Message) -> None: ...
 
+    def encode_event(self, event: Message) -> bytes:
+        """Return a piece for `send_events`. Pieces may be concatenated."""
+
+    def send_events(self, response: Message, pieces: list[bytes]) -> None:
+        """Send a WatchResponse that has no events yet, with these encoded ones."""
+
     def finish(self, last: Message | None, failure: Status | None) -> None:
         """End the call. A unary call has either a `last` message or a `failure`."""
 
@@ -151,6 +157,10 @@ class EtcdCall:
         return self._channel.has_room
 
     @property
+    def channel(self) -> Channel:
+        return self._channel
+
+    @property
     def pieces(self) -> PieceChannel | None:
         return self._channel if isinstance(self._channel, PieceChannel) else None
 
@@ -210,6 +220,10 @@ class EtcdCall:
         if self.is_open:
             self._channel.send(message)
         return self.is_open and not self._channel.is_backed_up
+
+    def send_events(self, response: Message, pieces: list[bytes]) -> None:
+        if self.is_open:
+            self._channel.send_events(response, pieces)
 
     @property
     def is_backed_up(self) -> bool:

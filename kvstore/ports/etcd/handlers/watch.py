@@ -10,7 +10,7 @@ from kvstore.node.watch.events import Event
 from kvstore.ports.etcd.api import status
 from kvstore.ports.etcd.api.messages import EventType, FilterType, Message, pb
 from kvstore.ports.etcd.api.methods import Handlers
-from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.call import Channel, EtcdCall
 from kvstore.ports.etcd.handlers.kv import key_value
 from kvstore.ports.etcd.service.watches import Wanted, Watch, WatchStream, row_of_item
 from kvstore.store.etcd.space import PREFIX
@@ -87,18 +87,33 @@ class _Sink:
     def created(self, watch_id: int, revision: int) -> None:
         self._send(watch_id, revision, created=True)
 
-    def prepare(self, watch: Watch, event: Event) -> None:
-        _encoded(event, watch.shows_prev(event))
+    def part(self, watch: Watch, events: list[Event]) -> None:
+        """Joins the events now, so that sending the revision takes no step for each. Watches that get the
+        same events share the bytes."""
+        for group in self._groups(watch, self._pieces(watch, events)):
+            joined = b"".join(group)
+            watch.unsent.append(events[0].encoded.setdefault(joined, joined))
 
     def events(self, watch: Watch, events: list[Event], revision: int) -> None:
-        pieces = [_encoded(event, watch.shows_prev(event)) for event in events]
+        pieces, watch.unsent = watch.unsent, []
+        if watch.wanted.may_fragment:
+            pieces += self._pieces(watch, events)
+        else:
+            pieces.append(b"".join(self._pieces(watch, events)))
         self._call.port.count_events(sum(map(len, pieces)))
-        groups = list(_fragments(pieces, self._fragment_bytes)) if watch.wanted.may_fragment else [pieces]
+        groups = self._groups(watch, pieces)
         for group in groups:
             header, has_more = self._call.header(revision), group is not groups[-1]
-            message = pb.WatchResponse(header=header, watch_id=watch.id, fragment=has_more)
-            message.MergeFromString(b"".join(group))
-            self._call.send(message)
+            self._call.send_events(
+                pb.WatchResponse(header=header, watch_id=watch.id, fragment=has_more), group
+            )
+
+    def _groups(self, watch: Watch, pieces: list[bytes]) -> list[list[bytes]]:
+        return list(_fragments(pieces, self._fragment_bytes)) if watch.wanted.may_fragment else [pieces]
+
+    def _pieces(self, watch: Watch, events: list[Event]) -> list[bytes]:
+        channel = self._call.channel
+        return [_encoded(channel, event, watch.shows_prev(event)) for event in events]
 
     def progress(self, watch_id: int, revision: int) -> None:
         self._send(watch_id, revision)
@@ -125,10 +140,9 @@ class _Sink:
         return failure.text
 
 
-def _encoded(event: Event, with_prev: bool) -> bytes:
-    """Encodes a WatchResponse with just this event, once for all watches. Concatenating several such messages
-    gives one with all their events."""
-    name = ("etcd", with_prev)
+def _encoded(channel: Channel, event: Event, with_prev: bool) -> bytes:
+    """Encodes an event once for all watches with this kind of channel."""
+    name = (type(channel), with_prev)
     piece = event.encoded.get(name)
     if piece is None:
         if event.item is None:
@@ -138,7 +152,7 @@ def _encoded(event: Event, with_prev: bool) -> bytes:
             message = pb.Event(kv=key_value(*row_of_item(event.key, event.item).as_list()))
         if with_prev and event.prev is not None:
             message.prev_kv.CopyFrom(key_value(*row_of_item(event.key, event.prev).as_list()))
-        piece = event.encoded[name] = pb.WatchResponse(events=[message]).SerializeToString()
+        piece = event.encoded[name] = channel.encode_event(message)
     return piece
 
 

@@ -219,11 +219,12 @@ class _Changes:
         finally:
             over.resolve(None)
 
-    def prepare(self, watch: Watch, event: Event) -> None:
-        pass
+    def part(self, watch: Watch, events: list[Event]) -> None:
+        self._next.resolve(events[0])
 
     def events(self, watch: Watch, events: list[Event], revision: int) -> None:
-        self._next.resolve(events[0])
+        if events:
+            self._next.resolve(events[0])
 
     def compacted(self, watch_id: int, floor: int) -> None:
         self._next.resolve(None)

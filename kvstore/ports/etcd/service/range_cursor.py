@@ -1,7 +1,7 @@
 """Reads a range of any size in the order of its keys, at one revision, holding one page at a time.
 
 Between two pages a cursor holds no rows and no place in the line of large reads, so it may wait for a slow
-client for any time. It pins no history: if its revision is forgotten meanwhile, the next page fails.
+client for any time. It pins no history: if its revision is compacted meanwhile, the next page fails.
 """
 
 from __future__ import annotations

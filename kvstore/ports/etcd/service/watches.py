@@ -7,7 +7,6 @@ to which everything has been sent, and beyond which nothing has.
 from __future__ import annotations
 
 from collections import deque
-from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.runtime.promises import Promise, sleep
@@ -58,10 +57,11 @@ class Sink(Outlet, Protocol):
 
     def created(self, watch_id: int, revision: int) -> None: ...
 
-    def prepare(self, watch: Watch, event: Event) -> object:
-        """May do ahead what `events` will do with this event."""
+    def part(self, watch: Watch, events: list[Event]) -> None:
+        """Receives some events of a large revision, which must not be sent before `events` is called."""
 
-    def events(self, watch: Watch, events: list[Event], revision: int) -> None: ...
+    def events(self, watch: Watch, events: list[Event], revision: int) -> None:
+        """Receives the events that complete one or more revisions. After a `part` there may be none."""
 
     def progress(self, watch_id: int, revision: int) -> None: ...
 
@@ -163,6 +163,7 @@ class WatchStream:
 
     def forget(self, watch: Watch) -> None:
         watch.tail.close()
+        watch.unsent = []
         self._watches.pop(watch.id, None)
         if self._awaited:
             self._backend.runtime.call_soon(self._answer_progress)
@@ -251,19 +252,19 @@ class Watch:
         self._start, self._end = stored_range(wanted.key, wanted.range_end)
         self._is_idle = True
         """No event has been sent since the last progress notice was due."""
+        self.unsent: list[bytes] = []
+        """The sink keeps the encoded parts of an unfinished revision here."""
         self.tail: Tail
 
     def begin(self, backend: Backend, revision: int, newest: int) -> None:
         start, wanted = self._start, self.wanted
         interest = Interest(None, _common_prefix(start, self._end)) if wanted.range_end else Interest(start)
-        sink = self._stream.sink
-        prepare = partial(sink.prepare, self)
-        self.tail = Tail(backend.watches, interest, self, sink, wants_prev=wanted.has_prev, prepare=prepare)
+        self.tail = Tail(backend.watches, interest, self, self._stream.sink, wants_prev=wanted.has_prev)
         self.tail.begin(revision, newest)
 
     def shows_prev(self, event: Event) -> bool:
         """Whether to send the previous value. For an event at the compaction floor it counts as compacted."""
-        return self.wanted.has_prev and event.revision > self._floor
+        return self.wanted.has_prev and event.prev is not None and event.revision > self._floor
 
     def send_progress(self) -> None:
         """Sends a notice to an idle watch that is up to date, unless this node has lost the shard."""
@@ -278,10 +279,14 @@ class Watch:
         is_kind_wanted = self.wanted.has_deletes if event.item is None else self.wanted.has_puts
         return is_kind_wanted and self._start <= event.key < self._end
 
-    def on_events(self, events: list[Event]) -> None:
+    def on_events(self, events: list[Event], is_complete: bool) -> None:
         stream, self._is_idle = self._stream, False
-        stream.revision = max(stream.revision, events[-1].revision)
-        stream.sink.events(self, events, stream.revision)
+        if events:
+            stream.revision = max(stream.revision, events[-1].revision)
+        if is_complete:
+            stream.sink.events(self, events, stream.revision)
+        else:
+            stream.sink.part(self, events)
 
     def on_compacted(self, oldest: int) -> None:
         self._stream.forget(self)

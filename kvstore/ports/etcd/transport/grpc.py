@@ -15,7 +15,7 @@ from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import ReadTimeout
 from kvstore.ports.etcd.api import not_built
 from kvstore.ports.etcd.api.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
-from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.api.status import (
     CANCELLED,
@@ -194,6 +194,15 @@ class _Channel:
 
     def send(self, message: Message) -> None:
         self._send((_framed(message),))
+
+    def encode_event(self, event: Message) -> bytes:
+        """Protobuf merges messages that are concatenated."""
+        piece: bytes = pb.WatchResponse(events=[event]).SerializeToString()
+        return piece
+
+    def send_events(self, response: Message, pieces: list[bytes]) -> None:
+        head = response.SerializeToString()
+        self._send((_PREFIX.pack(0, len(head) + sum(map(len, pieces))) + head, *pieces))
 
     def begin_message(self, byte_count: int) -> None:
         self._send((_PREFIX.pack(0, byte_count),))

@@ -193,9 +193,20 @@ class _Channel:
         return messages or [method.request()]
 
     def send(self, message: Message) -> None:
+        self._write(encode({"result": to_json(message)}) + b"\n")
+
+    def encode_event(self, event: Message) -> bytes:
+        return b"," + encode(to_json(event))
+
+    def send_events(self, response: Message, pieces: list[bytes]) -> None:
+        head = encode(to_json(response)).removesuffix(b"}")
+        first = pieces[0].removeprefix(b",")
+        self._write(b"".join((b'{"result":', head, b',"events":[', first, *pieces[1:], b"]}}\n")))
+
+    def _write(self, chunk: bytes) -> None:
         if self._stream is None:
             self._stream = self._request.respond_stream(Response(200, JSON))
-        if not self._stream.write(encode({"result": to_json(message)}) + b"\n") and not self.is_backed_up:
+        if not self._stream.write(chunk) and not self.is_backed_up:
             self.is_backed_up = True
             self._stream.on_drain(self._on_drain)
 

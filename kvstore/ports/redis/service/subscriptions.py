@@ -215,7 +215,8 @@ class Subscriptions:
     def wants(self, event: Event) -> bool:
         return event.item is not None
 
-    def on_events(self, events: list[Event]) -> None:
+    def on_events(self, events: list[Event], is_complete: bool) -> None:
+        """A tail follows one key here, which changes once in a revision, so no event needs to wait."""
         self._undelivered += events
         if not self._is_delivering:
             detach(self._deliver())

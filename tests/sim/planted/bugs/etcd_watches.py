@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.hub import Watches
+from kvstore.node.watch.positions import before
 from kvstore.node.watch.tail import Tail
 from kvstore.store import expiry
 from tests.sim.planted.plant import planted
@@ -60,7 +61,7 @@ def etcd_watch_stays_with_the_parent() -> Iterator[None]:
 )
 def etcd_watch_drops_what_is_backed_up() -> Iterator[None]:
     pause = Tail._pause
-    with patch.object(Tail, "_pause", lambda tail, revision: pause(tail, revision + 1)):
+    with patch.object(Tail, "_pause", lambda tail, at: pause(tail, at + before(1))):
         yield
 
 

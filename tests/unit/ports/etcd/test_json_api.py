@@ -328,3 +328,18 @@ def test_metrics_need_their_grant_while_authentication_is_on():
     node = secured_etcd(scraper=["metrics"], reader=["etcd-read"])
     codes = [probed(node, "/metrics", Authorization=token_of(name))[0] for name in ("scraper", "reader")]
     assert (probed(node, "/metrics")[0], *codes) == (401, 200, 403)
+
+
+@pytest.mark.parametrize("end", ["azA1", "bA=="])
+def test_a_revision_in_parts_is_one_chunk_of_a_watch(monkeypatch, end):
+    monkeypatch.setattr("kvstore.store.etcd.apply.PART_CHANGES", 3)
+    node, keys = EtcdNode(), [b"k%02d" % number for number in range(10)]
+    node.call("Txn", success=[{"request_put": {"key": key}} for key in keys])
+    reply = ask(node, "/v3/watch", {"create_request": {"key": "aw==", "range_end": end}})
+    header = node.call("DeleteRange", key=b"k", range_end=b"l").header
+    node.runtime.turn()
+    events = [
+        {"type": 1, "kv": {"key": key, "mod_revision": 3}} for key in keys[: 5 if end == "azA1" else 10]
+    ]
+    whole = to_json(pb.WatchResponse(header=header, events=events))
+    assert reply.stream.pieces[2:] == [encode({"result": whole}) + b"\n"]

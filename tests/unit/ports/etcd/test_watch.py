@@ -6,10 +6,12 @@ import pytest
 from kvstore.base.config import Limits
 from kvstore.base.config.settings import EtcdSettings
 from kvstore.errors import NoLeader, Overloaded
-from kvstore.ports.etcd.service.watches import _common_prefix
-from kvstore.store import StoreLimits
+from kvstore.ports.etcd.service.watches import Watch, _common_prefix
+from kvstore.store import StoreLimits, commands
+from kvstore.store.etcd import apply
 from kvstore.store.etcd.space import PREFIX
-from tests.support.etcd_calls import EtcdNode, secured_etcd
+from kvstore.store.kv.ops import CompactHistory
+from tests.support.etcd_calls import EtcdNode, LocalCall, secured_etcd
 from tests.support.users import add_user, token_of
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -205,3 +207,66 @@ def test_without_a_leader_a_watch_waits_unless_its_stream_requires_one():
     node.router.fail.clear()
     node.runtime.run(1)
     assert [each.created for each in patient.read()] == [True]
+
+
+def large_delete(monkeypatch):
+    """Returns a node that has logged revision 3 in 10 parts, and the keys that this revision has deleted."""
+    monkeypatch.setattr(apply, "PART_CHANGES", 3)
+    node, names = EtcdNode(shard_count=1), [b"k%02d" % number for number in range(30)]
+    node.call("Txn", success=[{"request_put": {"key": key, "value": b"v"}} for key in names])
+    node.call("DeleteRange", **ALL)
+    return node, names
+
+
+def test_a_large_revision_is_handed_over_part_by_part_and_encoded_once(monkeypatch):
+    node, names = large_delete(monkeypatch)
+    stream, counts, encoded = node.open("Watch"), [], []
+    on_events, encode_event = Watch.on_events, LocalCall.encode_event
+    monkeypatch.setattr(Watch, "on_events", lambda *all: counts.append(len(all[1])) or on_events(*all))
+    monkeypatch.setattr(LocalCall, "encode_event", lambda *all: encoded.append(1) or encode_event(*all))
+    stream.is_backed_up = True
+    stream._requests.extend(
+        stream.call.method.request(create_request={"key": b"k", "range_end": end, "start_revision": 3})
+        for end in (b"k10", b"l", b"l")
+    )
+    stream.drain()
+    found = [[event.kv.key for event in each.events] for each in stream.read()[3:]]
+    assert (sorted(found), max(counts), len(encoded)) == ([names[:10], names, names], 3, 30)
+
+
+@pytest.mark.parametrize("end", [b"k10", b"l"])
+@pytest.mark.parametrize("part_count", range(1, 10))
+def test_a_watch_that_pauses_inside_a_revision_gets_it_whole_and_once(monkeypatch, end, part_count):
+    monkeypatch.setattr("kvstore.node.watch.tail.PREV_BYTES_MAX", 8)
+    node, names = large_delete(monkeypatch)
+    stream, pages, end_page = node.open("Watch"), [], node.watches.end_page
+
+    def stall():
+        pages.append(1)
+        stream.is_backed_up |= len(pages) == part_count + 1
+        end_page()
+
+    monkeypatch.setattr(node.watches, "end_page", stall)
+    stream.write(create_request={"key": b"k", "range_end": end, "start_revision": 3, "prev_kv": True})
+    assert told(stream) == [(0, 3)]
+    node.router.split(2)
+    put(node, b"k00")
+    stream.drain()
+    events = [event for each in stream.read() for event in each.events]
+    assert [each.kv.key for each in events] == [*(key for key in names if key < end), b"k00"]
+    assert [at for at, each in enumerate(events) if each.HasField("prev_kv")] == list(range(8))
+
+
+def test_a_revision_that_is_compacted_while_it_is_read_is_not_sent_in_part(monkeypatch):
+    node, _ = large_delete(monkeypatch)
+    put(node, b"later")
+    stream, end_page = node.open("Watch"), node.watches.end_page
+
+    def compact():
+        monkeypatch.setattr(node.watches, "end_page", end_page)
+        end_page()
+        node.router.write_then(0, commands.encode(None, [CompactHistory(3)]), False, 99, lambda *_: None)
+
+    monkeypatch.setattr(node.watches, "end_page", compact)
+    stream.write(create_request={**ALL, "start_revision": 3})
+    assert [(len(each.events), each.compact_revision) for each in stream.read()] == [(0, 0), (0, 4)]
