@@ -165,6 +165,11 @@ def test_tls_offers_both_protocols_and_names_the_caller_by_its_certificate(tmp_p
             plain.sendall(wire.opening())
             assert plain.recv(10) == b"HTTP/1.1 4"
         assert ask(address, "/v3/kv/range", {"key": "YQ=="})[0] == 400
+        assert (ask(address, "/livez?verbose")[0], ask(address, "/metrics")[0]) == (200, 400)
+        for files, code in ((None, b"401"), (client, b"200")):
+            with secured(["http/1.1"], files) as scraper:
+                scraper.sendall(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                assert scraper.recv(12).endswith(code)
 
 
 @pytest.mark.slow
