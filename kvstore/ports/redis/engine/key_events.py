@@ -133,8 +133,8 @@ class NotifyingDatabase(Database):
         return existed
 
     def drop_expired(self, name: bytes, value: bytes) -> None:
-        # Read the key, so that the commit checks it for conflicts; a scan does not. Otherwise the store could
-        # expire the key too, and send `expired` twice.
+        # The replicas also delete expired keys by themselves, and send `expired` then. Reading this key makes
+        # our commit conflict with such a deletion, so that the event is sent only once.
         self.records.get(layout.key_of(name))
         before, self._before = self._before, None
         super().drop_expired(name, value)

@@ -49,7 +49,8 @@ class RedisSweeps:
         self._router = router
         self._look_at = 0.0
         self._clean_at: dict[bytes, tuple[ShardId, int]] = {}
-        """For each database's prefix, the shard and revision at which no cleanup was left to do."""
+        """For each database's prefix, the shard and revision at which no deleted collection or
+        flushed key was left to remove."""
         self._sweeps: dict[bytes, _Sweep] = {}
 
     def sweep(self) -> None:

@@ -27,7 +27,8 @@ from kvstore.store.redis.space import prefix_of
 
 SCAN_BYTES_MAX: Final = 1 << 20
 ENTRY_BYTES: Final = 20
-"""The most that one write, conflict check or message takes in the Raft log, besides its key and value."""
+"""The most that one write, conflict check or published message takes in the Raft log, besides its key and
+value."""
 CLOCK_DOUBT_MS: Final = 50
 """A follower's clock lags, so a follower leaves it to the leader to read a key that expires this soon."""
 

@@ -308,7 +308,8 @@ class Sender:
     def _read_answer(
         self, request: Request, key: bytes, answer: UnloggedAnswer[bytes]
     ) -> list[Replies] | wire.Waiting | KvError:
-        """Decodes the shard's answer. A large one is acknowledged, so that the shard deletes its copy."""
+        """Decodes the shard's answer. The shard stores each write's answer in case the request is resent,
+        until this node's next request. A large answer is acknowledged at once, to free that space."""
         try:
             outcome = wire.unpack_answer(answer.value)
         except (msgspec.MsgspecError, TypeError):
