@@ -13,8 +13,10 @@ GOLDEN = Path(__file__).with_name("redis_parcels.txt")
 IDENTITY = RequestIdentity(b"session", 7, 0, 7, None, None, b"port")
 COMMANDS = [[b"GET", b"a"], Multi([[b"INCR", b"n"], b"+OK\r\n"], [Watch(b"n", 5)])]
 PIPELINE = Pipeline(16, 3, COMMANDS, {b"channel": 2}, False, b"home")
+SCRIPTED = Multi([[b"EVALSHA", b"ab", b"0"]], scripts={b"ab": b"return 1"})
 REQUESTS = {
     "parcel": wire.Request(NodeId("n2"), IDENTITY, [PIPELINE], 60, -0.5, True, 5.0, False, True),
+    "parcel-scripts": wire.Request(NodeId("n2"), None, [Pipeline(1, 2, [SCRIPTED])], 60, 0.0),
     "cancel": wire.Cancel(IDENTITY, True),
 }
 ANSWERS = {

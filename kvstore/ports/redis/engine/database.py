@@ -103,6 +103,8 @@ class Database:
         """True on a standby (read-only replica) cluster, where expired keys are hidden but not deleted."""
         self.keeps_scripts = True
         """True only for database 0, which stores the loaded scripts."""
+        self.attached_scripts: dict[bytes, bytes] = {}
+        """The sources that came with the current MULTI, by their SHA-1."""
         self.expired: list[bytes] = []
         """The names of the expired keys that the current command or MULTI has deleted."""
         self.work = 0

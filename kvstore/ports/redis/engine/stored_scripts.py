@@ -26,6 +26,8 @@ def key_of(sha: bytes) -> bytes:
 
 
 def find(database: Database, sha: bytes) -> bytes | None:
+    if (attached := database.attached_scripts.get(sha)) is not None:
+        return attached
     return database.get(key_of(sha)) if len(sha) == SHA_BYTES else None
 
 

@@ -19,6 +19,7 @@ from kvstore.store.request_identity import RequestIdentity
 from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
+ATTACHING_LEVEL: Final = 3
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
 
@@ -39,6 +40,8 @@ class Multi(msgspec.Struct, frozen=True, dict=True):
     """A command that the connection has already answered, such as PING, appears here as its encoded reply."""
     watches: list[Watch] = []
     """The keys that the client has watched. They all belong to the pipeline's database."""
+    scripts: dict[bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
+    """The sources for its EVALSHA commands by SHA-1, outside database 0. This needs `ATTACHING_LEVEL`."""
 
     @cached_property
     def distinct(self) -> list[Command]:

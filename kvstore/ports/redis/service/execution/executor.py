@@ -341,4 +341,8 @@ class Executor:
             if overlay.snapshot.has_changed(overlay.stored_key(key), watch.revision):
                 return encode(NULL_ARRAY, database.protocol)
             yield from database.pace(1)
-        return (yield from run_multi(database, multi.commands))
+        database.attached_scripts = multi.scripts or {}
+        try:
+            return (yield from run_multi(database, multi.commands))
+        finally:
+            database.attached_scripts = {}

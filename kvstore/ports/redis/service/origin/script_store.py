@@ -1,8 +1,9 @@
 """Lets every database use the loaded Lua scripts, which are stored as records of database 0.
 
 Another database may be in another shard. So the client's node sends SCRIPT commands to database 0, loads the
-scripts of EVAL there, and turns EVALSHA into EVAL. It reads each script linearizably, once for each pipeline,
-so that no node goes on using a script after SCRIPT FLUSH.
+scripts of EVAL there, and turns EVALSHA into EVAL. A MULTI instead carries each source once, because it
+cannot be sent in parts. The node reads each script linearizably, once for each pipeline, so that no node goes
+on using a script after SCRIPT FLUSH.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final, TypeGuard
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import Promise, then
@@ -20,7 +22,14 @@ from kvstore.ports.redis.engine import stored_scripts
 from kvstore.ports.redis.engine.commands.scripts import has_valid_key_count
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.origin.sender import REQUEST_BYTES_MAX, EndWait, Sender
-from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, Pipeline, distinct_commands
+from kvstore.ports.redis.service.wire import (
+    ATTACHING_LEVEL,
+    NATIVE_DB,
+    CommandOrMulti,
+    Multi,
+    Pipeline,
+    distinct_commands,
+)
 from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Get
 from kvstore.store.redis.space import prefix_of
@@ -82,10 +91,11 @@ class _Sources:
         self._deadline = deadline
         self._found: dict[bytes, bytes | None] = {}
         self._byte_count = 0
+        self._may_attach = backend.view.feature_level() >= ATTACHING_LEVEL
         self._slices = Slices(backend.turns)
 
     async def put_into(self, commands: list[CommandOrMulti]) -> list[CommandOrMulti]:
-        """Returns the first commands, at least one, with EVALSHA turned into EVAL. Raises `NotApplied` if the
+        """Returns the first commands, at least one, with the sources for EVALSHA. Raises `NotApplied` if the
         first command's scripts cannot be fetched or stored, or make it too large."""
         prepared: list[CommandOrMulti] = []
         for command in takewhile(lambda command: not _is_script_command(command), commands):
@@ -101,33 +111,45 @@ class _Sources:
 
     async def _prepared(self, command: CommandOrMulti) -> CommandOrMulti:
         if isinstance(command, Multi):
-            return replace(command, commands=[await self._in_multi(words) for words in command.commands])
+            attached: dict[bytes, bytes] | None = {} if self._may_attach else None
+            commands = [await self._in_multi(words, attached) for words in command.commands]
+            return replace(command, commands=commands, scripts=attached or UNSET)
         return await self._with_source(command) if _is_eval(command) else command
 
-    async def _in_multi(self, words: list[bytes] | bytes) -> list[bytes] | bytes:
+    async def _in_multi(
+        self, words: list[bytes] | bytes, attached: dict[bytes, bytes] | None
+    ) -> list[bytes] | bytes:
         """Prepares one command of a MULTI. SCRIPT LOAD and EXISTS run now, and are replaced by their replies.
         SCRIPT FLUSH must not run unless the MULTI does, so it stays in the MULTI, where it is refused."""
         await self._slices.pause()
         if _is_eval(words):
-            return await self._with_source(words)
+            return await self._with_source(words, attached)
         if _is_script_command(words) and words[1].lower() != b"flush":
             return await self._run_in_store(words)
         return words
 
-    async def _with_source(self, words: list[bytes]) -> list[bytes]:
+    async def _with_source(
+        self, words: list[bytes], attached: dict[bytes, bytes] | None = None
+    ) -> list[bytes]:
+        """Adds the source of an EVALSHA to `attached`, or without that turns the command into EVAL."""
         name, script, *rest = words
         if name.lower() not in _WITH_SOURCE:
             if has_valid_key_count(words):
                 await self._load(script)
             return words
-        source = await self._find(script.lower()) if len(script) == stored_scripts.SHA_BYTES else None
+        sha = script.lower()
+        source = await self._find(sha) if len(sha) == stored_scripts.SHA_BYTES else None
         if source is None:
             # The script is unknown. The EVALSHA goes on unchanged, and its database answers NOSCRIPT.
             return words
-        self._byte_count += len(source)
+        if attached is None or sha not in attached:
+            self._byte_count += len(source)
         if self._byte_count > self._bytes_max + REQUEST_BYTES_MAX:
             raise TooLarge("with its scripts' sources, the MULTI is larger than redis.write_bytes_max")
-        return [_WITH_SOURCE[name.lower()], source, *rest]
+        if attached is None:
+            return [_WITH_SOURCE[name.lower()], source, *rest]
+        attached[sha] = source
+        return [name, sha, *rest]
 
     async def _load(self, source: bytes) -> None:
         """Stores the script in database 0. An error is ignored here, because the EVAL will report it."""
