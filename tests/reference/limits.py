@@ -556,7 +556,7 @@ GROUPS = {
             "ports.redis.resp.connection:BACKLOG_BYTES_MAX",
             "the connection is closed",
         ),
-        ("a script's time; the other writes of its shard wait for it", "redis.script_ms_max", REFUSED),
+        ("a script's time in Lua; with its commands, if you set the limit", "redis.script_ms_max", REFUSED),
         ("a script's memory", "redis.script_bytes_max", REFUSED),
         (
             "a script's first line, if it begins with `#!`",

@@ -62,6 +62,8 @@ def parse_config(
     config = _with_default_hosts(
         msgspec.structs.replace(config, file=file, variables=variables, unused=unused)
     )
+    if "script_ms_max" in tree.get("redis", ()):
+        config = msgspec.structs.replace(config, has_script_ms_max=True)
     if word == AUTO:
         shards = shards_for(len(config.nodes), config.replication)
         config = msgspec.structs.replace(config, shards=shards, has_auto_shards=True)

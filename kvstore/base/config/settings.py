@@ -249,7 +249,10 @@ class RedisSettings(SettingsGroup, frozen=True):
     write_bytes_max: Annotated[
         int, Meta(ge=KIB, le=8 * MIB), "bytes that one Redis command, MULTI or script may send or write"
     ] = 8 * MIB
-    script_ms_max: Annotated[Millis, "milliseconds that a Lua script may run; its shard waits for it"] = 1000
+    script_ms_max: Annotated[
+        Millis,
+        "milliseconds that a Lua script may compute; if set, even to 1000, its commands count too",
+    ] = 1000
     script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 64 * MIB
 
 
@@ -287,7 +290,7 @@ class Tls(SettingsGroup, frozen=True):
 
 
 class Config(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("has_auto_shards", "file", "variables", "unused")
+    NOT_IN_FILE = ("has_auto_shards", "has_script_ms_max", "file", "variables", "unused")
 
     cluster: Name
     """The cluster's name: up to 64 letters, digits, `.`, `_` and `-`. It cannot change."""
@@ -313,6 +316,8 @@ class Config(SettingsGroup, frozen=True):
     without TLS and authentication. `*` allows every name, and so DNS rebinding."""
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
+    has_script_ms_max: bool = False
+    """The file or a variable sets `redis.script_ms_max`, which then bounds a script's whole time."""
     file: str = "cluster.yaml"
     """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}

@@ -1,12 +1,12 @@
-// node bullmq.js features|stream HOST:PORT
+// node bullmq.js features|stream|backlog HOST:PORT [DATABASE]
 // Each scene ends by printing what it saw as JSON.
 
 const { once } = require("node:events");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
 
-const [scene, address] = process.argv.slice(2);
+const [scene, address, db = 0] = process.argv.slice(2);
 const [host, port] = address.split(":");
-const options = { connection: { host, port: Number(port) } };
+const options = { connection: { host, port: Number(port), db: Number(db) } };
 
 // Prints "working" when its jobs are under way, and goes on after a line of input.
 async function features() {
@@ -62,7 +62,26 @@ async function stream() {
   return { acknowledged, ran, counts: await queue.getJobCounts("completed", "failed", "active", "waiting") };
 }
 
-({ features, stream })[scene]().then((seen) => {
+// One script moves 1,000 due jobs at a time, and one MULTI adds the whole flow.
+async function backlog() {
+  const queue = new Queue("jobs", options);
+  const due = Array.from({ length: 500 }, () => ({ name: "due", opts: { delay: 1, priority: 5 } }));
+  for (let round = 0; round < 4; round++) await queue.addBulk(due);
+  const seen = { listed: (await queue.getJobs(["delayed"])).length };
+  const worker = new Worker("jobs", async () => {}, options);
+  await once(worker, "completed");
+  while ((await queue.getDelayedCount()) > 0) await once(worker, "completed");
+  await worker.close();
+  seen.moved = await queue.getJobCountByTypes("prioritized", "completed");
+  await queue.obliterate();
+
+  const children = Array.from({ length: 1000 }, () => ({ name: "child", queueName: "jobs" }));
+  await new FlowProducer(options).add({ name: "parent", queueName: "jobs", children });
+  seen.children = await queue.getJobCountByTypes("waiting");
+  return seen;
+}
+
+({ features, stream, backlog })[scene]().then((seen) => {
   console.log(JSON.stringify(seen));
   process.exit(0);
 });

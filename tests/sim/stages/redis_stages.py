@@ -78,7 +78,7 @@ class RedisScript(Script):
         def edit(config: Any) -> Any:
             replace = msgspec.structs.replace
             changed = {name: replace(getattr(config, name), **values) for name, values in sections.items()}
-            return replace(config, **changed)
+            return replace(config, has_script_ms_max="script_ms_max" in sections.get("redis", ()), **changed)
 
         super().__init__(nodes=nodes, shards=shards, seed=seed, edit=edit)
         self.start()

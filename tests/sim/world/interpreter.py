@@ -17,6 +17,7 @@ class SimInterpreter:
     def __init__(self, runtime: SimRuntime, delay_s: Callable[[], float | None]) -> None:
         self.ready: Promise[None] = Promise()
         self.is_alive = True
+        self.worked_s = 0.0
         self._runtime = runtime
         self._delay_s = delay_s
         self._lua = Replayed()
@@ -29,10 +30,14 @@ class SimInterpreter:
             if delay_s is None:
                 self._runtime.call_soon(self.kill, "the Lua process has ended")
             elif delay_s:
-                self._runtime.call_later(delay_s, self._answer.resolve, self._lua.answer(request))
+                self._runtime.call_later(delay_s, self._finish, delay_s, self._lua.answer(request))
             else:
                 self._answer.resolve(self._lua.answer(request))
         return self._answer
+
+    def _finish(self, delay_s: float, answer: LuaAnswer) -> None:
+        self.worked_s += delay_s
+        self._answer.resolve(answer)
 
     def kill(self, reason: str) -> None:
         self.is_alive = False

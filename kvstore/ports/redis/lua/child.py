@@ -11,7 +11,8 @@ import resource
 import socket
 import sys
 import threading
-from typing import NoReturn
+import time
+from typing import Final, NoReturn
 
 from msgspec import DecodeError, Struct, msgpack
 
@@ -19,19 +20,25 @@ from kvstore.ports.redis.engine.lua_messages import Killed, LuaRequest, RedisCal
 from kvstore.ports.redis.lua.frames import LENGTH_BYTES, LOG_LINES_MAX, Log, Ready, frame
 from kvstore.ports.redis.lua.sandbox import Sandbox
 
+_MEASURE_EVERY_S: Final = 0.005
+"""Reading the processor time is a system call, which would make every `redis.call` a tenth slower."""
+
 
 class _Node:
     """Lets the sandbox call the parent node process, by exchanging messages over the socket."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=sys.stdout.fileno())
-        self._read = self._socket.makefile("rb").read
+        self._read = os.fdopen(self._socket.fileno(), "rb", closefd=False).read
         self._decode = msgpack.Decoder(LuaRequest).decode
         self.log_count = 0
+        self._worked_s = self._measure_at_s = 0.0
 
     def send(self, message: Struct) -> None:
+        if (now_s := time.monotonic()) >= self._measure_at_s:
+            self._worked_s, self._measure_at_s = time.process_time(), now_s + _MEASURE_EVERY_S
         try:
-            self._socket.sendall(frame(message))
+            self._socket.sendall(frame((self._worked_s, message)))
         except OSError:
             os._exit(0)
 

@@ -1,4 +1,6 @@
-"""Frames the messages between a node and its Lua process: a 4-byte length, then MessagePack."""
+"""Frames the messages between a node and its Lua process: a 4-byte length, then MessagePack.
+
+The Lua process sends pairs of its processor time so far, in seconds, and a message."""
 
 from typing import Final
 
@@ -21,6 +23,6 @@ class Log(Struct, frozen=True, array_like=True, tag=True):
     text: bytes
 
 
-def frame(message: Struct) -> bytes:
+def frame(message: Struct | tuple[float, Struct]) -> bytes:
     packed = _encode(message)
     return len(packed).to_bytes(LENGTH_BYTES) + packed

@@ -44,7 +44,7 @@ _PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; "
     "from kvstore.ports.redis.lua.child import main; main(int(sys.argv[1]))"
 )
-_decode: Final = msgpack.Decoder(Ready | Log | RedisCall | Finished | Invalid | Killed).decode
+_decode: Final = msgpack.Decoder(tuple[float, Ready | Log | RedisCall | Finished | Invalid | Killed]).decode
 
 
 class LuaProcess:
@@ -53,6 +53,7 @@ class LuaProcess:
     def __init__(self, runtime: Runtime, bytes_max: int) -> None:
         self.ready: Promise[None] = Promise()
         self.is_alive = True
+        self.worked_s = 0.0
         self._runtime = runtime
         self._loop = asyncio.get_running_loop()
         self._answer: Promise[LuaAnswer] = Promise()
@@ -156,7 +157,7 @@ class LuaProcess:
 
     def _on_frame(self, packed: bytearray) -> None:
         try:
-            message = _decode(packed)
+            self.worked_s, message = _decode(packed)
         except DecodeError as error:
             message = Killed(f"the Lua process sent a malformed message: {error}")
         if isinstance(message, Ready):

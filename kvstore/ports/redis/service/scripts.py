@@ -6,6 +6,8 @@ script, and ends when a script is killed or none has come for a while.
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -17,14 +19,19 @@ from kvstore.types import ShardId
 if TYPE_CHECKING:
     from kvstore.service.backend import Backend
 
+log = logging.getLogger("kvstore.service.redis.scripts")
+
 START_S_MAX: Final = 10.0
 IDLE_S_MAX: Final = 300.0
+WARN_AGAIN_S: Final = 60.0
 
 
 class Interpreter(Protocol):
     ready: Promise[None]
     """Resolves when the interpreter has started, or has been killed. Do not call `ask` before that."""
     is_alive: bool
+    worked_s: float
+    """The processor time that the interpreter had used when it last answered."""
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
         """Sends a request to Lua; only one may be unanswered at a time. A dead process answers `Killed`."""
@@ -38,6 +45,7 @@ class Scripts:
         self._backend = backend
         self._runtime = backend.runtime
         self._hosted: dict[ShardId, _Timed] = {}
+        self._warned_s = -math.inf
 
     def ask(self, shard: ShardId, request: LuaRequest) -> Promise[LuaAnswer]:
         """Sends a request to the shard's interpreter, starting one if needed. The promise never fails. A
@@ -55,6 +63,12 @@ class Scripts:
         """Returns an error text if the shard's script, which waits for a Redis command, is out of time."""
         return self._hosted[shard].overrun()
 
+    def warn_of_stop(self, shard: ShardId, reason: str) -> None:
+        """Logs that a script was stopped, at most once per `WARN_AGAIN_S`: clients tend to retry at once."""
+        if self._runtime.now() >= self._warned_s + WARN_AGAIN_S:
+            self._warned_s = self._runtime.now()
+            log.warning("shard=%d a Lua script was stopped: %s", shard, reason)
+
     async def _start_and_ask(self, shard: ShardId, request: LuaRequest) -> LuaAnswer:
         interpreter = self._start_interpreter()
         if interpreter is None:
@@ -62,8 +76,9 @@ class Scripts:
                 f"node {self._backend.view.me} leads this database, and needs lupa for scripts. "
                 "In kvstore's source directory there: pip install '.[redis]'"
             )
+        config = self._backend.config
         timed = self._hosted[shard] = _Timed(
-            self._runtime, interpreter, self._backend.config.redis.script_ms_max
+            self._runtime, interpreter, config.redis.script_ms_max, config.has_script_ms_max
         )
         timer = self._runtime.call_later(
             START_S_MAX, interpreter.kill, f"the Lua process did not start within {START_S_MAX:g} s"
@@ -74,21 +89,29 @@ class Scripts:
 
 
 class _Timed:
-    """Wraps an interpreter, and kills it when its script runs too long or when it has been idle for long."""
+    """Wraps an interpreter, and kills it when its script runs too long or when it has been idle for long.
 
-    def __init__(self, runtime: Runtime, interpreter: Interpreter, ms_max: int) -> None:
+    With `counts_commands`, all time since the script began counts. Otherwise the interpreter's processor time
+    does, plus the real time since it was last asked, because it reports nothing while it computes."""
+
+    def __init__(
+        self, runtime: Runtime, interpreter: Interpreter, ms_max: int, counts_commands: bool
+    ) -> None:
         self.interpreter = interpreter
         self.is_in_script = True
         self._runtime = runtime
-        self._ms_max = ms_max
+        self._limit_s = ms_max / 1000
         self._too_long = f"the script ran longer than redis.script_ms_max, {ms_max} ms"
-        self._deadline_s: float | None = None
+        self._clock: Callable[[], float] = runtime.now if counts_commands else lambda: interpreter.worked_s
+        self._deadline_s = math.inf
+        """The time on `_clock` at which the script must stop."""
+        self._asked_s = -math.inf
         runtime.call_later(IDLE_S_MAX, self._end_if_idle)
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
-        now_s = self._runtime.now()
-        if self._deadline_s is None or not (isinstance(request, Resume) or request.shares_time):
-            self._deadline_s = now_s + self._ms_max / 1000
+        self._asked_s, now_s = self._runtime.now(), self._clock()
+        if self._deadline_s == math.inf or not (isinstance(request, Resume) or request.shares_time):
+            self._deadline_s = now_s + self._limit_s
         elif now_s >= self._deadline_s:
             self._on_deadline()
         self.is_in_script = True
@@ -103,14 +126,13 @@ class _Timed:
         self.is_in_script = isinstance(answer.result(), RedisCall)
 
     def overrun(self) -> str | None:
-        is_late = self._deadline_s is not None and self._runtime.now() >= self._deadline_s
-        return self._too_long if is_late else None
+        return self._too_long if self._clock() >= self._deadline_s else None
 
     def _on_deadline(self) -> None:
         self.interpreter.kill(self._too_long)
 
     def _end_if_idle(self) -> None:
-        if self._deadline_s is None or self._runtime.now() > self._deadline_s + IDLE_S_MAX:
+        if self._runtime.now() > self._asked_s + self._limit_s + IDLE_S_MAX:
             self.interpreter.kill("the script was abandoned")
         elif self.interpreter.is_alive:
             self._runtime.call_later(IDLE_S_MAX, self._end_if_idle)

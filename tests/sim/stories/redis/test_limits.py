@@ -13,6 +13,7 @@ from kvstore.base.runtime.promises import sleep
 from kvstore.node import settings_of
 from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.service import scripts
 from kvstore.ports.redis.service.execution import executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.routing import READ_S_MAX
@@ -21,11 +22,13 @@ from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, 
 from tests.sim.stages.script import N1, N2, N3
 
 MIB = 1 << 20
+DEFAULTS = {}
+SLOW_SCRIPT = [b"EVAL", b"redis.call('SET', 'a', 1) redis.pcall('SUNION', 's')", b"0"]
 
 
 @pytest.fixture
-def script():
-    script = RedisScript()
+def script(request):
+    script = RedisScript(redis=getattr(request, "param", DEFAULTS))
     yield script
     assert not script.exits
 
@@ -50,17 +53,42 @@ def slices(script):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 @pytest.mark.parametrize(
-    ("step", "limit", "limit_s"),
+    ("script", "step", "limit", "limit_s"),
     [
-        (multi("SET a 1", "SUNION s"), b"timeouts.request_s", 5),
-        ([b"EVAL", b"redis.call('SET', 'a', 1) redis.pcall('SUNION', 's')", b"0"], b"redis.script_ms_max", 1),
+        (DEFAULTS, multi("SET a 1", "SUNION s"), b"timeouts.request_s", 5),
+        (DEFAULTS, SLOW_SCRIPT, b"timeouts.request_s", 5),
+        ({"script_ms_max": 1000}, SLOW_SCRIPT, b"redis.script_ms_max", 1),
     ],
+    indirect=["script"],
 )
 def test_a_write_is_stopped_inside_a_command_and_undone(script, slices, name, step, limit, limit_s) -> None:
     reply = script.say(name, step)
     assert (reply[:4], limit in reply, reply.endswith(b"nothing was written\r\n")) == (b"-ERR", True, True)
     assert 0.8 * limit_s < slices[-1] - slices[0] < 1.1 * limit_s
     assert script.replies(script.begin(N3, "GET a", [b"EVAL", b"return 1", b"0"])) == [NIL, b":1\r\n"]
+
+
+def test_clients_behind_a_long_script_are_answered_late_and_the_log_warns_once(script, slices) -> None:
+    with patch.object(scripts.log, "warning") as warning:
+        for count in (1, 2):
+            slow = script.begin(N2, SLOW_SCRIPT)
+            script.run(0.5)
+            behind = script.begin(N3, "INCR a")
+            assert script.say(N3, "EXISTS a") == b":%d\r\n" % (count - 1)
+            assert not behind.is_done
+            assert script.replies(behind) == [b":%d\r\n" % count]
+            assert b"timeouts.request_s" in script.replies(slow)[0]
+    [call] = warning.call_args_list
+    assert "timeouts.request_s" in call.args[-1]
+
+
+def test_the_stretches_that_a_script_computes_add_up(script) -> None:
+    script.cluster.lua_delay_s = lambda: 0.3
+    assert script.say(N1, [b"EVAL", b"redis.call('PING') redis.call('PING') return 1", b"0"]) == b":1\r\n"
+    with patch.object(scripts.log, "warning") as warning:
+        reply = script.say(N1, [b"EVAL", b"for i = 1, 3 do redis.call('PING') end", b"0"])
+    assert b"longer than redis.script_ms_max, 1000 ms" in reply
+    assert "redis.script_ms_max" in warning.call_args.args[-1]
 
 
 @pytest.mark.slow

@@ -1,9 +1,11 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.base.config import ConfigError, describe_settings, parse_config
 from kvstore.base.config.settings import SECTIONS
+from kvstore.base.config.writing import as_tree
 from tests.unit.base.config.sample import TEXT
 
 UNITS = {
@@ -29,7 +31,8 @@ def test_a_file_with_every_default_written_out_means_the_same() -> None:
         section, _, name = path.partition(".")
         lines.setdefault(section, []).append(f"  {name}: {default}")
     text = "\n".join(f"{section}:\n" + "\n".join(rows) for section, rows in lines.items())
-    assert parse_config(f"{TEXT}{text}\n") == parse_config(TEXT)
+    # The one exception: a script limit that is written out also bounds the script's commands.
+    assert parse_config(f"{TEXT}{text}\n") == replace(parse_config(TEXT), has_script_ms_max=True)
 
 
 def test_the_error_for_an_unknown_node_lists_the_known_nodes() -> None:
@@ -51,6 +54,14 @@ def test_a_variable_that_programs_use_for_redis_is_only_warned_about() -> None:
     assert config.redis.script_ms_max == 50
     (warning,) = config.warnings()
     assert "KVSTORE_REDIS_URL sets nothing" in warning
+
+
+def test_a_script_limit_that_is_set_to_its_default_counts_as_set_and_reaches_joining_nodes() -> None:
+    in_file = parse_config(TEXT + "redis: {script_ms_max: 1000}\n")
+    in_variable = parse_config(TEXT, environment={"KVSTORE_REDIS_SCRIPT_MS_MAX": "1000"})
+    for config in (in_file, in_variable):
+        assert (config.has_script_ms_max, as_tree(config)["redis"]) == (True, {"script_ms_max": 1000})
+    assert not parse_config(TEXT + "redis:\n  # script_ms_max: 1000\n").has_script_ms_max
 
 
 def test_the_example_in_the_repository_is_valid_and_warns_of_nothing() -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.base.config import Config, describe_settings, parse_config
 from kvstore.cli.cluster.init import render
@@ -39,7 +40,8 @@ def test_a_comment_removed_is_the_default_set() -> None:
     uncommented = "\n".join(line.replace("  # ", "  ", 1) if line.startswith("  # ") else line
                             for line in text.splitlines())  # fmt: skip
     plain, full = parse_config(text), parse_config(uncommented)
-    assert plain == full
+    # The one exception: a script limit that is written out also bounds the script's commands.
+    assert replace(plain, has_script_ms_max=True) == full
     assert plain.limits == Config.__struct_defaults__[-9] or plain.limits == full.limits
 
 

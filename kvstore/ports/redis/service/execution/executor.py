@@ -15,7 +15,7 @@ from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
-from kvstore.ports.redis.engine.lua_messages import RedisCall
+from kvstore.ports.redis.engine.lua_messages import Killed, RedisCall
 from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, TooLarge, encode
@@ -123,6 +123,8 @@ class Executor:
                 self._check_term(term)
                 snapshot.catch_up()
                 problem = self._exceeded_limit()
+                if problem is not None and self._is_in_script and self._scripts is not None:
+                    self._scripts.warn_of_stop(snapshot.replica.shard, problem.partition(" ")[2])
                 yielded = work.send(answer) if problem is None else work.throw(TooLarge(problem))
                 if yielded is PAUSE or isinstance(yielded, Promise):
                     await (yielded or self._backend.turns.next())
@@ -131,6 +133,8 @@ class Executor:
                     assert self._scripts is not None, "a script in a pipeline that only reads"
                     answer = await self._scripts.ask(snapshot.replica.shard, yielded)
                     self._is_in_script = isinstance(answer, RedisCall)
+                    if isinstance(answer, Killed):
+                        self._scripts.warn_of_stop(snapshot.replica.shard, answer.reason)
         except StopIteration as stop:
             result: T = stop.value
             return result

@@ -14,6 +14,7 @@ class Replayed:
         self.ready = Promise()
         self.ready.resolve(None)
         self.is_alive = True
+        self.worked_s = 0.0
         self.logged = []
         self._sandbox = Sandbox(self, bytes_max)
         self._request = self._stop = None

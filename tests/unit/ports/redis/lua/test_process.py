@@ -25,12 +25,15 @@ PATIENT_MS = 200_000
 class Leader:
     """Runs commands as a shard's leader does."""
 
-    def __init__(self, runtime, **settings):
+    def __init__(self, runtime, has_script_ms_max=False, **settings):
         self.redis = MemoryRedis()
         self.started = []
         self.backend = SimpleNamespace(
             runtime=runtime,
-            config=SimpleNamespace(redis=RedisSettings(**{"script_ms_max": PATIENT_MS, **settings})),
+            config=SimpleNamespace(
+                redis=RedisSettings(**{"script_ms_max": PATIENT_MS, **settings}),
+                has_script_ms_max=has_script_ms_max,
+            ),
             view=SimpleNamespace(me="n7"),
         )
         self.scripts = scripts.Scripts(self.backend, lambda: self.start_interpreter())
@@ -113,8 +116,9 @@ async def test_one_child_serves_many_scripts_and_large_values(leader_with):
         "while true do redis.call('GET', 'a') end",
     ],
 )
-async def test_a_script_is_killed_at_its_time_limit_while_the_loop_turns(leader_with, endless):
-    leader = leader_with(script_ms_max=100)
+@pytest.mark.parametrize("is_set", [True, pytest.param(False, marks=pytest.mark.slow)])
+async def test_a_script_is_killed_at_its_time_limit_while_the_loop_turns(leader_with, endless, is_set):
+    leader = leader_with(script_ms_max=100, has_script_ms_max=is_set)
     running = asyncio.ensure_future(leader.eval(f"redis.call('SET', 'a', 1) {endless}"))
     turns = 0
     while not running.done():
