@@ -174,7 +174,7 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
 def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
     tmp_path: Path, level: int, revision: str
 ) -> None:
-    listing = "from kvstore.base.config.settings import *; print(*(each[0] for each in describe_settings()))"
+    listing = "from kvstore.config.settings import *; print(*(each[0] for each in describe_settings()))"
     known = subprocess.check_output(
         [sys.executable, "-c", listing], cwd=released(revision, tmp_path), text=True
     )
