@@ -229,6 +229,9 @@ CASES: dict[str, Case] = {
     "redis.revision": Case("redis 3", in_redis()),
     "redis.subscriptions.present": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
+    "etcd.keys.cursor": Case(
+        "etcd-read app/", lambda s, c: s.etcd.keys.cursor(c, tree.Range(KEY), is_serializable=False)
+    ),
     "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
     "etcd.imports.put": Case("etcd-write app/", lambda s, c: s.etcd.imports.put(c, [(KEY, b"v")])),
     "etcd.cluster.shard_state": Case(ANY_USER, lambda s, c: s.etcd.cluster.shard_state(c)),

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvstore.node.features import NODE_PREFIX
+from kvstore.node.meta.access import Credentials
 from kvstore.node.meta.cluster_map import DEAD, REMOVED, NodeRecord, decode_node
 from kvstore.ports.etcd.service.space import Space
 from kvstore.reserved import prefix_end
+from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -37,6 +39,14 @@ class Cluster:
         self._backend = backend
         self._view = backend.view
         self._space = space
+
+    async def metrics(self, credentials: Credentials) -> bytes:
+        """The node's metrics, for the same callers as on the client port."""
+        caller = await self._backend.access.authenticate(credentials)
+        if caller is not UNRESTRICTED:
+            self._backend.guard.admit(caller)
+        caller.use("metrics")
+        return self._backend.metrics.exposition()
 
     async def members(self, context: Context, *, is_linearizable: bool = False) -> list[Member]:
         """The nodes that have the etcd port. As in etcd this needs no credentials, because Patroni asks for

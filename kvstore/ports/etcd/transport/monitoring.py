@@ -15,7 +15,6 @@ from kvstore.ports.etcd.handlers.health import level_problem, problems_of
 from kvstore.ports.etcd.probe_paths import CHECKS
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport.metadata import credentials_of
-from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.store.etcd.queries import EtcdState
 
 READS_S: Final = 2.0
@@ -73,15 +72,10 @@ async def _readiness(service: Etcd, name: str, deadline: float) -> str:
 
 
 async def metrics(service: Etcd, request: Request) -> Response:
-    """The node's metrics, for the same callers as on the client port."""
-    backend = service.backend
     credentials = credentials_of(request.headers.get("Authorization"), request.client_name, request.address)
     try:
-        caller = await backend.access.authenticate(credentials)
-        if caller is not UNRESTRICTED:
-            backend.guard.admit(caller)
-        caller.use("metrics")
+        text = await service.cluster.metrics(credentials)
     except KvError as error:
         challenge = b"WWW-Authenticate: Bearer\r\n" if isinstance(error, Unauthenticated) else b""
         return Response(error.http_status, _TEXT + challenge, f"{error}\n".encode(errors="replace"))
-    return Response(200, CONTENT_TYPE + _NO_STORE, backend.metrics.exposition())
+    return Response(200, CONTENT_TYPE + _NO_STORE, text)
