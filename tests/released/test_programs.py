@@ -25,6 +25,9 @@ def test_the_tests_and_examples_of_a_release_pass(release, tmp_path_factory):
     assert arguments
     shutil.rmtree(root / "kvstore")
     (root / "kvstore").symlink_to(PROJECT / "kvstore")
+    for helper in (root / "tests/support").glob("*.py"):
+        # Fake nodes place keys with an internal package.
+        helper.write_text(helper.read_text().replace("kvstore.placement", "kvstore.core.placement"))
     if (root / "tests/support/live_cluster.py").exists():
         for folder in ("tests/support", "tests/sim"):
             shutil.copytree(PROJECT / folder, root / folder, dirs_exist_ok=True)

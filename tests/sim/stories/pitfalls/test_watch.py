@@ -266,7 +266,7 @@ def _name_what_is_newest(patch: pytest.MonkeyPatch) -> None:
             await scan._backend.router.read(part.shard, Revision(), "linearizable", scan._deadline)
             for part in scan._parts
         ]
-        scan.position = lambda: positions.seal_all([positions.behind(each.value[0]) for each in answers])
+        scan.position = lambda: positions.seal_all([positions.behind(each.value.newest) for each in answers])
         return found
 
     patch.setattr(Scan, "page", page)

@@ -211,7 +211,8 @@ def test_subscribers_get_every_message_once_through_a_join_a_kill_and_a_split(tm
                     while len(published) < goal:
                         payload = b"%d" % (len(published) + len(in_doubt))
                         reply = publisher("PUBLISH", "c", payload)
-                        published.append(payload) if reply == 1 else in_doubt.add(payload)
+                        # The count leaves out a node that is slow to answer.
+                        published.append(payload) if reply in (1, 2) else in_doubt.add(payload)
 
                 publish(20)
                 cluster.kill(leader)
