@@ -10,7 +10,13 @@ AUTO_SHARDS_MAX: Final = 1024
 
 
 def shards_for(node_count: int, replication: int) -> int:
-    """Return the minimum while every node could hold every shard, and else at least two shards per node."""
-    if node_count <= max(3, replication):
+    """Return the largest power of two up to the number of nodes, or twice that if a node would have no
+    replica. More shards would spread more evenly, but fewer writes would share a log entry, which costs more.
+
+    While every node holds every shard, a split relieves none of them."""
+    if node_count <= replication:
         return AUTO_SHARDS_MIN
-    return min(AUTO_SHARDS_MAX, 1 << (2 * node_count - 1).bit_length())
+    count = 1 << (node_count.bit_length() - 1)
+    if count * replication < node_count:
+        count *= 2
+    return max(AUTO_SHARDS_MIN, min(AUTO_SHARDS_MAX, count))

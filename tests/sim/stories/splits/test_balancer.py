@@ -287,14 +287,25 @@ def test_a_balancer_with_an_outdated_map_drops_no_replica() -> None:
 @pytest.mark.slow
 def test_auto_splits_for_nodes_that_have_stayed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(balancer, "MEMBER_S_MIN", 15.0)
-    script = begin(shards=4, is_auto=True)
+    script = begin(nodes=7, shards=4, is_auto=True)
     stored = result_of(script, script.process(N1).node.meta_records.get(SPLITS_KEY, script.world.now + 5))
     assert decode_splits(stored).is_auto
-    assert script.join(N4) == 201
+    eighth = NodeId("n8")
+    assert script.join(eighth) == 201
     script.run(14.0)
-    assert progress(script, N4)[:3] == (4, 4, True)
+    assert progress(script, eighth)[:3] == (4, 4, True)
     script.wait_for_splits(8)
     come_to_rest(script)
+
+
+@pytest.mark.slow
+def test_a_cluster_keeps_more_shards_than_auto_wants(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.3 founded four nodes with eight shards."""
+    monkeypatch.setattr(balancer, "MEMBER_S_MIN", 1.0)
+    script = begin(nodes=4, shards=8, is_auto=True)
+    assert script.join(N5) == 201
+    come_to_rest(script)
+    assert progress(script, N5)[:4] == (8, 8, True, [])
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ AUTO = TEXT.replace("shards: 16", "shards: auto")
 
 @pytest.mark.parametrize(
     ("node_count", "replication", "shards"),
-    [(1, 1, 4), (3, 1, 4), (4, 3, 8), (5, 3, 16), (5, 5, 4), (8, 3, 16), (9, 3, 32), (2000, 3, 1024)],
+    [(1, 1, 4), (3, 1, 4), (7, 3, 4), (5, 1, 8), (9, 9, 4), (8, 3, 8), (15, 3, 8), (2000, 3, 1024)],
 )
 def test_shards_follow_the_nodes(node_count: int, replication: int, shards: int) -> None:
     assert shards_for(node_count, replication) == shards

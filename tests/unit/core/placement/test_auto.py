@@ -9,7 +9,7 @@ LARGE = SHARD_BYTES_MAX + 1
 
 @pytest.mark.parametrize(
     ("nodes", "replication", "shards"),
-    [(1, 1, 4), (3, 3, 4), (5, 5, 4), (4, 3, 8), (5, 3, 16), (8, 3, 16), (100, 3, 256), (1000, 3, 1024)],
+    [(1, 1, 4), (3, 3, 4), (5, 5, 4), (4, 3, 4), (12, 3, 8), (16, 3, 16), (100, 3, 64), (1000, 3, 512)],
 )
 def test_shards_grow_with_the_nodes(nodes: int, replication: int, shards: int) -> None:
     assert auto_shards(nodes, replication) == shards
