@@ -21,7 +21,7 @@ routes = Routes()
 
 
 class RedisPart(TypedDict, total=False):
-    """`value` may be only the beginning of the `size` bytes."""
+    """A string of `size` bytes. If it is long, `value` holds only its beginning."""
 
     value: str
     value_b64: str
@@ -43,8 +43,8 @@ class RedisKeys(TypedDict):
 
 
 class RedisMember(TypedDict):
-    """The parts are: field and value in a hash; member and score in a zset; the id, then fields and values in
-    a stream; and else the member alone. `parts` may be only the first of `part_count`."""
+    """One item of a collection. Its `parts` are a hash's field and value, a zset's member and score, a stream
+    entry's id, fields and values, or else one element. `part_count` includes any parts left out."""
 
     parts: list[RedisPart]
     part_count: int

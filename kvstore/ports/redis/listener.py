@@ -30,7 +30,6 @@ class RedisListener(Listener):
         self.port.stop()
 
     def free_memory(self) -> None:
-        """Drop the connection whose input takes the most memory."""
         largest = max(self._connections, key=lambda each: each.buffered_bytes)
         assert isinstance(largest, _RedisConnection)
         largest.drop()
@@ -39,8 +38,9 @@ class RedisListener(Listener):
 class _RedisConnection(Connection):
     """Adapts an asyncio transport to the `Socket` interface that a Redis connection uses.
 
-    Idle clients never time out. At the cap on connections, one that has sent nothing or has not authenticated
-    is dropped first, because its time of last activity, `since_s`, stays 0."""
+    Idle clients never time out. At the cap on connections, the listener drops the idle client whose time of
+    last activity, `since_s`, is lowest. That time starts at 0, and replies advance it only after any required
+    login, so clients that have sent nothing or have not logged in are usually dropped first."""
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)

@@ -108,5 +108,5 @@ def _may_have_keys(machine: Machine) -> bool:
     try:
         return any(machine.engine.scan(HEAD + REDIS, HEAD + (prefix_end(REDIS) or b""), skipped_max=1000))
     except (TooManyDeleted, Fatal):
-        # The shard may have Redis keys, so start the background deletion, which handles both errors.
+        # The scan failed, so assume that there are Redis keys. Background deletion copes with both errors.
         return True

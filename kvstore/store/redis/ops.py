@@ -35,16 +35,15 @@ class Write(BaseOp[WriteResult], frozen=True, tag=WRITE):
     SPEC = Spec(level=2)
     term: Count
     revision: Count
-    """The shard's revision when the commands read their keys. If it is the same, `guards` need no check."""
+    """The shard's revision when the commands ran. If it is still current, `guards` need no check."""
     guards: dict[Key, Count]
-    """For each key that the commands read, the revision that it must still have, or 0 if it must be
-    absent."""
+    """For each key that the commands read, the revision that it must still have (0 if it was absent)."""
     writes: dict[Key, Record | None]
     """The new record of each key, or None to delete the key."""
     replies: list[tuple[RequestIdentity, bytes]]
-    """Each request's replies. They are stored whatever their size, as they may hold a value just popped."""
+    """Each request's replies, kept for retries. Even large ones are kept, or a popped value could be lost."""
     keeps: list[Key] = []
-    """These written keys keep their lease and content type. Only keys shared with the HTTP API have any."""
+    """The overwritten keys that keep their lease and content type, which only the HTTP API's keys have."""
 
     def problem(self) -> str | None:
         requests = {(identity.session, identity.sequence) for identity, _ in self.replies}

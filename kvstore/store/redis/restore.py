@@ -27,10 +27,10 @@ class RedisRow(NamedTuple):
 
 
 class RedisRestore(BaseOp[Ok], frozen=True, tag=REDIS_RESTORE):
-    """Adds records from a backup to a shard that is closed to clients for this restore. Existing ones stay.
+    """Adds records from a backup to a shard that is closed for the restore. It overwrites no record.
 
-    A collection is skipped if it has expired since an earlier attempt of the restore added it, because its
-    members are about to be deleted in the background."""
+    If a restore is retried, a collection that the first attempt added may have expired. It is not added
+    again, because its members are already queued for deletion."""
 
     SPEC = Spec(level=2, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId

@@ -43,7 +43,6 @@ def integer_between(word: bytes, least: int, most: int = INTEGER_MAX, error: str
 
 
 def count(word: bytes, error: str = NOT_POSITIVE) -> int:
-    """Parses an integer that must not be negative."""
     return integer_between(word, 0, error=error)
 
 

@@ -127,4 +127,3 @@ REPORTS: Final[dict[str, Callable[[Audience, Sequence[bytes], Pace, MayUse], Wor
     "pubsub|shardchannels": partial(_matching, Kind.SHARD),
     "pubsub|shardnumsub": partial(_subscriber_counts, Kind.SHARD),
 }
-"""The function that answers each subcommand of PUBSUB."""

@@ -31,7 +31,8 @@ PURGED_MAX: Final = 200
 _PURGING_BYTES_MAX: Final = 256 << 10
 """A MULTI or script that has written this much skips the cleanup of deleted consumers, to stay in limits."""
 _JUMP_MS: Final = 2000
-"""The shard clock has jumped if it has gained this much on the wall clock since a group was last written."""
+"""A restore can make the shard's clock jump ahead, which must not count as consumers' idle time. A gain of
+this much on the wall clock, between two writes of a consumer group, is taken for such a jump."""
 _OPEN_CONSUMERS_MAX: Final = 256
 _PAGE_ENTRIES: Final = 500
 _NUMBER_BYTES: Final = 6
@@ -207,7 +208,7 @@ class Group(_Part[_GroupRecord]):
         if record.written_ms is not None:
             wall_passed_ms = records.wall_ms - record.written_ms[1]
             gained_ms = records.now_ms - record.written_ms[0] - wall_passed_ms
-            # A wall clock that has gone back tells nothing about the time that has passed.
+            # Leave jumps of the shard's clock out of idle times, unless it was the wall clock that went back.
             if gained_ms >= _JUMP_MS and wall_passed_ms >= 0:
                 record.skipped_ms += gained_ms
         record.written_ms = records.now_ms, records.wall_ms
@@ -319,7 +320,7 @@ class Group(_Part[_GroupRecord]):
         """Marks the entries that a consumer has just read with `>` as pending for that consumer."""
         delivered = (Pending(id_, consumer, self.now_ms, 1) for id_ in ids)
         if self.tree.count_below(ids[0]) < self.tree.size:
-            # These ids do not sort last: XGROUP SETID rewound the group, or an unread entry was claimed.
+            # Appending would break the order, as higher ids are pending: after XGROUP SETID or XCLAIM FORCE.
             for each in delivered:
                 self.set_pending(each)
                 yield from self.pace()

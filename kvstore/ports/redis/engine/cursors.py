@@ -75,7 +75,8 @@ class Walk(Struct, frozen=True):
         yield from self.pages(0, start, rows_max)
 
     def page(self, cursor: int, count: int, take: Callable[[Row], None]) -> Work[int]:
-        """Passes about `count` rows to `take`, and returns the next cursor. Equal hashes stay in one page."""
+        """Passes about `count` rows to `take`, and returns the next cursor. A cursor is a hash and cannot
+        point between rows with equal hashes, so those stay in one page."""
         last = -1
         for rows in self.pages(cursor, HASHES, min(count + 1, PAGE_ROWS_MAX)):
             for row in rows:

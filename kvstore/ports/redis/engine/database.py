@@ -104,13 +104,13 @@ class Database:
         self.keeps_scripts = True
         """True only for database 0, which stores the loaded scripts."""
         self.attached_scripts: dict[bytes, bytes] = {}
-        """The sources that came with the current MULTI, by their SHA-1."""
+        """The Lua scripts that were sent along with the current MULTI for its EVALSHAs, by their SHA-1."""
         self.expired: list[bytes] = []
         """The names of the expired keys that the current command or MULTI has deleted."""
         self.work = 0
         self.freed_work = 0
-        """The work spent on deleting tree pages that range removals have unlinked, less an allowance for each
-        tree edit. `tree.FREED_WORK_MAX` limits it for each Raft log entry."""
+        """The work spent in this Raft log entry on deleting B+ tree pages left over by commands like LTRIM.
+        That cleanup stops at `tree.FREED_WORK_MAX`. Each tree edit lowers this, so the cleanup keeps up."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""
@@ -156,7 +156,7 @@ class Database:
             self.expired.append(name)
 
     def notify(self, event: bytes, name: bytes) -> None:
-        """Sends a keyspace notification if those are on. Only for events `key_events.py` cannot infer."""
+        """Does nothing here. While keyspace notifications are on, `NotifyingDatabase` sends the event."""
 
     def replace(self, name: bytes, old_value: bytes) -> None:
         """Call this before overwriting a key. It queues the key's old members for deletion."""
@@ -260,7 +260,7 @@ class Database:
         return (PAUSE,)
 
     def check_level(self, level: int, what: str) -> None:
-        """Raises an error that names `what` if the cluster is below feature `level`, as old nodes may run."""
+        """Raises an error that names `what` unless the cluster has been upgraded to feature `level`."""
         if self.limits.feature_level < level:
             raise too_early(what, level, self.limits.feature_level)
 

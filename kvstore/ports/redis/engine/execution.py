@@ -32,8 +32,7 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
     """Runs the commands of a MULTI and returns EXEC's encoded reply. The caller has checked the WATCHed keys.
 
     An item of type `bytes` is the reply to a command that the connection answered itself. A failing command
-    does not undo the others, unless it exceeds a limit: then nothing is written, and EXEC returns that
-    error."""
+    does not undo the others, unless it exceeds a limit: then nothing is written, and EXEC fails."""
     database.written_bytes, database.is_atomic = 0, True
     database.has_run_script = False
     database.expired.clear()

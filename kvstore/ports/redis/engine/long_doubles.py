@@ -11,7 +11,7 @@ from kvstore.ports.redis.engine.arguments import FLOAT, FLOAT_BYTES_MAX, NOT_A_F
 from kvstore.ports.redis.engine.replies import CommandError
 
 WORK: Final = 100
-"""One INCRBYFLOAT counts as this much work towards an event loop yield: long numbers take milliseconds."""
+"""The cost of one INCRBYFLOAT for `Database.pace`, which decides when to yield. Long numbers are slow."""
 _DIGITS: Final = 64
 _EXPONENT_MIN: Final = -16445
 """The binary exponent of the smallest positive `long double`."""

@@ -48,8 +48,7 @@ class Records(Protocol):
         """Returns the subscriber counts of all nodes."""
 
     def may_use_channel(self, channel: bytes, /) -> bool:
-        """False if the channel carries keyspace notifications of a database that the caller may not
-        access."""
+        """False if the channel carries keyspace notifications of a database that the caller is denied."""
 
     def random(self, below: int, /) -> int:
         """Returns a random number from 0 to `below - 1`."""
@@ -61,4 +60,4 @@ class Records(Protocol):
         """Discards the writes and published messages since the savepoint `mark`."""
 
     def merge(self) -> None:
-        """Frees the savepoints inside the current MULTI or script, which can now be undone only whole."""
+        """Drops the savepoints taken since the current MULTI or script began, to save memory."""

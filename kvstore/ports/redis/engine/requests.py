@@ -25,7 +25,7 @@ _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 """Lookup tables for the most common count and length lines, which saves parsing them."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _EMPTY_REQUESTS: Final = re.compile(rb"(?:[^\S\n]{0,1024}+\n|\*(?:0|-[1-9][0-9]{0,17})\r\n)*+")
-"""Matches a run of empty requests. They are skipped at once, because `take` cannot pause between them."""
+"""Matches a run of empty requests. Skipping them one by one in Python would stall the event loop."""
 _WORD: Final = re.compile(
     rb"""([^ \t\r\n"']*+)(?:"((?:[^"\\]|\\.)*+)"(?=\s|\Z)|'((?:\\'|[^'])*+)'(?=\s|\Z)|(?!["']))\s*""",
     re.DOTALL,
@@ -70,7 +70,7 @@ class Parser:
         self._length = 0
         self._missing_bytes = 0
         self._pieces = bytearray()
-        """For an argument that arrives in several reads: its length, the bytes missing, the bytes so far."""
+        """The bytes so far of a partly received argument, which has `_length` and lacks `_missing_bytes`."""
         self.command_bytes = 0
         """The size of the command that `take` has returned or is reading."""
 

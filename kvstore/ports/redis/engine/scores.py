@@ -17,8 +17,8 @@ from kvstore.ports.redis.engine.tree import Tree
 
 SCORE_BYTES: Final = 8
 NAMED_BYTES_MAX: Final = 256
-"""A longer member is keyed by its first bytes and a digest, and stored whole after the score in the value.
-Long members do occur: Celery stores whole task results as members."""
+"""A member longer than this has only its first bytes and a digest in its record's key, and its full text in
+the record's value. Long members do occur: Celery stores whole task results as members."""
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1

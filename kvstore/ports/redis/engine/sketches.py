@@ -30,7 +30,7 @@ _LONGEST_SPARSE: Final = 3000
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
 
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-"""With its bytes reversed, the dense encoding packs 6-bit values like base64, whose C code can unpack it."""
+"""Dense registers are packed 6 bits each, like base64 in reverse, so the fast base64 codec converts them."""
 _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
 _SPARSE_VALUES: Final = bytes(range(33))
@@ -87,7 +87,7 @@ def decode(database: Database, value: bytes) -> bytearray:
 
 
 def encode(database: Database, registers: bytearray, old_value: bytes, *, must_be_dense: bool) -> bytes:
-    """Returns the string that replaces `old_value`. Its cached count is marked as stale."""
+    """Encodes `registers` as a HyperLogLog string. The count cached in `old_value` is marked as stale."""
     body = None if must_be_dense else _sparse(database, registers)
     header = b"HYLL%c%b%c" % (body is not None, old_value[5:15], old_value[15] | 0x80)
     database.work += 10

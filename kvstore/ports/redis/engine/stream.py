@@ -61,7 +61,7 @@ class Stream(IdTree):
 
     @property
     def added_count(self) -> int:
-        """The number of entries ever added, less any removed by an old release that did not count them."""
+        """The number of entries ever added. It misses those removed by old releases, which kept no count."""
         return self.size + self.header.removed
 
     @property

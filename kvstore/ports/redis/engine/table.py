@@ -40,8 +40,8 @@ _LEFT_OUT: Final = {
     b"modules": rb"module|(bf|cf|cms|ft|graph|json|tdigest|topk|ts)\.\w+",
     b"client tracking": rb"client\|(caching|getredir|tracking|trackinginfo)",
 }
-"""The unsupported Redis features, and their commands. The error names the feature but is still that for an
-unknown command, because clients recognise it and fall back."""
+"""The unsupported Redis features, and their commands. The error names the feature, but still begins with
+`unknown command` or `unknown subcommand`, because clients look for those words to fall back."""
 
 
 class Command(Struct, frozen=True):

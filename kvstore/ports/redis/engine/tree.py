@@ -26,7 +26,7 @@ PAGE_BYTES_MAX: Final = 2048
 """A page is split when it exceeds this size. A single larger item gets a page of its own."""
 FREED_WORK_MAX: Final = 500
 """Removing a range only unlinks the tree's pages, and later writes delete them. One Raft log entry deletes
-about this many such records, plus as many as its commands add."""
+about this many leftover records, plus as many as its commands add, so that the cleanup keeps up."""
 INSERTED_ITEMS_MAX: Final = 500
 """An insertion checks after this many items whether it should yield to the event loop."""
 _CACHED_BYTES_MAX: Final = 4 << 20
@@ -57,8 +57,8 @@ class _Top(Struct, array_like=True, gc=False):
     last_number: int = 0
     garbage: list[int] = []
     note: bytes = b""
-    """Extra bytes of the collection's type, such as a stream's highest deleted id. They are omitted if empty,
-    and need feature level 3, because earlier releases would drop them."""
+    """A stream's highest deleted id; empty, and not stored, for other collections. It is set only from
+    feature level 3, because earlier releases would drop it."""
 
 
 class _Place(Enum):
@@ -78,7 +78,7 @@ class Tree:
     """A tree, open for one command. Positions count from 0. Call `save` to write the changes."""
 
     def __init__(self, database: Database, header: Collection, is_nested: bool = False) -> None:
-        """With `is_nested`, the tree is no Redis key: `save` updates `header`, and the caller stores it."""
+        """`is_nested` is for a tree inside another record: the caller must store `header` after `save`."""
         self._is_nested = is_nested
         self.database = database
         self.header = header
@@ -192,7 +192,7 @@ class Tree:
         return self.header.order + number.to_bytes(8)
 
     def copy_pages(self, id_: bytes) -> Work[bytes]:
-        """Copies the stored pages, without the garbage, to the tree `id_`. Returns its header's `extra`."""
+        """Copies the pages in use to the collection `id_`. Returns the encoded root, for its header."""
         numbers = list(self._top.root.children)
         while numbers:
             page = self._page(number := numbers.pop(), is_kept=False)
@@ -211,7 +211,8 @@ class Tree:
             yield from self.database.pace(len(run) // 8)
 
     def replace(self, start: int, stop: int, items: Sequence[bytes] = ()) -> list[bytes]:
-        """Replaces a range by a few `items`. Returns the removed items, except those in detached subtrees."""
+        """Replaces a range by a few `items`, and returns the removed items. Pages that lie wholly inside the
+        range are unlinked without being read, so their items are not returned."""
         removed: list[bytes] = []
         if start == stop and not items:
             return removed

@@ -21,7 +21,7 @@ from kvstore.ports.redis.lua.frames import LENGTH_BYTES, LOG_LINES_MAX, Log, Rea
 from kvstore.ports.redis.lua.sandbox import Sandbox
 
 _MEASURE_EVERY_S: Final = 0.005
-"""Reading the processor time is a system call, which would make every `redis.call` a tenth slower."""
+"""The processor time is read at most this often: doing so for each `redis.call` would cost a tenth more."""
 
 
 class _Node:

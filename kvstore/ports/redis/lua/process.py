@@ -31,8 +31,7 @@ from kvstore.ports.redis.lua.frames import LENGTH_BYTES, Log, Ready, frame
 log = logging.getLogger("kvstore.lua.process")
 
 _QUICK_ANSWER_MS: Final = 1
-"""The node blocks this long for the Lua process, which usually answers faster than an event loop
-iteration."""
+"""The node blocks up to this long for Lua's answer, which usually beats a round of the event loop."""
 _BLOCKING_S_MAX: Final = 0.004
 """After blocking the event loop for this long, the node waits for the Lua process asynchronously."""
 _FRAME_BYTES_MAX: Final = 9 << 20

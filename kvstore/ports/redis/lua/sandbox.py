@@ -24,9 +24,9 @@ _TOKEN: Final = re.compile(
     | [()] | (?P<tail_call>\breturn(?=\s+(?:(?:redis|cjson|cmsgpack|struct|bit)\.\w+|math\.random)\s*\())""",
     re.DOTALL | re.VERBOSE,
 )
-"""Matches Lua strings, comments, parentheses, and tail calls of our libraries. An unclosed string matches
-too: otherwise the search would take quadratic time and hold the GIL, so the process could not exit with its
-node."""
+"""Matches Lua strings, comments, parentheses, and tail calls such as `return redis.call(`. An unclosed string
+matches too, or the search would take quadratic time. It would hold the GIL meanwhile, and so block the thread
+that ends this process when the node exits."""
 
 
 class Host(Protocol):

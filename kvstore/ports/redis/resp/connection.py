@@ -39,12 +39,13 @@ log = logging.getLogger("kvstore.ports.redis.connection")
 READ_AHEAD_BYTES_MAX: Final = 64 << 10
 """Reading pauses when this much input is buffered while earlier commands run."""
 BACKLOG_BYTES_MAX: Final = 64 << 20
-"""The limit on buffered input while replies are unread or a command blocks. Reading must go on then: clients
-write a whole pipeline before they read, and a disconnect shows only after all earlier input is read."""
+"""The limit on buffered input while the client leaves its replies unread, or is in a blocking command. It is
+high because pausing the input would do harm then: a client that writes a whole pipeline before it reads would
+deadlock, and a blocked client's disconnect would go unnoticed behind the unread input."""
 FLUSH_BYTES: Final = 64 << 10
 COMMANDS_IN_A_TURN_MAX: Final = 100
-"""A connection yields to the event loop after parsing this many commands. A limit on time would allow too
-much, because many connections may receive long pipelines in the same loop iteration."""
+"""A connection yields to the event loop after parsing this many commands. A full time slice for each would
+stall the loop when many connections receive long pipelines at once."""
 _REPLY_TO_HTTP: Final = (
     b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
     b"This is the Redis port.\n"
@@ -52,7 +53,7 @@ _REPLY_TO_HTTP: Final = (
 _HTTP_WORDS: Final = (b"post", b"host:")
 """A web page can make a browser send Redis commands in an HTTP body. These words reveal such a request."""
 _NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"})
-"""These commands do not wait for earlier replies, so a whole transaction can share a pipeline with others."""
+"""These are handled without waiting for earlier replies, so MULTI ... EXEC needs no extra trip to a shard."""
 _TIMED_BY_PIPELINE: Final = frozenset({"exec", "flushall"})
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
@@ -138,7 +139,8 @@ class Connection:
         self.is_trusted = False
         """The client has authenticated, or authentication is off."""
         self.is_monitor = False
-        """The client has sent `INFO all`. It takes a database without a line in INFO to be empty."""
+        """The client has sent `INFO all`, as monitoring tools do. They read a database that INFO omits as
+        empty, so this client gets an error while a database's keys are still uncounted."""
         self.is_ending = False
         """The connection closes once the input so far is answered."""
         self.input_bytes = 0
@@ -171,7 +173,7 @@ class Connection:
 
     def end(self) -> None:
         """Answer the commands that have arrived, interrupt a blocking one, and close. Call this when the node
-        stops, or at the end of the input: a half-close cannot be told from a disconnect."""
+        stops, and at EOF, because a client that has only finished sending still expects its replies."""
         self.is_ending = True
         if self.is_serving:
             self.pipeline.end_wait()
@@ -189,7 +191,7 @@ class Connection:
             del self.port.connections[self.id]
             self._input.clear()
             self._output.clear()
-            # Free the buffers now. Reference cycles keep the connection until the next collection.
+            # Free the buffers now: reference cycles keep this object alive until garbage collection.
             self._parser = Parser(0)
             self.transaction.clear()
             if self.subscriber.count:
@@ -224,7 +226,7 @@ class Connection:
         return CommandContext(self.caller, self.credentials, now_s, deadline)
 
     def authorize(self, commands: Iterable[list[bytes]]) -> None:
-        """Check accepted commands again. Raises `CommandError` if the user has since lost a permission."""
+        """Raises `CommandError` if the user has lost a permission since it sent these commands."""
         if (caller := self.caller) is not UNRESTRICTED:
             for words in commands:
                 self.port.checks.check(caller, self.database, lookup(words))
@@ -444,7 +446,8 @@ class Connection:
         pipeline.blocked_in = None
         for reply in replies:
             if self.is_ending and reply.startswith(_INTERRUPTED_REPLIES) and _would_wait(command, words):
-                # The blocking command was cut short. Close with no reply, or later commands would run early.
+                # The connection is ending, which cut the wait short. Close it now: the commands sent after
+                # the blocking one must not run as if it had timed out.
                 self.close()
             else:
                 self.write(reply)

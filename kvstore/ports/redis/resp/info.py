@@ -1,7 +1,6 @@
-"""INFO and ROLE. A field that has no true value here is left out.
+"""INFO and ROLE. Fields of Redis' INFO that have no counterpart in this store are left out.
 
-`Keyspace`, and the role under `Replication`, describe the cluster. All other figures describe this node.
-"""
+`Keyspace`, and the role under `Replication`, describe the cluster. All other figures describe this node."""
 
 from __future__ import annotations
 
@@ -175,7 +174,7 @@ def _databases_of(connection: Connection) -> list[int]:
 
 
 async def _keyspace(connection: Connection, *, is_exact: bool, is_patient: bool) -> Fields:
-    """Returns INFO's key counts. Only `INFO keyspace` is exact, as clients often send INFO on connecting."""
+    """Returns INFO's key counts. Counting is slow, so cached counts are used unless `is_exact`."""
     counts = connection.port.key_counts
     databases = range(NATIVE_DB) if may_monitor(connection.caller) else _databases_of(connection)
     connection.flush()
@@ -189,7 +188,8 @@ async def _keyspace(connection: Connection, *, is_exact: bool, is_patient: bool)
         if stale_count := await counts.recent(databases, is_patient=is_patient):
             fields["kvstore_stale_databases"] = stale_count
         found = [counts.last.get(each) for each in databases]
-        # After a failed `INFO all`, redis_exporter tries a plain INFO, which must not hide a database either.
+        # A monitoring tool would read an omitted database as empty, so fail if one is not counted yet. Do so
+        # for a plain INFO too, because redis_exporter falls back to it when `INFO all` fails.
         if connection.is_monitor and None in found:
             raise CommandError(
                 f"TRYAGAIN the keys of database {databases[found.index(None)]} are not counted yet"
@@ -203,7 +203,7 @@ async def _keyspace(connection: Connection, *, is_exact: bool, is_patient: bool)
 
 
 async def _sizes(connection: Connection) -> Fields:
-    """Returns INFO's key counts without expiry figures, which shards lack until all nodes are upgraded."""
+    """Returns INFO's key counts from DBSIZE, without TTL figures. Used until all nodes are upgraded."""
     fields: Fields = {}
     for database in _databases_of(connection):
         for reply in await connection.pipeline.run(database, [[b"dbsize"]]):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FULL_BYTES: Final = 1 << 20
 """A pipeline takes no further command once it has this size."""
 SAMPLED_MAX: Final = 8
-"""The statistics of hot keys look at this many commands of a MULTI, and this many keys of a command."""
+"""To find the most used keys, at most this many commands of a MULTI, and keys of a command, are sampled."""
 SCRIPT_WORDS_MAX: Final = 32
 """A script may PUBLISH to a channel named by any of its keys or arguments. So before it runs, this node
 counts its subscribers for each of them, up to this many."""
@@ -90,7 +90,7 @@ class CommandQueue:
         self._commands, self._byte_count = [], 0
 
     async def run(self, database: int, commands: list[CommandOrMulti]) -> list[bytes]:
-        """Return the replies to the first commands: at least one, unless the connection is closed."""
+        """Run some leading `commands` and return their replies: at least one, unless the client has gone."""
         connection, port = self._connection, self._port
         connection.flush()
         receivers: dict[bytes, int] = {}

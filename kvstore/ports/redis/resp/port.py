@@ -36,13 +36,12 @@ class RedisPort:
         self.now = backend.runtime.now
         self.started_s = self.now()
         self.connections: dict[int, Connection] = {}
-        """The open connections, by their ids."""
         self.accepted_count = self.received_bytes = self.sent_bytes = 0
         start = f"{backend.view.me} {backend.runtime.wall_s()}"
         self.run_id = blake2b(start.encode(), digest_size=20).digest()
         self._id_base = int.from_bytes(self.run_id[:7]) >> 4
-        """The ids of connections count up from here, so that CLIENT KILL with an id from another node, or
-        from before a restart, hits no client. They stay below 2**53, which JavaScript can hold."""
+        """Client ids count up from this pseudo-random number, so CLIENT KILL with an id from another node or
+        from before a restart matches no client. Ids stay below 2**53, so JavaScript reads them exactly."""
         self.address: str = (
             next((node.resp for node in backend.config.nodes if node.id == backend.view.me), "") or ""
         )

@@ -42,7 +42,7 @@ class Subscriber:
         self._subscriptions = connection.port.subscriptions
         self._is_flush_due = False
         self._held: list[bytes] | None = None
-        """Output held back until other nodes know of a (un)subscription: its replies, and later messages."""
+        """Replies and messages that are held back until the other nodes know of a (UN)SUBSCRIBE."""
         self._held_bytes = 0
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
@@ -110,7 +110,7 @@ class Subscriber:
             await self._connection.port.census.spread()
 
     async def catch_up(self) -> None:
-        """Waits for the messages that PUBLISH has counted this client for. Call it before unsubscribing."""
+        """Waits for published messages still on their way to this client. Call it before unsubscribing."""
         if self.count:
             await self._subscriptions.catch_up(self._connection.new_context().deadline)
 

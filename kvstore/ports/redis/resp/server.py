@@ -64,7 +64,6 @@ _GROUPS: Final = {
 
 @handles("flushall")
 async def flush_all(connection: Connection, arguments: Arguments) -> Reply | Answered:
-    """Flushes one database after the other, and stops at the first error."""
     for database in range(NATIVE_DB):
         for reply in await connection.pipeline.run(database, [[b"flushall", *arguments]]):
             if reply == encode(OK, connection.protocol):

@@ -34,7 +34,7 @@ class _Entry(NamedTuple):
 
 
 class SlowLog:
-    """Logs slow commands that went to a shard. AUTH and HELLO do not, so their passwords never enter it."""
+    """Logs slow commands, but only those sent to a shard, so the passwords of AUTH and HELLO stay out."""
 
     def __init__(self) -> None:
         self._entries: deque[_Entry] = deque(maxlen=ENTRIES_MAX)
@@ -101,7 +101,7 @@ async def reset(connection: Connection, arguments: Arguments) -> Reply:
     return OK
 
 
-# LATENCY answers as Redis does with latency monitoring and tracking off, as CONFIG GET reports them.
+# No latency events or histograms are recorded, so LATENCY answers as Redis does with both turned off.
 
 
 @handles("latency|latest")

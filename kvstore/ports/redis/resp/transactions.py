@@ -47,11 +47,11 @@ class Transaction:
         self.watches: dict[tuple[int, bytes], int] = {}
         """The shard's revision at the time of each WATCH, by database and key."""
         self.is_watch_broken = False
-        """A WATCH has failed. The client may have sent EXEC already, which must then abort."""
+        """A WATCH returned an error. EXEC must abort: the client may have sent it before seeing that."""
         self.byte_count = 0
 
     def on_refused(self, name: bytes, error: CommandError) -> Reply:
-        """Note that a command was refused, and return its error reply. `name` is empty for an unknown one."""
+        """Note that a command was refused, and return its error reply. An oversized one has no `name`."""
         if name == b"exec":
             self.clear()
             return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))
@@ -95,10 +95,10 @@ class Transaction:
         self.byte_count = total
 
     async def answer_local(self) -> dict[int, bytes]:
-        """Replaces queued commands that need no database, and so change nothing, by their replies.
+        """Runs the MULTI's commands that need no database, and puts their replies in their place.
 
-        `INFO keyspace` after a write must count that write, so it is replaced by DBSIZE. Returns the text of
-        each such INFO by its index, for `_with_infos`."""
+        An `INFO keyspace` must reflect the MULTI's earlier writes, which have not run yet, so a DBSIZE takes
+        its place. Returns these INFO texts by index, and `_with_infos` later puts DBSIZE's counts in them."""
         connection, infos = self._connection, {}
         await connection.pipeline.finish()
         for index in self.local_indexes:
@@ -171,7 +171,8 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
 
 
 async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:
-    """In EXEC's reply, replaces each DBSIZE that stood in for an INFO by that INFO's text, with the count."""
+    """Completes EXEC's reply. At each index in `infos`, the shard ran DBSIZE in place of `INFO keyspace`.
+    This replaces DBSIZE's reply by the prepared INFO text, updated with that key count."""
     if not reply.startswith(b"*") or reply.startswith(b"*-1"):
         return reply
     pieces, copied, at = [], 0, reply.index(b"\n") + 1

@@ -22,13 +22,13 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 
 ROWS_MAX: Final = 50
-"""A page has this many keys, or about as many members. A hash, set or zset of up to 128 is a single page."""
+"""The keys or collection items on one page. A hash or set of up to 128 items comes whole, as with HSCAN."""
 MATCHED_KEYS_MAX: Final = 1000
 """One page compares at most this many keys with the pattern."""
 STRING_BYTES_MAX: Final = 1 << 20
 PART_BYTES_MAX: Final = 1024
 PARTS_MAX: Final = 41
-"""A member shows at most this many parts: a stream entry's id, and 20 fields with their values."""
+"""The console gets at most this many strings of a stream entry: its id, and 20 fields with their values."""
 _PREVIEW_BYTES: Final = 200
 _SIZE_COMMANDS: Final = {
     "string": b"strlen",
@@ -52,7 +52,7 @@ class Summary(NamedTuple):
 
 class Member(NamedTuple):
     parts: list[tuple[bytes, int]]
-    """The first bytes and the full size of each part that is shown, such as a hash's field and its value."""
+    """The strings of one collection item, such as a hash's field and value, as (first bytes, full size)."""
     part_count: int
 
 

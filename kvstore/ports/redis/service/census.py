@@ -34,11 +34,11 @@ TICK_S: Final = 0.5
 LEASE_S: Final = 3.0
 """A copy of a peer's subscriber counts is valid for this long after the request for it was sent."""
 HELD_S: Final = 3.2
-"""A node assumes that peers use their copies of its counts this long: over `LEASE_S`, as clocks drift."""
+"""How long a peer may rely on subscriber counts that we sent it: `LEASE_S`, plus a margin for clock drift."""
 SILENT_TICKS: Final = 5
-"""After this many polls in a row without a reply, one every `TICK_S`, a peer counts as having no subscribers.
-That is sooner than `LEASE_S`, so a dead peer delays no PUBLISH. Polls are counted instead of seconds, because
-otherwise a node that was frozen would take its peers for dead."""
+"""A peer that leaves this many polls in a row unanswered counts as having no subscribers. That happens before
+our copy of its counts expires (`LEASE_S`), so PUBLISH never waits for a dead peer. Polls are counted instead
+of seconds, because otherwise a node that was frozen would take its peers for dead."""
 PAGE_BYTES: Final = 128 << 10
 _ROW_BYTES: Final = 32
 _KINDS: Final = (Kind.CHANNEL, Kind.PATTERN, Kind.SHARD)
@@ -59,7 +59,7 @@ class _Journal:
         """The latest change of each channel's or pattern's subscriber count, oldest change first."""
         self._newest_bytes = 0
         self._floor = 0
-        """`_compact` has dropped the changes up to this change number that set a subscriber count to zero."""
+        """Up to this change number, `_compact` has forgotten which subscriber counts fell to zero."""
         self._compacted_at = 0
         self._removals: deque[_Row] = deque()
         self._bytes_left = PAGE_BYTES
@@ -112,7 +112,7 @@ class _Copy:
     def __init__(self, silent_ticks: int) -> None:
         self.silent_ticks = silent_ticks
         self.unleased_ticks = silent_ticks
-        """The number of periodic polls since a reply last made this copy valid for more than `TICK_S`."""
+        """How many polls have passed since the peer last renewed this copy for more than `TICK_S`."""
         self.asked: dict[int, float] = {}
         """When each unanswered request for the peer's subscriber counts was sent, by the request's id."""
         self.clear()
@@ -143,14 +143,12 @@ class _Wait(NamedTuple):
     position: int
     leases_end_at: float
     deadline: float | None
-    """Until when to wait for the leaders of all databases to fetch this node's changed subscriber counts, or
-    None not to wait for them."""
+    """The databases' leaders must fetch our new subscriber counts by this time. None if they need not."""
     done: Promise[bool]
 
 
 class Census:
-    """Tracks the subscriber counts of all nodes. `host` is None on a node without peers. `started_s` is when
-    this process began."""
+    """Tracks all nodes' subscriber counts. `host` is None without peers. This node began at `started_s`."""
 
     def __init__(self, backend: Backend, host: Host | None, started_s: float) -> None:
         self._backend = backend
@@ -287,8 +285,7 @@ class Census:
 
     def spread(self, deadline: float | None = None) -> Promise[bool]:
         """Resolves once no peer uses an outdated copy of this node's subscriber counts. With a `deadline`,
-        the leaders of all databases must also have the current counts by then; if not, the result is
-        False."""
+        the result is False unless the leaders of all databases have the current counts by then."""
         done: Promise[bool] = Promise()
         if self.is_in_force and self._peers:
             self.start()
@@ -311,9 +308,9 @@ class Census:
         if position >= self._confirmed or position > before:
             self._leased_until[node] = self._runtime.now() + HELD_S
         else:
-            # The peer lacks a change that clients saw confirmed, and has made no progress, so our replies may
-            # not reach it. An incomplete reply does not renew its lease on its copy of our subscriber counts.
-            # Otherwise every new subscription would wait for that lease to expire.
+            # The peer keeps asking for subscriber counts that it should have by now, so our replies may be
+            # getting lost. Each SUBSCRIBE here waits until the peer acknowledges it or the peer's copy of the
+            # counts expires. So let that copy expire: a reply marked as incomplete does not renew it.
             reply = replace(reply, is_complete=False)
         self._post(node, reply)
         self._end_waits()

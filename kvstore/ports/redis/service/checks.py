@@ -61,8 +61,8 @@ class Checks:
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
 
     def check_command(self, caller: Caller, database: int, command_or_multi: CommandOrMulti) -> None:
-        """Raises `CommandError` if the caller lacks permission for the command, or for one in a MULTI. In the
-        mode that only logs violations it does nothing, because the connection has logged them already."""
+        """Raises `CommandError` if the caller lacks permission for the command, or for one in a MULTI. If
+        violations are only logged, not refused, this does nothing: the connection has logged them already."""
         if not _is_restricted(caller):
             return
         if isinstance(command_or_multi, Multi):
@@ -97,7 +97,7 @@ def is_admitted(caller: Caller) -> bool:
 
 
 def may_publish(caller: Caller, feature_level: int) -> bool | tuple[int, ...]:
-    """Returns the value for `Pipeline.may_publish`."""
+    """Returns whether the caller may use pub/sub, or the databases whose key events alone it is denied."""
     if caller.is_observed:
         return True
     if not caller.rights.may(PUBSUB):

@@ -15,15 +15,14 @@ from kvstore.store.redis.queries import PAGE_KEYS_MAX, CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 
 AGE_S_MAX: Final = 1.0
-"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys. Keys are counted
-in pages, and each page but the last is taken as `PAGE_KEYS_MAX` keys here, because deleted and expired keys
-also take time to skip."""
+"""A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys that were scanned,
+so that a large database is recounted less often."""
 KEYS_PER_S: Final = 5000
 WAIT_S_MAX: Final = 0.25
-"""A plain INFO waits for a fresh key count until this long after the counting began."""
+"""INFO without arguments uses the old key count once a recount has been running this long."""
 SKIPPED_MAX: Final = 10_000
-"""If counting a database's keys meets more than this many deleted keys in a row, it starts again with one
-scan for each of `_SEGMENTS`, so that each scan stays short."""
+"""Storage cannot pause while it skips deleted keys. So a count that meets more than this many in a row starts
+over, with a separate short scan for each range of key hashes in `_SEGMENTS`."""
 
 _SEGMENTS: Final = [at.to_bytes(HASH_BYTES) for at in range(0, HASHES, HASHES // KEY_SEGMENTS)]
 
@@ -44,9 +43,9 @@ class KeyCounts:
         self.last: dict[int, KeyCount] = {}
         self._good_until_s: dict[int, float] = {}
         self._waits: dict[int, Promise[None]] = {}
-        """For each database whose keys are being recounted, the promise that callers of `recent` wait for."""
+        """For each database being recounted, a promise that resolves when done, or after `WAIT_S_MAX`."""
         self._long_waits: dict[int, Promise[None]] = {}
-        """The same for patient callers."""
+        """Like `_waits`, but with `timeouts.request_s` as the time limit. `INFO all` waits for these."""
 
     @property
     def is_available(self) -> bool:
@@ -58,10 +57,9 @@ class KeyCounts:
         return await gather(spawn(self._count(each, is_wanted)) for each in databases)
 
     async def recent(self, databases: Sequence[int], *, is_patient: bool) -> int:
-        """Recounts the databases whose cached key count is too old. Slow counts go on in the background.
-        Returns for how many of the databases the count in `last` is still outdated or missing.
-
-        With `is_patient`, a database that would look empty is waited for up to `timeouts.request_s`."""
+        """Recounts the databases whose cached key count is too old, and returns how many still lack a fresh
+        count. It waits up to `WAIT_S_MAX`, and slower counts go on in the background. With `is_patient`, it
+        waits up to `timeouts.request_s` for databases whose cached count is zero or missing."""
         now_s = self._runtime.now()
         due = [each for each in databases if self._good_until_s.get(each, now_s) <= now_s]
         await gather(self._waits.get(each) or self._renew(each) for each in due)
@@ -98,7 +96,7 @@ class KeyCounts:
     async def _read(
         self, database: int, starts: list[bytes], skipped_max: int | None, is_wanted: Callable[[], bool]
     ) -> KeyCount | None:
-        """Counts the keys page by page, in the hash ranges that begin at `starts`. This is no snapshot."""
+        """Counts the keys in the hash ranges that begin at `starts`. Writes may come between its pages."""
         backend, prefix = self._backend, prefix_of(database)
         count, expiring_count, sum_ms, page_count = 0, 0, 0.0, 0
         start: bytes | None
@@ -114,7 +112,7 @@ class KeyCounts:
                 if (page := answer.value) is None:
                     return None
                 if page.count and database in self.last and not self.last[database].keys:
-                    # It is no longer empty, and its new count is not known yet.
+                    # The cache says that the database is empty, but this page has keys. Forget that count.
                     del self.last[database], self._good_until_s[database]
                 page_count += 1
                 count += page.count

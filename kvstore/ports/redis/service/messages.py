@@ -44,5 +44,4 @@ def channels_of(event: Stored, database: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def key_of(database: int) -> bytes:
-    """Returns the store's key of the record that holds the database's messages."""
     return prefix_of(database) + RECORD

@@ -91,8 +91,9 @@ class Scripts:
 class _Timed:
     """Wraps an interpreter, and kills it when its script runs too long or when it has been idle for long.
 
-    With `counts_commands`, all time since the script began counts. Otherwise the interpreter's processor time
-    does, plus the real time since it was last asked, because it reports nothing while it computes."""
+    With `counts_commands`, the limit is on elapsed time, which includes the script's Redis commands.
+    Otherwise it is on Lua's processor time. Lua reports that time only with each answer, so the elapsed time
+    stands in for it while an answer is awaited."""
 
     def __init__(
         self, runtime: Runtime, interpreter: Interpreter, ms_max: int, counts_commands: bool

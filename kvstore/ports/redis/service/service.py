@@ -40,11 +40,8 @@ class Redis:
         self._native = NativeSender(backend, sender)
 
     def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:
-        """Runs the first commands of a pipeline, each at most once, and calls `done` with their encoded
-        replies.
-
-        There is at least one reply, and failures are replies too. The commands without a reply have not run,
-        and the caller must send them again."""
+        """Runs one or more leading commands of the pipeline, each at most once, and calls `done` with their
+        encoded replies, errors included. Commands without a reply have not run, and must be sent again."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
             if context.caller is not UNRESTRICTED:
@@ -96,7 +93,8 @@ class Redis:
             elif error is not None:
                 done(None, reply_for(error))
 
-        # EXISTS checks permissions. It also deletes expired keys, which WATCH would later see as a change.
+        # Run EXISTS first, to check permissions and to delete keys that have already expired. If they were
+        # deleted after the revision is read, EXEC would take that for a change and abort.
         self.run(context, Pipeline(database, 2, [[b"exists", *keys]]), on_looked_up)
 
 

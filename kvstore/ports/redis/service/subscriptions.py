@@ -74,9 +74,8 @@ class Subscriptions:
         self._delivered_to: list[int] = []
         """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
-        """The databases in which a PUBLISH has counted this node's subscribers. Each such PUBLISH replaces
-        the value by a fresh `object()`, so that `catch_up` can tell whether another PUBLISH came while it
-        waited."""
+        """The databases in which a client of this node has published to subscribers on this node. Each such
+        PUBLISH stores a fresh `object()`, so that `catch_up` notices if another came while it waited."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -151,8 +150,8 @@ class Subscriptions:
         self._undelivered.clear()
 
     async def catch_up(self, deadline: float) -> None:
-        """Waits until this node has delivered the messages for which PUBLISH counted its subscribers, or
-        until `deadline`. Call it before a client unsubscribes, so that it gets those messages."""
+        """Waits, at most until `deadline`, for the delivery of the messages that this node's clients have
+        published. Call it before a client unsubscribes: PUBLISH has already reported it as a receiver."""
         router, runtime = self._backend.router, self._backend.runtime
         for database, token in list(self._counted.items()):
             key = messages.key_of(database)
@@ -181,9 +180,8 @@ class Subscriptions:
         return len(self._subscribers[kind].get(name, ()))
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
-        """Returns the number of matching subscriptions on this node for each channel that has any. Once nodes
-        share their subscriber counts, the shard's leader computes PUBLISH's reply, and the caller uses this
-        result only to decide whether to call `on_counted`."""
+        """Returns the number of matching subscriptions on this node for each channel that has any. That is
+        PUBLISH's reply until all nodes are upgraded to count subscribers across the cluster."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
@@ -198,7 +196,7 @@ class Subscriptions:
         return counts
 
     def on_counted(self, database: int) -> None:
-        """Notes that a PUBLISH in this database has counted subscribers here, so `catch_up` waits for it."""
+        """Notes that a message in this database has receivers here, so `catch_up` waits for its delivery."""
         if database < len(PREFIXES):
             self._counted[database] = object()
 
@@ -216,7 +214,8 @@ class Subscriptions:
         return event.item is not None
 
     def on_events(self, events: list[Event], is_complete: bool) -> None:
-        """A tail follows one key here, which changes once in a revision, so no event needs to wait."""
+        """Queues published messages for delivery. `is_complete` tells whether all changes of a revision have
+        arrived, and is ignored: each feed watches one key, so it gets only one change per revision."""
         self._undelivered += events
         if not self._is_delivering:
             detach(self._deliver())

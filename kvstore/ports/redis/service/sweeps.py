@@ -35,8 +35,8 @@ SLICE_BYTES_MAX: Final = 1 << 20
 """One batch of background deletions covers at most this many bytes, because each deleted value is copied into
 the store's history of old versions."""
 SKIPPED_MAX: Final = 10_000
-"""If a storage scan meets more tombstones than this, the rest of its key range is halved. Skipping one
-takes 0.2 microseconds, and the scan cannot yield to the event loop."""
+"""A storage scan cannot yield to the event loop while it skips tombstones, at 0.2 microseconds each. So one
+that meets more than this many is stopped, and the rest of its key range is scanned in two halves."""
 HALVINGS_MAX: Final = 256
 
 _Change = tuple[bytes, Record | None, int]
@@ -49,8 +49,7 @@ class RedisSweeps:
         self._router = router
         self._look_at = 0.0
         self._clean_at: dict[bytes, tuple[ShardId, int]] = {}
-        """For each database's prefix, the shard and revision at which no deleted collection or
-        flushed key was left to remove."""
+        """For each database's prefix, the shard and revision at which it last had nothing left to delete."""
         self._sweeps: dict[bytes, _Sweep] = {}
 
     def sweep(self) -> None:
@@ -88,7 +87,8 @@ class RedisSweeps:
                 if writes:
                     command = commands.encode(None, [WriteShrink(sweep.term, 0, {}, writes, [])])
                     done = partial(self._on_answer, sweep)
-                    # No deadline: deletions that timed out could still be applied after the FLUSHDB ended.
+                    # Wait for the outcome without a deadline. Deletions that we gave up on could still be
+                    # applied after the FLUSHDB has ended, and remove keys that clients have written since.
                     call = pinned_call(replica.shard, command, math.inf, done, is_direct=True)
                     self._host.propose(replica, call)
                     return

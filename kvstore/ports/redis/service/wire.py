@@ -41,7 +41,8 @@ class Multi(msgspec.Struct, frozen=True, dict=True):
     watches: list[Watch] = []
     """The keys that the client has watched. They all belong to the pipeline's database."""
     scripts: dict[bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
-    """The sources for its EVALSHA commands by SHA-1, outside database 0. This needs `ATTACHING_LEVEL`."""
+    """The Lua sources for this MULTI's EVALSHAs, by SHA-1. Only database 0 stores scripts, so a MULTI for
+    another database brings them along. Older nodes lack this field, so it needs `ATTACHING_LEVEL`."""
 
     @cached_property
     def distinct(self) -> list[Command]:
@@ -56,7 +57,7 @@ CommandOrMulti = Command | Multi
 
 
 def distinct_commands(command: CommandOrMulti) -> Sequence[Command]:
-    """Returns the command or, for a MULTI, one command of each name: checking all could take too long."""
+    """Returns the command or, for a MULTI, one command of each name, which is enough to check grants."""
     return command.distinct if isinstance(command, Multi) else (command,)
 
 
@@ -68,14 +69,13 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """Each channel's subscriber count on the client's node, for PUBLISH until all nodes are upgraded."""
+    """Subscribers per channel on the client's node: PUBLISH's reply until all nodes are upgraded."""
     may_publish: bool | tuple[int, ...] = True
     """Whether the caller may use pub/sub channels, also from a script. From feature level 3 this may instead
     list the databases that the caller may not access: it may then use all channels except those of these
     databases' keyspace notifications."""
     routing_key: bytes = b""
-    """In database 16 (the HTTP API's keys), the pipeline goes to this key's shard, which must hold all of the
-    pipeline's keys."""
+    """Database 16 (the HTTP API's keys) spans all shards. There, the pipeline goes to this key's shard."""
 
 
 PIPELINES_MAX: Final = 256

@@ -1,6 +1,6 @@
 """Commands on hashes.
 
-Each field is one record, keyed by the hash of the field's name. Its value starts with a sequence number, so
+Each field is one record, keyed by a digest of the field's name. Its value starts with a sequence number, so
 that a small hash can be returned in insertion order. The header's `last` is the latest sequence number."""
 
 from collections.abc import Callable

@@ -17,7 +17,7 @@ from kvstore.ports.redis.engine.tree import Tree
 
 _KEY: Final = (2, 2, 1)
 _PLACES: Final = 16
-"""MEMORY USAGE spreads its samples over at most this many places."""
+"""MEMORY USAGE estimates a collection's size from samples at up to this many evenly spaced positions."""
 _ENCODINGS: Final = {
     Kind.STRING: b"raw",
     Kind.HASH: b"hashtable",

@@ -25,7 +25,7 @@ from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, lookup
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _NO_WRITES: Final = b"no-writes"
 _SHEBANG_FLAGS: Final = {_NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
-"""Only `no-writes` has an effect. The other flags concern states that this server is never in."""
+"""The flags allowed in a script's `#!lua` line. All but `no-writes` are accepted and ignored."""
 _SHEBANG_BYTES_MAX: Final = 1024
 _SEEDS: Final = 1 << 31
 

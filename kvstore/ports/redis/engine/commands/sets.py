@@ -184,7 +184,7 @@ def srandmember(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("sscan", -3, "readonly")
 def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
-    """Scans from the last position to the first. Members only move to lower positions, so none is missed."""
+    """Scans positions downwards. A removal moves the last member down into the gap, so none is missed."""
     cursor = cursors.parse_cursor(arguments[1])
     members = Members(database, arguments[0])
     if not members.size:

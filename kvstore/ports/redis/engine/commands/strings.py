@@ -271,8 +271,7 @@ def _replace(
 
 
 def _parse_options(words: Arguments, allowed: tuple[bytes, ...]) -> _Options:
-    """Parses EX, PX, EXAT, PXAT and `allowed`. Repeats are accepted, but conflicts like NX with XX are
-    not."""
+    """Parses EX, PX, EXAT, PXAT and `allowed`. Accepts repeats, but not conflicts such as NX with XX."""
     check_option_count(words)
     options = _Options()
     remaining = iter(words)

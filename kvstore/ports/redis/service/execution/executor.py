@@ -38,7 +38,7 @@ FULL_S: Final = 0.05
 FULL_RECORDS: Final = 2000
 """A batch starts no further command after this many written records: replicas apply it without yielding."""
 COMMAND_BYTES_MAX: Final = 14 << 20
-"""The limit on one command's writes and reply. With `FULL_BYTES` more, they fit one message between nodes."""
+"""The limit on one command's writes and reply, so that its whole batch fits in one message between nodes."""
 REPLY_OVERHEAD_BYTES: Final = 8
 WAITED_KEYS_MAX: Final = 10_000
 """A blocking command may wait for this many keys. The leader indexes them all in one event loop turn."""
@@ -65,8 +65,7 @@ def _never(ran_s: float) -> str | None:
 
 
 class Executor:
-    """Runs commands on one snapshot and buffers their writes. Without `scripts` and `census` (the subscriber
-    counts), it can only read."""
+    """Runs commands on one snapshot and buffers their writes. For reads, omit `scripts` and `census`."""
 
     def __init__(
         self, backend: Backend, replica: Replica, scripts: Scripts | None = None, census: Census | None = None
@@ -155,7 +154,8 @@ class Executor:
         return self.overrun(self._now() - self._command_began_s)
 
     def _check_term(self, term: int | None) -> None:
-        """Raises `Unavailable` if the leader's Raft term has ended: a newer batch may be using Lua by now."""
+        """Raises `Unavailable` if the leader's Raft term has ended. The batch must stop then, because a batch
+        of a later term may already be using the shard's only Lua interpreter."""
         replica = self.overlay.snapshot.replica
         if self._scripts is not None and replica.led_term != term:
             raise Unavailable(f"this node no longer leads shard {replica.shard}")
@@ -167,9 +167,8 @@ class Executor:
         return results
 
     def _run(self, pipeline: Pipeline, after_command: _Hook | None) -> Work[Replies]:
-        """Runs the pipeline's commands until the batch is full, without letting any block. After each,
-        `after_command` gets the savepoint from before that command, and may return work to do before the
-        next."""
+        """Runs the pipeline's commands until the batch is full; none may block. After each, `after_command`
+        gets the savepoint from before the command, and may return work to do before the next."""
         replies: list[bytes] = []
         self._pipeline_mark = self.overlay.mark()
         try:
@@ -233,8 +232,8 @@ class Executor:
         return database
 
     def _read_event_flags(self, database: int) -> None:
-        """Loads the database's `notify-keyspace-events`. The read needs no conflict check at commit: a CONFIG
-        SET that the snapshot lacks was still unanswered when these commands arrived."""
+        """Loads the database's `notify-keyspace-events`. A later change need not abort this batch: a CONFIG
+        SET that the snapshot lacks is concurrent with these commands, so they may count as coming first."""
         snapshot = self.overlay.snapshot
         record = snapshot.get(EVENT_SETTINGS[database])
         if (
@@ -338,7 +337,8 @@ class Executor:
                     overlay.get(key)
                     yield from database.pace(1)
         for watch in multi.watches:
-            # Reading the watched key has it checked again at commit. If it has expired, it counts as changed.
+            # Read the key, because all keys read are checked for changes again at commit. Reading also
+            # deletes the key if it has expired, which counts as a change below.
             database.written_bytes = 0
             database.find(watch.key)
             key = watch.key if self._database_number == NATIVE_DB else layout.key_of(watch.key)

@@ -27,13 +27,12 @@ from kvstore.store.redis.space import prefix_of
 
 SCAN_BYTES_MAX: Final = 1 << 20
 ENTRY_BYTES: Final = 20
-"""The most that one write, conflict check or published message takes in the Raft log, besides its key and
-value."""
+"""The Raft log's overhead per write, conflict check or published message, besides its key and value."""
 CLOCK_DOUBT_MS: Final = 50
-"""A follower's clock lags, so a follower leaves it to the leader to read a key that expires this soon."""
+"""Only the leader reads a key that expires this soon: a follower's clock lags, and could miss the expiry."""
 
 _UNGUARDED: Final = layout.MEMBERS + layout.ORDER
-"""Reads of a collection's members need no conflict check: they change only with its header, which has one."""
+"""Collection members need no conflict check at commit: changing one rewrites the header, which is checked."""
 
 
 class Stopped(BaseException):
@@ -64,8 +63,8 @@ class Overlay:
         was none. A published message adds (the key under which messages are stored, True)."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """`merge` has compacted the undo log up to the index `_merged_to`. `_merged_keys` are the keys for
-        which it has already kept an undo entry of the current command."""
+        """`merge` shrinks the undo log by dropping a command's repeated writes to one key. It has got as far
+        as the index `_merged_to`, and has met `_merged_keys` on the way."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
         self.ordinary_keys: dict[bytes, None] = {}
@@ -83,14 +82,14 @@ class Overlay:
         self._prefix = b"" if pipeline.database == NATIVE_DB else prefix_of(pipeline.database)
         self._receivers, self._may_publish = pipeline.receivers, pipeline.may_publish
         if not self._prefix and not self._is_writable and self._prepared is None:
-            # A read-only request calls `select` before it first yields to the event loop, so these
-            # transaction locks are as of the snapshot. A batch that writes does not need them, because the
-            # keys that it reads are checked again at commit.
+            # Remember the keys that cross-shard transactions are about to write, so that reads of them wait.
+            # Nothing has yielded since the snapshot was taken, so the locks match it. A batch that writes
+            # skips this, because the keys that it reads are checked again at commit.
             locks = self.snapshot.machine.intents.locks
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
     def read_clocks(self) -> None:
-        """Advances the time that commands see. Call this only between commands: time stands still in each."""
+        """Advances the time that commands see. Call it only between commands: each must see a fixed time."""
         runtime, replica = self._backend.runtime, self.snapshot.replica
         heard_ms = self._backend.router.clock_of(replica.shard) or 0
         self.now_ms = max(self.now_ms, heard_ms, replica.stamp_ms(runtime.now()), replica.machine.clock_ms)

@@ -50,7 +50,7 @@ class Snapshot:
         for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
             first_revision, ordinal = keys.change_place(record_key)
             if ordinal is not None:
-                # Only changes to etcd's keys have an ordinal, and those keys are not needed here.
+                # Only the etcd port's changes have an `ordinal`, and Redis commands never read its keys.
                 continue
             for revision, key, _, _, old in records.unpack_changes(first_revision, record):
                 if key != BLANK_KEY and key not in self._replaced:

@@ -1,10 +1,9 @@
 """Confirms that a blocked client is still connected, before it is given an element or a stream's entries.
 
-A node that is frozen or cut off keeps its links for seconds, and cannot report that a client has gone. So the
-leader answers the blocked request with `Waiting`, which makes the client's node resend it at once. The
-running batch of commands waits for that, so blocked clients are still served in order and before the next
-command. If the node stays silent, its client is skipped, and is tried again when the request is resent.
-"""
+An element that is popped for a client that has gone is lost, and a frozen or cut-off node cannot report such
+a disconnect. So the leader first answers `Waiting`, which makes the client's node resend the request at once.
+The running batch of commands waits for the resend, so blocked clients are still served in order and before
+the next command. If the node stays silent, its client is skipped until the request is resent."""
 
 from __future__ import annotations
 
@@ -35,13 +34,13 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """How many clients blocked behind the current one are asked to confirm their connection along with
-        it, to save round trips. It starts at 0 in each batch, and about doubles with each round trip."""
+        """To save round trips, checking that one blocked client is connected also checks this many clients
+        queued behind it. The number starts at 0 in each batch, and about doubles with each round trip."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
     def close(self) -> None:
-        """Drops the callback, a reference cycle, so that its owner is freed without the garbage collector."""
+        """Drops `ask`, which refers to this object's owner: that cycle would keep both in memory."""
         self._ask = lambda pending: None
 
     def begin_commit(self) -> None:
@@ -49,9 +48,8 @@ class Confirmations:
         self._ahead_count = 0
 
     def turns_down(self, pending: PendingRequest, wait: Wait) -> bool:
-        """Returns whether it is clear without waiting that the blocked request may not be served now. If the
-        client's node has failed to confirm a client in time before, it is asked to confirm this one, but the
-        request is skipped instead of waited for."""
+        """Returns True if the blocked request must be skipped for now, because its client may have gone. A
+        node that has missed a confirmation before is asked to confirm this client, but is not waited for."""
         if pending.request.origin in self._silent and self._must_ask(pending):
             if pending.calls:
                 self._ask(pending)
@@ -74,8 +72,8 @@ class Confirmations:
 
     def on_resent(self, pending: PendingRequest, wait: Wait) -> None:
         self._silent.discard(pending.request.origin)
-        # If the client was skipped because this confirmation that it is connected came too late, the
-        # confirmation counts for the next batch. Otherwise a client behind a slow link would never be served.
+        # The resend proves that the client is connected, but only for the current batch. If the client has
+        # already lost its turn, let it count for the next batch, or a slow link would starve the client.
         wait.confirmed_for_commit = self._commit_number + wait.is_skipped
         wait.is_skipped = False
         self.stop_awaiting(pending)

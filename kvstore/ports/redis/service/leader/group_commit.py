@@ -142,8 +142,8 @@ class GroupCommit:
         elif request.has_waited and request.ends_early:
             self._finish(pending, [[encode(NULL_ARRAY, pipeline.protocol)]], mark)
         elif request.has_waited and request.held_until_s <= self._now():
-            # The request arrived late, so the client's node may have been frozen and missed a disconnect.
-            # Make that node resend the request before anything is popped.
+            # This resend of a blocked command arrived late, so the client's node may have been frozen and
+            # missed a disconnect. Ask for another resend, so that nothing is popped for a client that left.
             command = pipeline.commands[0]
             assert isinstance(command, list), "nothing blocks inside a MULTI"
             self.answers[pending], pending.must_be_stored = pack(Waiting(command)), False
@@ -204,12 +204,12 @@ class GroupCommit:
         return True
 
     def _serve(self, key: bytes, pending: PendingRequest, wait: Wait) -> Work[bool]:
-        """Runs a blocked command again if its client is still connected. Returns False if it finds nothing.
+        """Retries a blocked command, and keeps its writes only if its client is still connected. Returns
+        False if the command finds nothing or cannot run now.
 
-        If confirming the client takes a round trip, the command runs first, since it may find nothing, and is
-        undone if the client has gone. Undone writes still count towards the batch's size limit, so the
-        command of a client that is known to be gone must not run: it could fill every batch before the next
-        blocked client has its turn."""
+        Asking the client's node costs a round trip, so that is done only once the command has found
+        something. A client that is already in doubt is skipped before its command runs: undone writes count
+        towards the batch's size limit, so it could fill every batch and starve the clients behind it."""
         mark, confirmations = self._overlay.mark(), self._confirmations
         if not self._replay(pending):
             if confirmations.turns_down(pending, wait):

@@ -46,8 +46,7 @@ class PendingRequest:
         self.timer: Timer | None = None
 
     def has_caller(self, now: float) -> bool:
-        """Fails each arrival of this request (`calls`) that is past its deadline, and returns whether any
-        still waits for the answer."""
+        """Fails the `calls` that are past their deadline, and returns whether any still awaits an answer."""
         for call in self.calls:
             if call.deadline <= now:
                 call.expire()

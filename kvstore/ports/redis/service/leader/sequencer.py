@@ -79,8 +79,8 @@ class Sequencer:
         self._commit: GroupCommit | None = None
         self._is_proposed = False
         self._conflict_count = 0
-        """Counts, modulo 3, the batches in a row that used keys shared with the HTTP API and had to rerun.
-        Other APIs' writes are paused while it is not 0, so for at most two batches in a row."""
+        """How many batches in a row had to rerun after using keys that other APIs, such as HTTP, also write.
+        While this is above 0, those APIs' writes are paused. It wraps to 0 at 3, so they do not starve."""
         self._is_working = False
         self._has_ended = False
         self._runtime.call_later(TICK_S, self._tick)
@@ -185,7 +185,8 @@ class Sequencer:
             elif self._replica.machine.applied_term == self._term:
                 await self._run_group_commit()
             else:
-                # Wait until earlier Raft terms' log entries are applied: they may contain these requests.
+                # An earlier leader may have run these requests. Wait until its log entries are applied, so
+                # that we find their stored answers and do not run them twice.
                 await sleep(self._runtime, TICK_S / 10)
             # The code that applies log entries resumed this task. Yield, so that it can go on applying.
             await self._backend.turns.next()
@@ -231,9 +232,9 @@ class Sequencer:
                 await sleep(self._runtime, TICK_S)
 
     def _pause_other_writes(self, had_conflict: bool) -> None:
-        """Writes through other APIs could make every batch that reads their key conflict and rerun. So after
-        a conflict they are paused for up to two batches: the first may still meet writes already in the
-        log."""
+        """Pauses or resumes the writes of other APIs, such as HTTP. A batch reruns if a key that it read has
+        changed, so such writes could starve it. The pause lasts for up to two batches after a conflict,
+        because the first may still conflict with writes that were already in the Raft log."""
         self._conflict_count = (self._conflict_count + 1) % 3 if had_conflict else 0
         if self._conflict_count:
             self._replica.defer_writes()
@@ -353,7 +354,8 @@ class Sequencer:
 
     def _answer_waiting(self, pending: PendingRequest) -> None:
         assert pending.wait is not None
-        # If the client is connected to this node, its request is resent before `pending.answer` returns.
+        # This answer asks for a resend. For a client of this node the resend happens inside the call, and may
+        # end the wait, so `pending.wait` is checked again.
         pending.answer(pack(Waiting(pending.wait.command)), self._replica.known_clock_ms)
         if pending.wait is not None:
             self._set_wait_timer(pending)

@@ -86,7 +86,7 @@ class NativeScans:
         return found
 
     def _remember(self, start: bytes) -> int:
-        """Returns a new cursor for `start`. It is random, so that another or a restarted node refuses it."""
+        """Returns a new cursor for `start`. It is random, so no other process mistakes it for its own."""
         cursor = int.from_bytes(self._backend.fresh_bytes(6)) or 1
         self._starts[cursor] = start
         if len(self._starts) > CURSORS_MAX:

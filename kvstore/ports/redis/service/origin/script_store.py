@@ -1,10 +1,9 @@
 """Lets every database use the loaded Lua scripts, which are stored as records of database 0.
 
-Another database may be in another shard. So the client's node sends SCRIPT commands to database 0, loads the
-scripts of EVAL there, and turns EVALSHA into EVAL. A MULTI instead carries each source once, because it
-cannot be sent in parts. The node reads each script linearizably, once for each pipeline, so that no node goes
-on using a script after SCRIPT FLUSH.
-"""
+Another database may be in another shard. So the client's node sends SCRIPT commands to database 0, stores the
+scripts of EVAL there, and turns EVALSHA into EVAL. A MULTI must fit in one request, so it keeps its EVALSHAs
+and carries one copy of each script. Scripts are read afresh (linearizably) for each pipeline, so that no node
+goes on using a script after SCRIPT FLUSH."""
 
 from __future__ import annotations
 
@@ -95,8 +94,8 @@ class _Sources:
         self._slices = Slices(backend.turns)
 
     async def put_into(self, commands: list[CommandOrMulti]) -> list[CommandOrMulti]:
-        """Returns the first commands, at least one, with the sources for EVALSHA. Raises `NotApplied` if the
-        first command's scripts cannot be fetched or stored, or make it too large."""
+        """Returns one or more leading `commands`, with the Lua source added for each EVALSHA. Raises
+        `NotApplied` if the first command's scripts cannot be fetched or stored, or make it too large."""
         prepared: list[CommandOrMulti] = []
         for command in takewhile(lambda command: not _is_script_command(command), commands):
             try:
@@ -119,8 +118,8 @@ class _Sources:
     async def _in_multi(
         self, words: list[bytes] | bytes, attached: dict[bytes, bytes] | None
     ) -> list[bytes] | bytes:
-        """Prepares one command of a MULTI. SCRIPT LOAD and EXISTS run now, and are replaced by their replies.
-        SCRIPT FLUSH must not run unless the MULTI does, so it stays in the MULTI, where it is refused."""
+        """Prepares one command of a MULTI. SCRIPT LOAD and EXISTS run now in database 0, and become replies.
+        SCRIPT FLUSH cannot, as the MULTI may still abort, so it is left in for the shard to refuse."""
         await self._slices.pause()
         if _is_eval(words):
             return await self._with_source(words, attached)
@@ -131,7 +130,8 @@ class _Sources:
     async def _with_source(
         self, words: list[bytes], attached: dict[bytes, bytes] | None = None
     ) -> list[bytes]:
-        """Adds the source of an EVALSHA to `attached`, or without that turns the command into EVAL."""
+        """Stores an EVAL's script. For an EVALSHA, fetches the Lua source and adds it to `attached`; if
+        `attached` is None, returns an EVAL of that source instead."""
         name, script, *rest = words
         if name.lower() not in _WITH_SOURCE:
             if has_valid_key_count(words):

@@ -89,8 +89,7 @@ class _Pending(msgspec.Struct, eq=False):
     done: Done | None = None
     """Called with the pipeline's replies, or an error, when the current attempt to send it has ended."""
     end_request: Callable[[bool], None] | None = None
-    """Tells the request that is carrying this pipeline to its shard, if any, that the client may have
-    disconnected. The argument is `wants_reply`, as in `EndWait`."""
+    """While the pipeline is in flight, the callback that passes `end_wait` on to its request."""
     ends_early: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
@@ -127,8 +126,8 @@ class Sender:
         self._request_s = backend.config.timeouts.request_s
         self._remembered_s = backend.config.sessions.lifetime_s / 2
         """A shard keeps an answer for retries at least this long. A request resent later could run twice."""
-        # A shard recognizes a resent request by its session and sequence number. Each request in flight has a
-        # session to itself, so that a blocked request delays no other.
+        # A shard recognizes a resent request by its session and sequence number. Each request in flight gets
+        # its own session, so that a long-blocked request does not delay acknowledging others' answers.
         self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
         self._waves: dict[Mode, Waves[_Pending]] = {}
         for mode in (Mode.READS, Mode.WRITES):
@@ -231,14 +230,14 @@ class Sender:
         """Returns the result of each pipeline, or an error. The error is `NotApplied` only if the request has
         surely not run, and otherwise `OutcomeUnknown`.
 
-        A blocking command is resent even after its deadline, for as long as it cannot run twice, because idle
-        workers tend to exit on an error. Each attempt still has a short deadline, so that a leader soon
-        forgets a client that has disconnected."""
+        Job workers tend to exit if their BLPOP fails. So a blocking command is resent even after its
+        deadline, for as long as the shard would still recognize a duplicate. Each attempt has a short
+        deadline, so that a leader soon forgets a client that has disconnected."""
         now = self._runtime.now
         safe_until = now() + self._remembered_s
         deadline = min(max(map(_DEADLINE, members)), safe_until)
         may_have_run = is_blocked = False
-        # If the shard was closed, as for a restore, report that instead of the last attempt's timeout.
+        # The error of a shard that is closed, as during a restore. It is reported instead of a timeout.
         closed: NotReady | None = None
 
         def is_over(at: float) -> bool:
@@ -267,8 +266,9 @@ class Sender:
                 return outcome
             request.pipelines = [replace(request.pipelines[0], commands=[outcome.command])]
             is_blocked, closed = True, None
-            # Have the leader ask for the next resend soon. If it pops an element and its answer is lost, the
-            # shard must still have that answer stored when we resend.
+            # If the leader pops an element and its answer is lost, we notice only when this attempt times
+            # out, some seconds after `held_until_s`. Our resend then gets the answer that the shard stored,
+            # unless `_remembered_s` has passed. So keep the wait well below `_remembered_s`.
             request.held_until_s = now() + min(WAIT_SLICE_S, self._remembered_s / 4)
             safe_until = sent_at + self._remembered_s
             deadline = min(request.held_until_s + WAIT_SLACK_S + self._request_s, safe_until)
@@ -343,8 +343,8 @@ class Sender:
 
 
 def _is_abandoned(members: list[_Pending]) -> bool:
-    """Whether a read or blocking request has lost a client, and so is dropped. The reads of its other clients
-    then join a new request."""
+    """Whether to drop a request because one of the clients that share it has disconnected. Writes are never
+    dropped. The reads of the remaining clients are sent again in a new request."""
     return members[0].mode is not Mode.WRITES and not all(map(_ON_REPLIES, members))
 
 

@@ -32,12 +32,12 @@ _Aggregate: TypeAlias = Callable[[float, float], float]
 _Scores: TypeAlias = dict[bytes, float]
 
 _MEMBER_OVERHEAD_BYTES: Final = 48
-"""The fewest bytes that a member adds to the Raft log besides its name, to refuse a large result early."""
+"""A stored member takes at least this many bytes besides its name. Used to refuse a large result early."""
 _REPLIED_OVERHEAD_BYTES: Final = 6
 _SCANNED_PER_LOOKUP: Final = 5
 """Looking up one member takes about as long as scanning this many."""
 _BATCH_BYTES: Final = 8 << 20
-"""An intersection or difference holds this much of its first source at a time, with the members' overhead."""
+"""An intersection or difference reads its first input set in batches of this many bytes, to limit memory."""
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {
     b"sum": lambda a, b: _zero_for_nan(a + b),
     b"min": min,
@@ -65,7 +65,6 @@ class _Source:
         self.size = self._zset.tree.size if self._zset else self._members.size if self._members else 0
 
     def pages(self, weight: float = 1.0) -> Iterator[_Scores]:
-        """Yields the members with their weighted scores."""
         if self._members:
             yield from (dict.fromkeys(page, weight) for page in self._members.pages())
         elif self._zset:
@@ -73,7 +72,7 @@ class _Source:
                 yield {item[SCORE_BYTES:]: _zero_for_nan(weight * unpack_score(item)) for item in run}
 
     def pages_with(self, wanted: _Scores) -> Iterator[_Scores]:
-        """Yields pages that include the `wanted` members of this set, by a scan if that beats lookups."""
+        """Yields the scores of the `wanted` members, or of all members if a scan is faster than lookups."""
         if self.size <= _SCANNED_PER_LOOKUP * len(wanted):
             return self.pages()
         return ({} if (score := self._score(each)) is None else {each: score} for each in wanted)

@@ -44,8 +44,8 @@ _MEANINGLESS_ID: Final = (
 
 
 class _Delivery:
-    """Collects one stream's entries for a reply, up to half the reply size limit. If the command were refused
-    instead, a consumer that asks for too much would never get anything."""
+    """Collects one stream's entries for a reply, and stops at half the reply size limit. Failing at the limit
+    instead would mean that a consumer that asks for too much never gets anything."""
 
     def __init__(self, database: Database, may_be_empty: bool = False) -> None:
         self._database = database
@@ -56,8 +56,8 @@ class _Delivery:
     def add(self, entry: bytes | tuple[bytes, list[bytes] | NullArray]) -> bool:
         """Adds a stream entry, or only its id, to the reply. Returns False if it does not fit.
 
-        A stream's first entry always fits, unless `may_be_empty` was given. Even then it has a higher size
-        limit than later entries, so that one stream's backlog does not starve the next stream."""
+        The first entry is always added, unless other streams are in the reply already (`may_be_empty`). Then
+        it may exceed the size limit by half, so that their backlog does not starve this stream."""
         database = self._database
         fields = entry[1] if isinstance(entry, tuple) and isinstance(entry[1], list) else []
         size_bytes = _ENTRY_BYTES + sum(map(len, fields)) + _FIELD_BYTES * len(fields)
