@@ -74,6 +74,7 @@ def select(root: Path, later: Sequence[Path]) -> list[str]:
                     and all(_is_unchanged(each, root, later) for each in _pages_named(code, root))
                 )
                 or any(NOT_BY_DEFAULT.search(file.text_of(each)) for each in code)
+                or any("os.times()" in file.text_of(each) for each in code)
                 or _waits_blindly(test)
                 or not _is_public(needed, root)
             ):
