@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -143,7 +143,8 @@ class _GlobalOption(click.Option):
 class Command(click.Command):
     """A command that also accepts the global options, so that they can follow the command's name.
 
-    With `is_write`, errors state whether the write may have happened."""
+    Its function gets the run's `Settings` as its first argument. With `is_write`, errors state whether the
+    write may have happened."""
 
     def __init__(self, *arguments: Any, is_write: bool = False, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
@@ -172,9 +173,10 @@ class Command(click.Command):
         return rest
 
     def invoke(self, context: click.Context) -> Any:
-        take_globals(context)
+        settings = take_globals(context)
+        assert self.callback is not None, "every command has a function"
         try:
-            return super().invoke(context)
+            return context.invoke(self.callback, settings, **context.params)
         except KvError as error:
             raise failures.of_error(error, is_write=self._is_write) from error
 
@@ -273,8 +275,3 @@ def _escaping_errors() -> Iterator[None]:
         if output.escaped(text) == text:
             raise
         raise click.UsageError(output.escaped(text), error.ctx) from None
-
-
-def pass_settings(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Passes the run's `Settings` to a command as its first argument."""
-    return click.make_pass_decorator(Settings, ensure=True)(function)

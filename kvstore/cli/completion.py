@@ -6,12 +6,12 @@ import click
 from click.shell_completion import get_completion_class
 
 from kvstore.cli.command import Command
+from kvstore.cli.global_settings import Settings
 
 
 @click.command(cls=Command)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
-@click.pass_context
-def completion(context: click.Context, shell: str) -> None:
+def completion(_settings: Settings, shell: str) -> None:
     """Print the completion script for SHELL.
 
     \b
@@ -22,4 +22,4 @@ def completion(context: click.Context, shell: str) -> None:
     """
     kind = get_completion_class(shell)
     assert kind is not None, "the choices are the shells that click knows"
-    click.echo(kind(context.find_root().command, {}, "kvctl", "_KVCTL_COMPLETE").source())
+    click.echo(kind(click.get_current_context().find_root().command, {}, "kvctl", "_KVCTL_COMPLETE").source())

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from kvstore.cli.apps.document_commands import Document, Documents
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
 
 _HELP = """Manage shared caches, which are kept in the nodes' memory.
@@ -56,7 +56,6 @@ _CACHES.add_commands(
     help="Eviction policy.",
 )
 @click.option("--ttl", help="Time to live of entries that have none of their own.  [default: unlimited]")
-@pass_settings
 def create(settings: Settings, name: str, capacity: str, policy: str, ttl: str | None) -> None:
     """Create the cache NAME. Exits 4 if it exists already.
 

@@ -14,7 +14,6 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import pass_settings
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DEFAULT_TIMEOUT_S, Settings
 from kvstore.cli.keys.kv import value_of
@@ -76,12 +75,10 @@ class Documents(NamedTuple):
         )
         @click.argument("file")
         @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-        @pass_settings
         def apply(settings: Settings, file: str, dry_run: bool) -> None:
             self._apply(settings, file, is_dry=dry_run)
 
         @command("ls", f"List the {kinds}.", f"{program} ls")
-        @pass_settings
         def ls(settings: Settings) -> None:
             stored = settings.fetch("GET", self.route)[kinds]
             rows = [{kind: name, **document} for name, document in stored.items()]
@@ -92,13 +89,11 @@ class Documents(NamedTuple):
 
         @command("get", f"Show the {kind} NAME. {exits}", f"{program} get {name} -o json || true")
         @click.argument("name")
-        @pass_settings
         def get(settings: Settings, name: str) -> None:
             settings.show(self.fetch(settings, name))
 
         @command("rm", f"Delete the {kind} NAME. {exits}", f"{program} rm {name} || true")
         @click.argument("name")
-        @pass_settings
         def rm(settings: Settings, name: str) -> None:
             if not settings.fetch("DELETE", self.path(name))["deleted"]:
                 raise self.not_found(name)

@@ -10,7 +10,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.apps.document_commands import Document, Documents
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
@@ -83,7 +83,6 @@ _EXPERIMENTS.add_commands(
 
 @experiment.command(is_write=True, short_help="Switch a flag or an experiment off.")
 @click.argument("name")
-@pass_settings
 def off(settings: Settings, name: str) -> None:
     """Switch the flag or experiment NAME off for all users, and keep its other fields. Exits 3 if it does not
     exist.
@@ -97,7 +96,6 @@ def off(settings: Settings, name: str) -> None:
 
 @experiment.command(is_write=True, short_help="Switch a flag or an experiment on.")
 @click.argument("name")
-@pass_settings
 def on(settings: Settings, name: str) -> None:
     """Switch the flag or experiment NAME on. Users get the variants that they had before it was switched off.
     Exits 3 if it does not exist.
@@ -122,7 +120,6 @@ def _switch(settings: Settings, name: str, *, enabled: bool) -> None:
 @click.argument("user", required=False)
 @click.argument("attributes", nargs=-1, metavar="[ATTRIBUTE=VALUE]...")
 @click.option("--no-user", is_flag=True, help="Evaluate without a user: all words after NAME are attributes.")
-@pass_settings
 def evaluate(
     settings: Settings, name: str, user: str | None, attributes: tuple[str, ...], no_user: bool
 ) -> None:

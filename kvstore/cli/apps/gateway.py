@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.kv import value_of
@@ -53,7 +53,6 @@ gateway.add_command(token)
 @click.option("--rate", metavar="N/PERIOD", help="Rate limit across all gateways.  [default: none]")
 @click.option("--tier", metavar="NAME", help="The tier, by which policies choose a rate.  [default: none]")
 @click.option("--expires", metavar="DURATION", help="Lifetime, like 12h or 90d.  [default: unlimited]")
-@pass_settings
 def create(
     settings: Settings,
     name: str | None,
@@ -106,7 +105,6 @@ def new_token(
 
 
 @token.command("ls", short_help="List the tokens.")
-@pass_settings
 def ls(settings: Settings) -> None:
     """List the tokens. `import` accepts the output of `-o json`.
 
@@ -138,7 +136,6 @@ def _by_hash(client: Client, prefix: str) -> dict[str, bytes]:
 
 @token.command("reset", is_write=True, short_help="Reset a token's usage.")
 @click.argument("id")
-@pass_settings
 def reset(settings: Settings, id: str) -> None:
     """Give the token ID its full quota again: that of its own rate, and of the policies that count by key or
     user. Exits 3 if the token does not exist.
@@ -189,7 +186,6 @@ def _keys_of(client: Client, id: str) -> list[bytes]:
 
 @token.command("revoke", is_write=True, short_help="Revoke a token.")
 @click.argument("id")
-@pass_settings
 def revoke(settings: Settings, id: str) -> None:
     """Revoke the token ID. Gateways reject it within a second. Exits 3 if the token does not exist.
 
@@ -209,7 +205,6 @@ def revoke(settings: Settings, id: str) -> None:
 
 @token.command("import", is_write=True, short_help="Import tokens from a JSON file.")
 @click.argument("file")
-@pass_settings
 def import_(settings: Settings, file: str) -> None:
     """Import the tokens of FILE (- is stdin), a JSON list of records. `api_key` is a hash or a plaintext key;
     only the hash is stored. A record replaces an existing one with the same key.

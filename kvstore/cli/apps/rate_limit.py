@@ -9,7 +9,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.apps.document_commands import Document, Documents
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import NotFound
@@ -52,7 +52,6 @@ _POLICIES.add_commands(
 @click.option("--endpoint", metavar="'METHOD /PATH'", help="The request's method and path.")
 @click.option("--tier", metavar="NAME", help="The caller's tier, for policies with rates by tier.")
 @click.option("--cost", type=click.IntRange(1), default=1, help="Count as this many requests.  [default 1]")
-@pass_settings
 def check(settings: Settings, cost: int, **caller: str | None) -> None:
     """Charge a request to all policies that match it, or to none if one refuses. Exits 4 if it is refused.
 
@@ -72,7 +71,6 @@ def check(settings: Settings, cost: int, **caller: str | None) -> None:
 @limit.command("peek", short_help="Show a subject's remaining quota.")
 @click.argument("policy")
 @click.argument("subject", nargs=-1, required=True)
-@pass_settings
 def peek(settings: Settings, policy: str, subject: tuple[str, ...]) -> None:
     """Show the remaining quota of SUBJECT under POLICY, without charging it. A subject is like user:ann,
     key:KEY, ip:203.0.113.7, endpoint:/api/* or all; give several if the policy counts by several. Exits 3 if
@@ -88,7 +86,6 @@ def peek(settings: Settings, policy: str, subject: tuple[str, ...]) -> None:
 @limit.command("reset", is_write=True, short_help="Reset a subject's usage.")
 @click.argument("policy")
 @click.argument("subject", nargs=-1, required=True)
-@pass_settings
 def reset(settings: Settings, policy: str, subject: tuple[str, ...]) -> None:
     """Reset the usage of SUBJECT under POLICY. Subjects and exit codes are as in `kvctl limit peek`.
 

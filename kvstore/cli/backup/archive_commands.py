@@ -16,7 +16,7 @@ from kvstore.cli.backup.following import Follower, Options
 from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.backup.sources import checked, require_intact
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
@@ -42,7 +42,6 @@ def _checked_name(context: click.Context, option: click.Parameter, name: str | N
 @click.option("--name", callback=_checked_name,
               help="Its name in the cluster's metrics; by default the one that it had before.")  # fmt: skip
 @rate_option
-@pass_settings
 def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     """Take a full backup into DIRECTORY, and then record every change, until the command is stopped. `kvctl
     backup restore --at` can then restore any moment, to about a second.

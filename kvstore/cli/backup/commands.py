@@ -23,7 +23,7 @@ from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.backup.requests import restore_step
 from kvstore.cli.backup.restoring import Restorer
 from kvstore.cli.backup.sources import require_intact
-from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
+from kvstore.cli.command import LazyGroup, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
@@ -65,7 +65,6 @@ def backup() -> None:
               help="Make a new backup below DIRECTORY, then delete all but the newest N.")  # fmt: skip
 @click.option("--partial", "is_partial", is_flag=True, help="Leave out, and name, shards that do not serve.")
 @rate_option
-@pass_settings
 def create(
     settings: Settings, directory: Path | str, keep: int | None, is_partial: bool, rate: float | None
 ) -> None:
@@ -177,7 +176,6 @@ def _checked_time(context: click.Context, option: click.Parameter, text: str | N
 @click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @click.option("--partial", "is_partial", is_flag=True, help="Accept a backup that lacks some shards.")
 @rate_option
-@pass_settings
 def restore(
     settings: Settings,
     source: Path | str | None,
@@ -308,7 +306,6 @@ def _stored(settings: Settings) -> Iterator[Item]:
 
 @backup.command("verify")
 @click.argument("source", type=_SOURCE, metavar="DIRECTORY")
-@pass_settings
 def verify(settings: Settings, source: Path | str) -> None:
     """Read every byte of the backup in DIRECTORY, in a file, or on stdin (-). If a part is missing or
     damaged, it is named and the exit code is 7. Needs no cluster.
@@ -337,7 +334,6 @@ def verify(settings: Settings, source: Path | str) -> None:
 
 @backup.command("inspect")
 @click.argument("source", type=_SOURCE, metavar="DIRECTORY")
-@pass_settings
 def inspect(settings: Settings, source: Path | str) -> None:
     """Summarize the backup in DIRECTORY from its manifest, without verifying its data. A stream, in a file or
     on stdin (-), is read to its end. For the directory of `kvctl backup follow`, list the moments that can be

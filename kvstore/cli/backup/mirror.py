@@ -8,7 +8,7 @@ from contextlib import closing
 import click
 
 from kvstore.cli.backup.mirroring import Mirror
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.global_settings import Settings
 
 REQUEST_S = 15.0
@@ -33,7 +33,6 @@ class _TargetSettings(Settings):
     help="If the source no longer has the changes that the standby lacks, replace the standby's data by a "
     "new full copy.",
 )
-@pass_settings
 def mirror(
     settings: Settings,
     to: str | None,

@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.bench.load import Load, Measured, prefix_of_keys, remove_keys, run
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes.child import graceful_termination
@@ -92,7 +92,6 @@ class CheckType(click.ParamType):  # type: ignore[type-arg]  # generic from clic
 @click.option("--check", "checks", type=CheckType(), multiple=True, metavar="METRIC<BOUND",
               help="Exit 7 unless this holds; may be repeated.")  # fmt: skip
 @click.option("--keep", is_flag=True, help="Do not delete the keys; use it for concurrent runs.")
-@pass_settings
 def bench(
     settings: Settings,
     operation: str,

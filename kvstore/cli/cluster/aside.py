@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys import item_lines
@@ -41,7 +41,6 @@ def aside() -> None:
 
 @aside.command("ls", short_help="List the replicas that are put aside.")
 @_DIRECTORY
-@pass_settings
 def ls(settings: Settings, directory: str) -> None:
     """List the replicas that are put aside in the data directory DIR.
 
@@ -60,7 +59,7 @@ def ls(settings: Settings, directory: str) -> None:
 @_DIRECTORY
 @click.argument("name")
 @click.argument("prefix", default="")
-def export(directory: str, name: str, prefix: str) -> None:
+def export(_settings: Settings, directory: str, name: str, prefix: str) -> None:
     """Write the keys of the replica NAME that begin with PREFIX to stdout, in the format of `kvctl export`.
     Locks and elections are left out. The records of the etcd and Redis ports and of queues are written, as
     they are stored, only if PREFIX begins with _etcd/, _redis/ or _kvstore/queues/.
@@ -83,7 +82,6 @@ def export(directory: str, name: str, prefix: str) -> None:
 @_DIRECTORY
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("--yes", "is_sure", is_flag=True, help="Delete; without it, only show what would be deleted.")
-@pass_settings
 def drop(settings: Settings, directory: str, names: tuple[str, ...], is_sure: bool) -> None:
     """Delete replicas that are put aside. They may hold the only copy of some writes.
 

@@ -7,7 +7,7 @@ import click
 from kvstore.cli import output
 from kvstore.cli.cluster.resize import progress_of
 from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, troubles_of
-from kvstore.cli.command import Command, LazyGroup, pass_settings
+from kvstore.cli.command import Command, LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
@@ -33,7 +33,6 @@ def cluster() -> None:
 
 
 @cluster.command("status", short_help="Show the cluster's health.")
-@pass_settings
 def status(settings: Settings) -> None:
     """Show the cluster's name, id, health, leaderless shards, replica moves and the progress of
     `cluster set`, as one node sees them.
@@ -67,7 +66,6 @@ def status(settings: Settings) -> None:
 
 
 @cluster.command("upgrade")
-@pass_settings
 def upgrade(settings: Settings) -> None:
     """Enable the features of a new release, once all nodes run it. After that, no node can be downgraded. If
     a node is too old or does not answer, it is named and the exit code is 7.
@@ -83,7 +81,6 @@ def upgrade(settings: Settings) -> None:
 
 @click.command(cls=Command)
 @click.argument("key")
-@pass_settings
 def explain(settings: Settings, key: str) -> None:
     """Show where KEY is stored: its hash token, shard, leader and replicas. The key need not exist. Keys with
     the same {tag} in braces are stored in the same shard.

@@ -8,7 +8,7 @@ import click
 
 from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
 
@@ -18,7 +18,6 @@ ROUTE = "/v1/followers"
 
 @click.command(cls=Command)
 @click.option("--retire", metavar="NAME", help="Forget this follower, which has stopped for good.")
-@pass_settings
 def followers(settings: Settings, retire: str | None) -> None:
     """List the continuous backups and mirrors that follow the cluster, and how far each lags.
 

@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli import exit_codes
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
@@ -44,7 +44,6 @@ _TLS = """
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address of all nodes, to be edited.")
 @click.option("-f", "--force", is_flag=True, help="Replace FILE if it exists.")
-@pass_settings
 def init(
     settings: Settings,
     file: str,

@@ -9,7 +9,7 @@ import click
 
 from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object, rows_of, troubles_of
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
 from kvstore.rules.access import tokens
@@ -29,7 +29,6 @@ def node() -> None:
 
 
 @node.command("ls", short_help="List the nodes.")
-@pass_settings
 def ls(settings: Settings) -> None:
     """List the nodes with their addresses, hosts and zones, whether they are up, how many replicas they hold
     and shards they lead, and their failing health checks. `kvctl cluster status` has details of those checks.
@@ -48,7 +47,6 @@ def ls(settings: Settings) -> None:
 
 @node.command("add", short_help="Print the command that starts a new node.")
 @click.argument("node_id", metavar="NODE")
-@pass_settings
 def add(settings: Settings, node_id: str) -> None:
     """Reserve the id NODE and print the command that starts the node on the new machine. The node receives
     its share of the data automatically. If authentication is on, the command includes a single-use join token
@@ -75,7 +73,6 @@ def add(settings: Settings, node_id: str) -> None:
 @click.argument("node_id", metavar="NODE")
 @click.option("--undo", is_flag=True, help="Cancel the drain: NODE receives replicas again.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until NODE is empty.")
-@pass_settings
 def drain(settings: Settings, node_id: str, undo: bool, no_wait: bool) -> None:
     """Move all replicas and leaders off NODE. The node stays in the cluster and serves requests, but receives
     no new replicas. The drain continues even if this command is interrupted.
@@ -96,7 +93,6 @@ def drain(settings: Settings, node_id: str, undo: bool, no_wait: bool) -> None:
 @click.argument("node_id", metavar="NODE")
 @click.option("--dead", is_flag=True, help="NODE is lost for good: replace its replicas.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until NODE is removed.")
-@pass_settings
 def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool) -> None:
     """Drain NODE, then remove it from the cluster. Its process exits, and its id cannot be used again.
 

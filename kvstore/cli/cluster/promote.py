@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from kvstore.cli import output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import of_error
 from kvstore.cli.global_settings import Settings
 from kvstore.client import codec
@@ -20,7 +20,6 @@ STEP_S = 30.0
 
 
 @click.command(cls=Command)
-@pass_settings
 def promote(settings: Settings) -> None:
     """Make a standby writable at its last whole cut. The source's later writes are lost to it, and no mirror
     can write to it again. This cannot be undone, and it does not stop the source: keep clients away from it.

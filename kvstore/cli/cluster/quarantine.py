@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.stopped_node import engines_of, open_data_directory
@@ -35,7 +35,6 @@ def quarantine() -> None:
 @quarantine.command("lift", short_help="Lift a quarantine that was not caused by damage.")
 @_DIRECTORY
 @_YES
-@pass_settings
 def lift(settings: Settings, directory: str, is_sure: bool) -> None:
     """Lift a quarantine that was not caused by damage but, for example, by wrong file permissions. DIR is the
     data directory of a stopped node; no other node is contacted.
@@ -73,7 +72,6 @@ def lift(settings: Settings, directory: str, is_sure: bool) -> None:
 @quarantine.command("lost")
 @_DIRECTORY
 @_YES
-@pass_settings
 def lost(settings: Settings, directory: str, is_sure: bool) -> None:
     """Declare that the log or tablets missing from DIR are lost for good. A node refuses to start without
     them, because their disk may just be unmounted. After this command the node starts with the affected

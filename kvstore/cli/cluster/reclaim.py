@@ -8,7 +8,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.responses import as_object
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
@@ -20,7 +20,6 @@ ROUTE = "/v1/cluster/reclaim"
 
 @click.command(cls=Command)
 @click.option("--keep-history", is_flag=True, help="Delete only the history that has ended.")
-@pass_settings
 def reclaim(settings: Settings, keep_history: bool) -> None:
     """Free the disk space of deleted and overwritten keys now, and show how much each node has freed.
 

@@ -10,7 +10,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.responses import as_object, rows_of
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls
@@ -30,7 +30,6 @@ _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 @click.option("--dead", multiple=True, metavar="NODE,…",
               help="Nodes that are lost for good; may be repeated.")  # fmt: skip
 @click.option("--yes", "is_sure", is_flag=True, help="Recover; without it, only show the plan.")
-@pass_settings
 def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
     """Recover shards that have lost the majority of their replicas for good. Each shard continues from its
     most complete copy on the remaining nodes. Data that only the dead nodes had is lost: any writes

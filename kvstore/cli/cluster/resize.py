@@ -11,7 +11,7 @@ import click
 from kvstore.cli import exit_codes
 from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import MethodNotAllowed
@@ -32,7 +32,6 @@ _SHOWN = ("shards", "shards_wanted", "shards_auto", "replication", "resizing")
 @click.option("--replication", type=click.IntRange(1, 9), help="Copies of each shard. Odd.")
 @click.option("--force", is_flag=True, help="Allow lowering the replication to 1.")
 @click.option("--wait", is_flag=True, help="Wait until the change is complete, or for --timeout if given.")
-@pass_settings
 def set_(
     settings: Settings, shards: int | str | None, replication: int | None, force: bool, wait: bool
 ) -> None:

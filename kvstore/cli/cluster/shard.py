@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, rows_of
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 
@@ -34,7 +34,6 @@ def shard() -> None:
 
 @shard.command("ls", short_help="List the shards.")
 @click.option("--leader", metavar="NODE", help="Only shards that NODE leads.")
-@pass_settings
 def shard_ls(settings: Settings, leader: str | None) -> None:
     """List the shards: hash token range, leader, term, replicas (a star marks the leader), applied index,
     number of keys, and replica moves under way.
@@ -60,7 +59,6 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
 @click.option("--from", "source", required=True, metavar="NODE", help="Node that has the replica now.")
 @click.option("--to", "target", required=True, metavar="NODE", help="Node to move the replica to.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
-@pass_settings
 def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: bool) -> None:
     """Move a replica of SHARD (a number, or meta) to another node without downtime. The new replica receives
     a copy, catches up, and replaces the old one as a voter. The old one is then removed.
@@ -103,7 +101,6 @@ class ShardId(click.ParamType):  # type: ignore[type-arg]  # generic from click 
 @click.argument("shard_id", metavar="SHARD", type=ShardId())
 @click.option("--to", required=True, metavar="NODE", help="The new leader.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until NODE leads.")
-@pass_settings
 def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) -> None:
     """Transfer the leadership of SHARD (a number, or meta) to another replica, without losing a write.
 
@@ -131,7 +128,6 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
 @click.argument("shard_id", metavar="SHARD")
 @click.argument("node_id", metavar="NODE")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
-@pass_settings
 def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> None:
     """Replace NODE's quarantined or lost replica of SHARD (a number, or meta) with a copy of the leader's.
     The new replica becomes a voter once it has caught up. The damaged one is then removed.

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import Fatal
@@ -22,7 +22,6 @@ def wal() -> None:
 @wal.command("dump", short_help="Print the log's records.")
 @click.argument("directory", type=click.Path(exists=True, file_okay=False))
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only records of shard N.")
-@pass_settings
 def dump(settings: Settings, directory: str, shard: int | None) -> None:
     """Print the log in DIRECTORY, which is a node's data directory or its log directory: segments, batches,
     and records with shard, type, indexes and checksum state. Changes nothing; stop the node first or dump a

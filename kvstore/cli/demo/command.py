@@ -27,7 +27,7 @@ from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes import background
@@ -62,7 +62,6 @@ NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
 @click.option(
     "--secure", "is_secure", is_flag=True, help="Turn on TLS and authentication. Needs cryptography."
 )
-@pass_settings
 def demo(
     settings: Settings,
     node_count: int,

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, failures, output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys import etcd_dump, etcd_import, item_lines
@@ -43,7 +43,6 @@ experiments, rate limit policies), which cannot be written with an ordinary put.
 
 @click.command(cls=Command)
 @click.argument("prefix", default="")
-@pass_settings
 def export(settings: Settings, prefix: str) -> None:
     """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
     are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
@@ -128,7 +127,6 @@ class _FileOrUrl(click.File):
     help="With a URL: the database to write to; default: the source's number.",
 )
 @click.option("--to", metavar="URL", help="With a URL: the Redis port to write to; default: any node's.")
-@pass_settings
 def import_(
     settings: Settings, file: IO[bytes] | str, from_line: int, database: int | None, to: str | None
 ) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
@@ -58,7 +58,6 @@ def key_of(argument: str) -> bytes:
 @click.option("--lease", metavar="ID", help="Attach the key to this lease.")
 @click.option("--content-type", metavar="TYPE", help="Media type to store with the value.")
 @click.option("--prev", is_flag=True, help="Print the previous value.")
-@pass_settings
 def put(
     settings: Settings,
     key: str,
@@ -110,7 +109,6 @@ def put(
 @click.option("--revision", type=click.IntRange(0), metavar="N", help="Read at shard revision N.")
 @_consistency_option
 @click.option("--max-staleness", type=DURATION, help="Bound for --consistency stale.")
-@pass_settings
 def get(
     settings: Settings, key: str, revision: int | None, consistency: str, max_staleness: float | None
 ) -> None:
@@ -146,7 +144,6 @@ def get(
 @click.option("--prev", is_flag=True, help="Print the previous value.")
 @click.option("--prefix", metavar="PREFIX", help='All keys that begin with PREFIX ("" is every key).')
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before a --prefix delete.")
-@pass_settings
 def delete(
     settings: Settings, key: str | None, if_revision: int | None, prev: bool, prefix: str | None, yes: bool
 ) -> None:
@@ -207,7 +204,6 @@ def _report(settings: Settings, fields: dict[str, Any], prev: Item | None, *, ha
 @click.option("-r", "--reverse", is_flag=True, help="From the last key to the first.")
 @click.option("-c", "--count", "is_count", is_flag=True, help="Print only the number of keys.")
 @_consistency_option
-@pass_settings
 def ls(
     settings: Settings,
     prefix: str,
@@ -303,7 +299,6 @@ def item_fields(item: Item, keys_only: bool = False) -> dict[str, Any]:
 @click.option("--min", "low", type=int, metavar="N", help="Refuse to go below N.")
 @click.option("--max", "high", type=int, metavar="N", help="Refuse to go above N.")
 @click.option("--ttl", type=DURATION, help="If this creates the key, delete it after this time.")
-@pass_settings
 def incr(
     settings: Settings,
     key: str,
@@ -334,7 +329,6 @@ def incr(
 @click.argument("key")
 @click.option("--ttl", type=DURATION, help="Delete the key after this time, counted from now.")
 @click.option("--no-ttl", is_flag=True, help="Remove the time to live.")
-@pass_settings
 def touch(settings: Settings, key: str, ttl: float | None, no_ttl: bool) -> None:
     """Change or remove the time to live of KEY. Its value and lease stay, and it gets a new revision. Exits 3
     if the key does not exist.

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.results import LeaseInfo
@@ -30,7 +30,6 @@ lease = LazyGroup("lease", help=_HELP, no_args_is_help=True)
 @lease.command("grant", is_write=True, short_help="Create a lease and print its id.")
 @click.argument("ttl", type=DURATION)
 @click.option("--id", "lease_id", metavar="ID", help="Use this id instead of a generated one.")
-@pass_settings
 def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
     """Create a lease that expires after TTL unless it is renewed, and print its id.
 
@@ -47,7 +46,6 @@ def grant(settings: Settings, ttl: float, lease_id: str | None) -> None:
 @lease.command("keepalive", short_help="Keep renewing a lease.")
 @click.argument("lease_id", metavar="ID")
 @click.option("--once", is_flag=True, help="Renew once and exit.")
-@pass_settings
 def keepalive(settings: Settings, lease_id: str, once: bool) -> None:
     """Renew the lease ID every third of its TTL until interrupted. Exits 3 if it has expired or was revoked.
 
@@ -75,7 +73,6 @@ def keepalive(settings: Settings, lease_id: str, once: bool) -> None:
 
 @lease.command("revoke", is_write=True, short_help="Revoke a lease and delete its keys.")
 @click.argument("lease_id", metavar="ID")
-@pass_settings
 def revoke(settings: Settings, lease_id: str) -> None:
     """Revoke the lease ID and delete the keys attached to it. Exits 3 if the lease does not exist.
 
@@ -91,7 +88,6 @@ def revoke(settings: Settings, lease_id: str) -> None:
 
 @lease.command("get", short_help="Show a lease's remaining time and keys.")
 @click.argument("lease_id", metavar="ID")
-@pass_settings
 def get(settings: Settings, lease_id: str) -> None:
     """Show the remaining time and the keys of the lease ID. Exits 3 if the lease does not exist.
 
@@ -116,7 +112,6 @@ def get(settings: Settings, lease_id: str) -> None:
 
 
 @lease.command("ls", short_help="List all leases.")
-@pass_settings
 def ls(settings: Settings) -> None:
     """List the leases of the cluster.
 

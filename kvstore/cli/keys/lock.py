@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
@@ -65,7 +65,6 @@ _GRACE = click.option(
 @_TTL
 @_WAIT
 @_GRACE
-@pass_settings
 def lock(
     settings: Settings,
     name: str,
@@ -125,7 +124,6 @@ def lock(
 @_TTL
 @_WAIT
 @_GRACE
-@pass_settings
 def elect(
     settings: Settings,
     name: str,

@@ -9,7 +9,7 @@ from typing import TypeVar
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
@@ -35,7 +35,6 @@ queue = LazyGroup("queue", help=_HELP, no_args_is_help=True)
 @queue.command("put", is_write=True, short_help="Append an item and print its id.")
 @click.argument("name")
 @click.argument("value")
-@pass_settings
 def put(settings: Settings, name: str, value: str) -> None:
     """Append VALUE to the queue NAME, and print the item's id. VALUE is the text itself, "-" for stdin, or
     @FILE for a file's bytes.
@@ -53,7 +52,6 @@ def put(settings: Settings, name: str, value: str) -> None:
 @click.argument("name")
 @click.option("--ttl", type=DURATION, default="30s", show_default=True, help="It comes back after this time.")
 @click.option("--wait", type=DURATION_OR_ZERO, help="Wait at most this long for an item. Default: forever.")
-@pass_settings
 def take(settings: Settings, name: str, ttl: float, wait: float | None) -> None:
     """Take the first item of the queue NAME, and print its token, id, deliveries and value. With -o raw, the
     first line is the token and the rest is the value. Exits 3 if no item comes within --wait.
@@ -84,7 +82,6 @@ def take(settings: Settings, name: str, ttl: float, wait: float | None) -> None:
 @queue.command("ack", is_write=True, short_help="Acknowledge an item, which deletes it.")
 @click.argument("name")
 @click.argument("token")
-@pass_settings
 def ack(settings: Settings, name: str, token: str) -> None:
     """Delete the item that TOKEN holds. Exits 3 if it no longer does.
 
@@ -101,7 +98,6 @@ def ack(settings: Settings, name: str, token: str) -> None:
 @click.argument("name")
 @click.argument("token")
 @click.option("--delay", type=DURATION_OR_ZERO, default="0", help="No take gets the item for this long.")
-@pass_settings
 def release(settings: Settings, name: str, token: str, delay: float) -> None:
     """Give the item that TOKEN holds back to its queue. Exits 3 if TOKEN no longer holds it.
 
@@ -117,7 +113,6 @@ def release(settings: Settings, name: str, token: str, delay: float) -> None:
 @queue.command("keepalive", short_help="Hold an item for another TTL.")
 @click.argument("name")
 @click.argument("token")
-@pass_settings
 def keepalive(settings: Settings, name: str, token: str) -> None:
     """Hold the item of TOKEN for another TTL. Exits 3 if TOKEN no longer holds it.
 
@@ -133,7 +128,6 @@ def keepalive(settings: Settings, name: str, token: str) -> None:
 
 @queue.command("ls", short_help="List queues, and count their items.")
 @click.argument("prefix", default="")
-@pass_settings
 def ls(settings: Settings, prefix: str) -> None:
     """List the queues that have items, and whose names begin with PREFIX.
 
@@ -153,7 +147,6 @@ def ls(settings: Settings, prefix: str) -> None:
 
 @queue.command("rm", is_write=True, short_help="Delete all items of a queue.")
 @click.argument("name")
-@pass_settings
 def rm(settings: Settings, name: str) -> None:
     """Delete all items of the queue NAME, also those that are held.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings, text_of
 from kvstore.cli.keys.kv import item_fields, key_of, value_of
@@ -45,7 +45,6 @@ _NUMBERS = ("revision", "create_revision", "version")
 @click.option("--if", "compares", multiple=True, metavar="COMPARE", help="May be repeated: all must hold.")
 @click.option("--then", "then", multiple=True, metavar="OP", help="Run if all compares hold.")
 @click.option("--else", "otherwise", multiple=True, metavar="OP", help="Run if a compare fails.")
-@pass_settings
 def txn(
     settings: Settings,
     source: str | None,

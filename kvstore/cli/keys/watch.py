@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.keys.kv import item_fields, key_of
@@ -26,7 +26,6 @@ from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resync
 @click.option("-n", "--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
 @click.option("--idle", type=DURATION, help="Exit after this time without a change.")
 @click.option("--exec", "command", metavar="CMD", help="Run the shell command CMD for each change.")
-@pass_settings
 def watch(
     settings: Settings,
     key: str | None,

@@ -22,7 +22,7 @@ from kvstore import __version__
 from kvstore.base.config.addresses import split_address
 from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
@@ -48,7 +48,6 @@ STACKS_S = 10.0
 
 @click.command(cls=Command)
 @click.argument("file", required=False)
-@pass_settings
 def debug(settings: Settings, file: str | None) -> None:
     """Collect the cluster's status, doctor's findings, and each node's settings, health checks, metrics and
     stacks into FILE, a .tar.gz; - is stdout. The archive holds no keys, values, tokens or certificates. It

@@ -11,7 +11,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup.files import incomplete, read_manifest
-from kvstore.cli.command import Command, pass_settings, warn_unused
+from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
@@ -33,7 +33,6 @@ _COLORS = {OK: "green", WARNING: "yellow", FAILED: "red"}
               help="Directory with one subdirectory per backup: check this cluster's newest.")  # fmt: skip
 @click.option("--backup-age", "age_s", type=DURATION, default="25h", show_default=True,
               help="Maximum age of the newest backup.")  # fmt: skip
-@pass_settings
 def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
     nodes, leaders, whether the store is serving, replicas and their number, splits, lag, transactions, disk

@@ -13,7 +13,7 @@ import click
 
 from kvstore import units
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
@@ -52,7 +52,6 @@ def _limit(context: click.Context, parameter: click.Parameter, text: str | None)
     "--bytes", "max_bytes", callback=_limit, metavar="SIZE", help="The most bytes, like 64MiB, or none."
 )
 @click.option("--keys", "max_keys", callback=_limit, metavar="N", help="The most keys, or none.")
-@pass_settings
 def set_(settings: Settings, name: str, **fields: Any) -> None:
     """Create or change a quota. Writes that would exceed it are refused; deletes always work.
 
@@ -83,7 +82,6 @@ def set_(settings: Settings, name: str, **fields: Any) -> None:
 
 
 @quota.command()
-@pass_settings
 def ls(settings: Settings) -> None:
     """List the quotas with their use. A use of `-` is being counted.
 
@@ -100,7 +98,6 @@ def ls(settings: Settings) -> None:
 
 @quota.command()
 @click.argument("name")
-@pass_settings
 def rm(settings: Settings, name: str) -> None:
     """Remove a quota. Its keys stay.
 
@@ -119,7 +116,6 @@ def rm(settings: Settings, name: str) -> None:
 @click.argument("prefix", default="")
 @click.option("--etcd", "is_etcd", is_flag=True, help="PREFIX is one of etcd's keys.")
 @click.option("--delimiter", default="/", show_default=True, help="What ends a group's prefix.")
-@pass_settings
 def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> None:
     """Show the largest prefixes one level below PREFIX, with or without quotas. This reads all their keys.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import click
 
 from kvstore.cli import output
-from kvstore.cli.command import Command, pass_settings
+from kvstore.cli.command import Command
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.errors import KvError, NotFound
@@ -39,7 +39,6 @@ _KEY_WIDTH = 60
 @click.option(
     "--keys", "only_keys", is_flag=True, help="Show only hot keys and slow requests. Needs no admin."
 )
-@pass_settings
 def top(settings: Settings, every_s: float, count: int | None, only_keys: bool) -> None:
     """Show all nodes and shards until interrupted. Shards without a leader come first, then the busiest.
     Rates cover the time since the previous update. On a terminal, only the shards that fit are shown.

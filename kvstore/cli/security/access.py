@@ -9,7 +9,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings, warn_unused
+from kvstore.cli.command import LazyGroup, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import KvError, NotFound
@@ -80,7 +80,6 @@ def print_secret(settings: Settings, secret: str) -> None:
 
 @auth.command("enable", is_write=True, short_help="Turn authentication on.")
 @click.option("--observe", "is_observed", is_flag=True, help="Only record what would be refused.")
-@pass_settings
 def enable(settings: Settings, is_observed: bool) -> None:
     """Turn authentication on. Without --observe, if no user has the grant `admin`, the user `admin` is
     created and its token is printed alone on stdout. The token is not shown again.
@@ -105,7 +104,6 @@ def enable(settings: Settings, is_observed: bool) -> None:
 
 
 @auth.command("disable", is_write=True, short_help="Turn authentication off.")
-@pass_settings
 def disable(settings: Settings) -> None:
     """Turn authentication off. Users and roles are kept.
 
@@ -117,7 +115,6 @@ def disable(settings: Settings) -> None:
 
 
 @auth.command("status", short_help="Show the mode and the refused requests.")
-@pass_settings
 def status(settings: Settings) -> None:
     """Show the authentication mode, the administrators, and the requests that were refused (or would have
     been, with --observe) since the mode was set.
@@ -161,7 +158,6 @@ def status(settings: Settings) -> None:
     help="Data directory of a stopped node.",
 )
 @click.option("--user", "name", default=FIRST_ADMIN, show_default=True, help="Name of the administrator.")
-@pass_settings
 def reset(settings: Settings, directory: str, name: str) -> None:
     """Create an administrator when no working token is left. The node adds the user to the cluster at its
     next start. The token is printed alone on stdout, and is not shown again.
@@ -183,7 +179,6 @@ def reset(settings: Settings, directory: str, name: str) -> None:
 @user.command("add", is_write=True, short_help="Create a user and print its token.")
 @click.argument("name")
 @click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
-@pass_settings
 def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
     """Create the user NAME and print a token. The token is not shown again: the cluster stores only its hash.
     If the user exists, its roles are replaced and it gets an additional token.
@@ -200,7 +195,6 @@ def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
 @user.command("token", is_write=True, short_help="Add or remove a token of a user.")
 @click.argument("name")
 @click.option("--rm", "removed", metavar="ID", help="Remove the token with this id: see kvctl user ls.")
-@pass_settings
 def token(settings: Settings, name: str, removed: str | None) -> None:
     """Create and print an additional token for the user NAME, or remove a token.
 
@@ -219,7 +213,6 @@ def token(settings: Settings, name: str, removed: str | None) -> None:
 
 
 @user.command("ls", short_help="List the users.")
-@pass_settings
 def user_ls(settings: Settings) -> None:
     """List the users, their roles and the ids of their tokens.
 
@@ -233,7 +226,6 @@ def user_ls(settings: Settings) -> None:
 
 @user.command("rm", is_write=True, short_help="Remove a user and its tokens.")
 @click.argument("name")
-@pass_settings
 def user_rm(settings: Settings, name: str) -> None:
     """Remove the user NAME. All nodes reject its tokens within a second. The last administrator cannot be
     removed.
@@ -250,7 +242,6 @@ def user_rm(settings: Settings, name: str) -> None:
 @role.command("set", is_write=True, short_help="Create or replace a role.")
 @click.argument("name")
 @click.argument("grants", nargs=-1, metavar="GRANT...")
-@pass_settings
 def role_set(settings: Settings, name: str, grants: tuple[str, ...]) -> None:
     """Create the role NAME with these grants, or replace all of its grants.
 
@@ -262,7 +253,6 @@ def role_set(settings: Settings, name: str, grants: tuple[str, ...]) -> None:
 
 
 @role.command("ls", short_help="List the roles.")
-@pass_settings
 def role_ls(settings: Settings) -> None:
     """List the roles.
 
@@ -276,7 +266,6 @@ def role_ls(settings: Settings) -> None:
 
 @role.command("rm", is_write=True, short_help="Remove a role that no user has.")
 @click.argument("name")
-@pass_settings
 def role_rm(settings: Settings, name: str) -> None:
     """Remove the role NAME.
 

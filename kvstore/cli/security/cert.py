@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, pass_settings
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -61,7 +61,6 @@ def cert() -> None:
 @_days(3650)
 @_DIRECTORY
 @_FORCE
-@pass_settings
 def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool) -> None:
     """Create the cluster's certificate authority: ca.crt, which all nodes and clients need, and ca.key, which
     signs certificates. Keep ca.key off the nodes.
@@ -89,7 +88,6 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
 @_days(825)
 @_DIRECTORY
 @_FORCE
-@pass_settings
 def node(
     settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: Path, force: bool
 ) -> None:
@@ -107,7 +105,6 @@ def node(
 @_days(825)
 @_DIRECTORY
 @_FORCE
-@pass_settings
 def client(settings: Settings, name: str, days: int, directory: Path, force: bool) -> None:
     """Create NAME.crt and NAME.key for a client.
 
@@ -120,7 +117,6 @@ def client(settings: Settings, name: str, days: int, directory: Path, force: boo
 
 @cert.command("show")
 @click.argument("file", metavar="FILE")
-@pass_settings
 def show(settings: Settings, file: str) -> None:
     """Show the subject, names, issuer and validity of the certificate in FILE. Warns if it expires soon, or
     if a CA certificate in FILE or in the ca.crt beside FILE expires soon or before it.

@@ -12,7 +12,7 @@ from itertools import takewhile
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, Root, global_options, pass_settings
+from kvstore.cli.command import Command, LazyGroup, Root, global_options
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings, text_of
 from kvstore.cli.shell.words import split
@@ -25,7 +25,6 @@ _HELP = "Type kvctl's commands without `kvctl`. `help COMMAND` explains one; `ex
 
 
 @click.command(cls=Command)
-@pass_settings
 def shell(settings: Settings) -> None:
     """Type kvctl's commands at a prompt, over one connection. Tab completes commands, options and keys.
     Ctrl-C ends the running command, and Ctrl-D the shell. Quotes keep words together; there are no pipes,
