@@ -12,6 +12,7 @@ shards have split since.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -120,16 +121,14 @@ class Batches:
             router.write_then(shard, command, True, deadline, lambda answer, error: None)
 
 
+@dataclass(slots=True, eq=False)
 class _Level:
     """The positions in the batch of ops that run at the same time, by shard."""
 
-    __slots__ = ("history", "reads", "writes")
-
-    def __init__(self) -> None:
-        self.writes: dict[ShardId, list[int]] = {}
-        self.reads: dict[ShardId, list[int]] = {}
-        self.history: list[tuple[ShardId, int, Get]] = []
-        """Gets at a revision, each with its shard and position."""
+    writes: dict[ShardId, list[int]] = field(default_factory=dict)
+    reads: dict[ShardId, list[int]] = field(default_factory=dict)
+    history: list[tuple[ShardId, int, Get]] = field(default_factory=list)
+    """Gets at a revision, each with its shard and position."""
 
 
 def _plan(

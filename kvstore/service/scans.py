@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -88,18 +89,16 @@ class Freshness(NamedTuple):
     max_staleness_s: float | None = None
 
 
+@dataclass(slots=True, eq=False)
 class _ShardProgress:
     """How far one shard has been read."""
 
-    __slots__ = ("after", "has_more", "revision", "rows", "shard")
-
-    def __init__(self, shard: ShardId, revision: int | None, after: bytes | None) -> None:
-        self.shard = shard
-        self.revision = revision
-        self.after = after
-        self.has_more = True
-        self.rows: list[Row] = []
-        """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
+    shard: ShardId
+    revision: int | None
+    after: bytes | None
+    has_more: bool = True
+    rows: list[Row] = field(default_factory=list)
+    """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
 
     def continued_in(self, child: ShardId) -> _ShardProgress:
         assert not self.rows, "a shard is read again only when its rows are used up"

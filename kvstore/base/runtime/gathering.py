@@ -8,6 +8,7 @@ back while many earlier ones are unanswered.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -76,14 +77,12 @@ class Gatherer(Generic[T]):
         self._send(items)
 
 
+@dataclass(slots=True, eq=False)
 class _Wave:
-    __slots__ = ("ends_at", "open_count", "pass_count")
-
-    def __init__(self, ends_at: float, pass_count: int) -> None:
-        self.ends_at = ends_at
-        self.pass_count = pass_count
-        """The number of passes when the wave began. New writes join the wave until the next pass."""
-        self.open_count = 0
+    ends_at: float
+    pass_count: int
+    """The number of passes when the wave began. New writes join the wave until the next pass."""
+    open_count: int = 0
 
 
 class Waves(Generic[W]):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 REQUEST_BOUNDS_S = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1, 2, 5, 10)
 DISK_BOUNDS_S = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 5)
@@ -56,24 +57,15 @@ class Peak:
         self._present, self._began_at = 0.0, now
 
 
+@dataclass(slots=True, eq=False)
 class Tally:
     """Totals over all replicas of a node. They outlive the replicas, so that no counter ever decreases."""
 
-    __slots__ = (
-        "apply_seconds",
-        "commands_committed",
-        "commands_failed",
-        "commit_seconds",
-        "entries_applied",
-        "reads_served",
-    )
-
-    def __init__(self) -> None:
-        self.commands_committed = 0
-        """Commands that this node proposed and that were committed."""
-        self.commands_failed = 0
-        """Commands that this node proposed and whose entry was overwritten by another leader."""
-        self.entries_applied = 0
-        self.reads_served = 0
-        self.commit_seconds = Histogram(REQUEST_BOUNDS_S)
-        self.apply_seconds = Histogram(DISK_BOUNDS_S)
+    commands_committed: int = 0
+    """Commands that this node proposed and that were committed."""
+    commands_failed: int = 0
+    """Commands that this node proposed and whose entry was overwritten by another leader."""
+    entries_applied: int = 0
+    reads_served: int = 0
+    commit_seconds: Histogram = field(default_factory=lambda: Histogram(REQUEST_BOUNDS_S))
+    apply_seconds: Histogram = field(default_factory=lambda: Histogram(DISK_BOUNDS_S))

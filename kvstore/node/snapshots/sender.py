@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import google_crc32c
 
@@ -42,22 +43,20 @@ WAITING_MAX = 256
 """Maximum number of queued chunk requests. Further requests are dropped, and the receiver repeats them."""
 
 
+@dataclass(slots=True, eq=False)
 class Checkpoint:
     """A checkpoint that peers can fetch."""
 
-    def __init__(
-        self, shard: ShardId, meta: SnapshotMeta, directory: str, snapshot: bytes, now: float
-    ) -> None:
-        self.shard = shard
-        self.meta = meta
-        self.directory = directory
-        self.snapshot = snapshot
-        self.manifest: SnapshotManifest | None = None
-        self.waiting_for_manifest: set[NodeId] = set()
-        self.used_at = now
-        self.is_dropped = False
-        self.is_urgent = False
-        """The previous checkpoint was fetched too slowly, so this transfer does not slow down for clients."""
+    shard: ShardId
+    meta: SnapshotMeta
+    directory: str
+    snapshot: bytes
+    used_at: float
+    manifest: SnapshotManifest | None = None
+    waiting_for_manifest: set[NodeId] = field(default_factory=set)
+    is_dropped: bool = False
+    is_urgent: bool = False
+    """The previous checkpoint was fetched too slowly, so this transfer does not slow down for clients."""
 
 
 class SnapshotSender:

@@ -11,6 +11,7 @@ A node with a replica of the shard reads it after each apply. Other nodes long-p
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Compacted
@@ -36,18 +37,15 @@ SETTLED_S: Final = 1.0
 cancels such a poll, and the other node keeps a cancelled poll until its time is over."""
 
 
+@dataclass(slots=True, eq=False)
 class LogCursor:
     """A position in the change log, with the subscriptions that follow it. It is between two revisions,
     except while a large one is read in parts."""
 
-    __slots__ = ("asked", "at", "interests", "is_live")
-
-    def __init__(self, at: At, is_live: bool) -> None:
-        self.at = at
-        self.is_live = is_live
-        self.interests = Interests()
-        self.asked: ChangeOptions | None = None
-        """The options of the read in progress, or None if there is none."""
+    at: At
+    interests: Interests = field(default_factory=Interests)
+    asked: ChangeOptions | None = None
+    """The options of the read in progress, or None if there is none."""
 
     def options(self) -> ChangeOptions:
         return {"limit": SLICE_CHANGES, "bytes": SLICE_BYTES, **self.interests.options()}
@@ -58,7 +56,7 @@ class Feed:
 
     def __init__(self, shard: ShardId, at: At, source: ChangeSource, watches: Watches) -> None:
         self.shard = shard
-        self.live = LogCursor(at, is_live=True)
+        self.live = LogCursor(at)
         self.replay: LogCursor | None = None
         self.is_closed = False
         self._source = source
@@ -204,7 +202,7 @@ class Feed:
             if not self._behind:
                 return
             start = min(subscription.at for subscription in self._behind)
-            replay = self.replay = LogCursor(start, is_live=False)
+            replay = self.replay = LogCursor(start)
             waiting, self._behind = self._behind, {}
             for subscription in waiting:
                 subscription.follow(replay)

@@ -7,6 +7,7 @@ reads, and misses nothing unless the log is compacted in the meantime.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.core.placement import ShardMap
@@ -87,43 +88,25 @@ class Subscription:
         self.watcher.not_live_count -= 1
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Watcher:
-    __slots__ = (
-        "_batch",
-        "_watches",
-        "bucket",
-        "credentials",
-        "encoding",
-        "hidden",
-        "interest",
-        "is_closed",
-        "is_paused",
-        "not_live_count",
-        "shard_map",
-        "stream",
-        "subscriptions",
-    )
-
-    def __init__(
-        self, watches: Watches, interest: Interest, encoding: Encoding, stream: Stream, shard_map: ShardMap
-    ) -> None:
-        self._watches = watches
-        self.interest = interest
-        self.encoding = encoding
-        self.stream = stream
-        self.shard_map = shard_map
-        """The map that `subscriptions` follows. After a split it lags the router's for a few turns."""
-        self.subscriptions: dict[ShardId, Subscription] = {}
-        """The subscription in each watched shard, in hash token order."""
-        self.not_live_count = 0
-        self.credentials: tuple[str | None, str, str] = (None, "", "")
-        """The client's credentials, kept to authorize the watch again when users or roles change."""
-        self.hidden: tuple[bytes, ...] = ()
-        """The prefixes of keys whose changes are not sent to the client."""
-        self.bucket = 0
-        self.is_paused = False
-        self.is_closed = False
-        self._batch: list[bytes] = []
+    _watches: Watches
+    interest: Interest
+    encoding: Encoding
+    stream: Stream
+    shard_map: ShardMap
+    """The map that `subscriptions` follows. After a split it lags the router's for a few turns."""
+    subscriptions: dict[ShardId, Subscription] = field(default_factory=dict)
+    """The subscription in each watched shard, in hash token order."""
+    not_live_count: int = 0
+    credentials: tuple[str | None, str, str] = (None, "", "")
+    """The client's credentials, kept to authorize the watch again when users or roles change."""
+    hidden: tuple[bytes, ...] = ()
+    """The prefixes of keys whose changes are not sent to the client."""
+    bucket: int = 0
+    is_paused: bool = False
+    is_closed: bool = False
+    _batch: list[bytes] = field(default_factory=list)
 
     @property
     def wants_prev(self) -> bool:

@@ -8,6 +8,7 @@ that bound.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvstore.rules.limits.algorithms import Charge, evaluate_all, unspent
@@ -65,36 +66,22 @@ def allot(
     return Allotment(count, life, charged, taken)
 
 
+@dataclass(slots=True, eq=False)
 class Allowance:
     """The admissions that a process holds for one subject, and an estimate of the subject's demand."""
 
-    __slots__ = (
-        "_before",
-        "_begun_ms",
-        "_granted",
-        "_life_ms",
-        "_low",
-        "_low_ms",
-        "_now",
-        "_since_ms",
-        "is_low",
-        "left",
-        "until_ms",
-    )
-
-    def __init__(self, life_ms: int) -> None:
-        self.left = 0
-        self.until_ms = 0
-        self.is_low = True
-        """Whether to request the next allowance now, so that it arrives before this one runs out."""
-        self._granted = 0
-        self._begun_ms = 0
-        self._low = 0
-        self._low_ms = 0
-        self._life_ms = life_ms
-        self._since_ms = 0
-        self._now = 0
-        self._before = 0
+    _life_ms: int
+    left: int = 0
+    until_ms: int = 0
+    is_low: bool = True
+    """Whether to request the next allowance now, so that it arrives before this one runs out."""
+    _granted: int = 0
+    _begun_ms: int = 0
+    _low: int = 0
+    _low_ms: int = 0
+    _since_ms: int = 0
+    _now: int = 0
+    _before: int = 0
 
     def spend(self, cost: int, clock_ms: Callable[[], int]) -> bool:
         """Spends `cost` if the allowance covers it. On False, the caller must check with the cluster.
