@@ -13,6 +13,7 @@ import fcntl
 import os
 import shutil
 import sys
+from contextlib import closing
 from functools import partial
 from typing import Final, NoReturn, Protocol
 
@@ -233,12 +234,9 @@ class OsFiles:
     def write_atomic(self, path: str, content: bytes) -> None:
         temporary = path + TEMPORARY
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-        file = OsFile(os.open(temporary, flags, 0o640))
-        try:
+        with closing(OsFile(os.open(temporary, flags, 0o640))) as file:
             file.write_at(0, content)
             file.datasync()
-        finally:
-            file.close()
         os.replace(temporary, path)
         self.sync_dir(parent(path))
 

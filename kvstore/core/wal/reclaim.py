@@ -10,6 +10,7 @@ stays, and `Wal.holders` lists the replicas that should flush their tablets.
 """
 
 from collections.abc import Collection, Sequence
+from contextlib import closing
 from typing import Final
 
 import msgspec
@@ -99,11 +100,8 @@ def read_piece(files: Files, path: str, piece: Piece, key: Key, first: int) -> S
     """Read the replica's entries first..piece.last from the segment at `path`.
 
     Raises: Corrupt, if the entries have become unreadable."""
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         content = file.read_at(piece.offset, piece.end - piece.offset)
-    finally:
-        file.close()
     return _entries_of(content, piece, key, first)
 
 

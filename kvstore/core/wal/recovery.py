@@ -20,6 +20,7 @@ segments and locates the damage; `replay.py` interprets the records. Neither cha
 """
 
 import errno
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from kvstore.core.wal.batch import MAGIC, Batch, find, nonce_of, parse, payloads, record_of, starts
@@ -89,13 +90,7 @@ def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIn
     """Return the first index that each replica still needs, from the first inventory of the last segment or,
     failing that, of the previous segment. Empty if neither inventory is readable."""
     for number in numbers[-1:-3:-1]:
-        file = files.open(join(directory, name_of(number)))
-        try:
-            content = file.read_at(0, INVENTORY_BYTES_MAX)
-        except OSError:
-            continue
-        finally:
-            file.close()
+        content = _read_start(files, join(directory, name_of(number)), INVENTORY_BYTES_MAX)
         header = parse_header(content, number)
         batch = None if header is None else parse(content, HEADER_BYTES, header.nonce)
         contents = [None] if batch is None else payloads(content, batch)
@@ -110,6 +105,13 @@ def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIn
             assert isinstance(record, Inventory)
             return {(line.shard, line.incarnation): line.first for line in record.replicas}
     return {}
+
+
+def _read_start(files: Files, path: str, count: int) -> bytes:
+    """Return the first `count` bytes of a file, or none if they cannot be read."""
+    with closing(files.open(path)) as file, suppress(OSError):
+        return file.read_at(0, count)
+    return b""
 
 
 def _read(files: Files, path: str) -> bytes:
@@ -137,13 +139,7 @@ def _text(identity: bytes | None) -> str:
 def _first_sequence(files: Files, directory: str, number: int) -> int | None:
     """Return the first sequence of segment `number`, or None if it is unreadable."""
     path = join(directory, name_of(number))
-    file = files.open(path)
-    try:
-        content = file.read_at(0, HEADER_BYTES)
-    except OSError:
-        content = b""
-    finally:
-        file.close()
+    content = _read_start(files, path, HEADER_BYTES)
     header = parse_header(content, number) or parse_header(_read(files, path), number)
     return None if header is None else header.first_sequence
 

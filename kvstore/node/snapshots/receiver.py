@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from typing import NamedTuple
 
 import google_crc32c
@@ -504,21 +505,15 @@ def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[s
 
 
 def _write(files: Files, path: str, offset: int, content: bytes) -> None:
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         file.write_at(offset, content)
         if (offset + len(content)) // SYNC_EVERY_BYTES > offset // SYNC_EVERY_BYTES:
             file.datasync()
-    finally:
-        file.close()
 
 
 def _sync(files: Files, directory: str, names: list[str]) -> None:
     for name in names:
-        file = files.open(join(directory, name))
-        try:
+        with closing(files.open(join(directory, name))) as file:
             file.datasync()
-        finally:
-            file.close()
     files.sync_dir(directory)
     files.sync_dir(parent(directory))

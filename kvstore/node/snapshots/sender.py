@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 
 import google_crc32c
@@ -311,20 +312,14 @@ class SnapshotSender:
 
 def _describe(files: Files, path: str, name: str, chunk_bytes: int) -> SnapshotFile:
     count = files.byte_count(path)
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         crcs = tuple(
             int(google_crc32c.value(file.read_at(chunk * chunk_bytes, chunk_bytes)))
             for chunk in range(chunk_count(count, chunk_bytes))
         )
-    finally:
-        file.close()
     return SnapshotFile(name, count, crcs)
 
 
 def _read(files: Files, path: str, offset: int, length: int) -> bytes:
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         return file.read_at(offset, length)
-    finally:
-        file.close()

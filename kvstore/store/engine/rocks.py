@@ -22,7 +22,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import starmap
 from typing import Any, Final
 
@@ -328,11 +328,10 @@ class RocksEngines:
     @contextmanager
     def _only_reading(self, directory: str) -> Iterator[Any]:
         try:
-            database = Rdict(directory, self._options(), access_type=AccessType.read_only(False))
-            try:
+            with closing(
+                Rdict(directory, self._options(), access_type=AccessType.read_only(False))
+            ) as database:
                 yield database
-            finally:
-                database.close()
         except Exception as error:
             raise _translated(error, f"cannot read tablet {directory}") from error
 
