@@ -16,7 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing
-from typing import NamedTuple
+from functools import partial
 
 import google_crc32c
 
@@ -53,16 +53,6 @@ FREE_BYTES_MIN = 64 << 20
 SYNC_EVERY_BYTES = 1 << 20
 """The number of bytes after which a file being fetched is synced. One huge sync at the end would delay the
 log's syncs."""
-
-
-class FetchProgress(NamedTuple):
-    source: NodeId
-    meta: SnapshotMeta
-    bytes_done: int
-    bytes_total: int
-    """The size of the snapshot, or 0 until the manifest has arrived."""
-    left_ms: int | None
-    """The estimated remaining time at the rate so far, or None until a chunk has arrived."""
 
 
 class Fetch:
@@ -114,6 +104,13 @@ class Fetch:
     @property
     def waits_for_pace(self) -> bool:
         return self.is_prepared and not self.is_gone and bool(self.missing) and not self.on_the_way
+
+    def progress(self, now: float) -> peer.SnapshotFetch:
+        """The remaining time is estimated from the rate so far, and is None until a chunk has arrived."""
+        total = total_bytes(self.manifest) if self.manifest is not None else 0
+        fetched, elapsed_s = self.bytes_done - self.bytes_reused, now - self.manifest_at
+        left_ms = round(1000 * elapsed_s * (total - self.bytes_done) / fetched) if fetched else None
+        return peer.SnapshotFetch(self.shard, self.bytes_done, total, left_ms)
 
     def on_disk(self) -> tuple[SnapshotManifest, set[ChunkId]] | None:
         """Return the chunks that are in the directory, with the manifest that their ids refer to."""
@@ -182,22 +179,8 @@ class SnapshotReceiver:
         if fetch is not None:
             self._discard(fetch)
 
-    def progress(self, shard: ShardId) -> FetchProgress | None:
-        fetch = self._fetches.get(shard)
-        if fetch is None:
-            return None
-        total = total_bytes(fetch.manifest) if fetch.manifest is not None else 0
-        fetched, elapsed_s = fetch.bytes_done - fetch.bytes_reused, self._runtime.now() - fetch.manifest_at
-        left_ms = round(1000 * elapsed_s * (total - fetch.bytes_done) / fetched) if fetched else None
-        return FetchProgress(fetch.source, fetch.meta, fetch.bytes_done, total, left_ms)
-
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
-        known = ((shard, self.progress(shard)) for shard in sorted(self._fetches))
-        return tuple(
-            peer.SnapshotFetch(shard, each.bytes_done, each.bytes_total, each.left_ms)
-            for shard, each in known
-            if each is not None
-        )
+        return tuple(self._fetches[shard].progress(self._runtime.now()) for shard in sorted(self._fetches))
 
     # ---- the manifest ------------------------------------------------------------------------------
 
@@ -226,15 +209,10 @@ class SnapshotReceiver:
             if (number, chunk) not in kept
         )
         self._note_progress(fetch)
-        self._prepare(fetch, manifest, {manifest.files[file].name for file, _chunk in kept})
-
-    def _prepare(self, fetch: Fetch, manifest: SnapshotManifest, keep: set[str]) -> None:
+        keep = {manifest.files[file].name for file, _chunk in kept}
         needed = total_bytes(manifest) - fetch.bytes_done
-        self._run(
-            fetch,
-            lambda: _prepare(self._files, fetch, manifest, keep, needed),
-            lambda: self._prepared(fetch),
-        )
+        prepare = partial(_prepare, self._files, fetch, manifest, keep, needed)
+        self._run(fetch, prepare, lambda: self._prepared(fetch))
 
     def _prepared(self, fetch: Fetch) -> None:
         fetch.is_prepared = True

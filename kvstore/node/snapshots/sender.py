@@ -13,11 +13,13 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 import google_crc32c
 
-from kvstore.base.runtime.promises import warn_on_error
+from kvstore.base.runtime.promises import in_thread, sleep, warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Transport
+from kvstore.base.runtime.turns import detach
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.core.wire import peer
 from kvstore.core.wire.snapshot_messages import (
@@ -84,7 +86,6 @@ class SnapshotSender:
         self._waiting: deque[tuple[NodeId, SnapshotChunkRequest]] = deque()
         self._is_reading = False
         self._is_sweeping = False
-        self._is_closed = False
 
     # ---- called by SnapshotHost ------------------------------------------------------------------
 
@@ -95,8 +96,6 @@ class SnapshotSender:
 
     def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str) -> bool:
         """Take ownership of a checkpoint. If too many are in use, remove its directory and return False."""
-        if self._is_closed:
-            return False
         is_replacement = shard in self._checkpoints
         if is_replacement:
             self.drop(shard)
@@ -109,11 +108,7 @@ class SnapshotSender:
         offer = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
         offer.is_urgent = is_replacement
         self._checkpoints[shard] = offer
-        self._runtime.in_thread(
-            lambda: self._files.list(directory),
-            lambda names, error: self._listed(offer, names, error),
-            lane="files",
-        )
+        detach(self._make_manifest(offer))
         self._schedule_sweep()
         return True
 
@@ -132,11 +127,6 @@ class SnapshotSender:
         if offer is not None:
             offer.is_dropped = True
             self._remove(offer.directory)
-
-    def close(self) -> None:
-        for shard in list(self._checkpoints):
-            self.drop(shard)
-        self._is_closed = True
 
     # ---- requests ----------------------------------------------------------------------------------
 
@@ -175,7 +165,7 @@ class SnapshotSender:
     def _read_next(self) -> None:
         """Read the next requested chunk. Only one read runs at a time, because the rate limit covers the
         whole node, and more reads would delay the receiver's writes in the same thread."""
-        if self._is_reading or not self._waiting or self._is_closed:
+        if self._is_reading or not self._waiting:
             return
         now = self._runtime.now()
         if (delay := self._pace.delay(now)) > 0:
@@ -229,33 +219,22 @@ class SnapshotSender:
 
     # ---- the manifest ------------------------------------------------------------------------------
 
-    def _listed(self, offer: Checkpoint, names: list[str], error: BaseException | None) -> None:
-        if error is not None:
-            self._fail(offer, error)
-        else:
-            self._checksum(offer, deque(sorted(names)), [])
-
-    def _checksum(self, offer: Checkpoint, names: deque[str], done: list[SnapshotFile]) -> None:
+    async def _make_manifest(self, offer: Checkpoint) -> None:
         """Checksum one file per job, so that other work for the same thread can run in between."""
-        if offer.is_dropped:
-            return
-        if not names:
-            self._complete(offer, done)
-            return
-        name, chunk_bytes = names.popleft(), self._settings.chunk_bytes
-        begun_at = self._runtime.now()
-
-        def checked(file: SnapshotFile, error: BaseException | None) -> None:
-            if error is not None:
-                self._fail(offer, error)
-            else:
-                done.append(file)
-                self._runtime.call_later(self._rest_s(offer, begun_at), self._checksum, offer, names, done)
-
-        path = join(offer.directory, name)
-        self._runtime.in_thread(
-            lambda: _describe(self._files, path, name, chunk_bytes), checked, lane="files"
-        )
+        runtime, chunk_bytes, files = self._runtime, self._settings.chunk_bytes, []
+        try:
+            names = await in_thread(runtime, partial(self._files.list, offer.directory), lane="files")
+            for name in sorted(names):
+                if offer.is_dropped:
+                    return
+                begun_at = runtime.now()
+                describe = partial(_describe, self._files, join(offer.directory, name), name, chunk_bytes)
+                files.append(await in_thread(runtime, describe, lane="files"))
+                await sleep(runtime, self._rest_s(offer, begun_at))
+        except Exception as error:  # noqa: BLE001 - whatever the cause, the checkpoint is withdrawn
+            self._fail(offer, error)
+        if not offer.is_dropped:
+            self._complete(offer, files)
 
     def _complete(self, offer: Checkpoint, files: list[SnapshotFile]) -> None:
         offer.manifest = SnapshotManifest(

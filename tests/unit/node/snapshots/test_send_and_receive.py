@@ -180,7 +180,7 @@ def test_a_checkpoint_arrives_byte_for_byte_with_its_meta(transfer: Transfer) ->
     assert transfer.completed == [(SHARD, meta_at(40), transfer.target)]
     assert transfer.held() == contents
     assert transfer.failed == []
-    assert transfer.receiver.progress(SHARD) is None
+    assert transfer.receiver.under_way() == ()
 
 
 @pytest.mark.slow
@@ -265,9 +265,8 @@ def test_a_transfer_goes_on_where_it_was_after_the_link_was_down(transfer: Trans
     transfer.wire.fate = until_half
     transfer.runtime.run(10)
     assert not transfer.completed
-    progress = transfer.receiver.progress(SHARD)
-    assert progress is not None
-    assert (progress.bytes_done, progress.bytes_total) == (20_000, 40_000)
+    [progress] = transfer.receiver.under_way()
+    assert (progress.copied_bytes, progress.total_bytes) == (20_000, 40_000)
     before = len(transfer.requests())
     transfer.wire.fate = lambda message: [0.001]
     transfer.runtime.run(10)
@@ -326,7 +325,7 @@ def test_when_the_sender_has_a_newer_snapshot_only_what_changed_is_fetched_again
     transfer.wire.fate = lambda message: [0.001]
     before = len(transfer.requests())
     transfer.runtime.run(3)
-    assert transfer.receiver.progress(SHARD) is not None
+    assert [each.shard for each in transfer.receiver.under_way()] == [SHARD]
     assert transfer.missing == []
     transfer.fetch(60)
     transfer.runtime.run(5)
@@ -507,9 +506,8 @@ def test_the_pace_bounds_the_bytes_per_second(tmp_path: Path) -> None:
     transfer.offer(40, contents_of(1, 50_000))
     transfer.fetch(40)
     transfer.runtime.run(2)
-    progress = transfer.receiver.progress(SHARD)
-    assert progress is not None
-    assert 15_000 <= progress.bytes_done <= 23_000
+    [progress] = transfer.receiver.under_way()
+    assert 15_000 <= progress.copied_bytes <= 23_000
     assert 2_300 <= progress.left_ms <= 3_700
     transfer.runtime.run(5)
     assert transfer.completed
@@ -607,7 +605,7 @@ def test_a_newer_checkpoint_of_a_shard_replaces_the_older(transfer: Transfer) ->
     transfer.runtime.run(0.1)
     assert not Path(old).exists()
     assert Path(new).exists()
-    transfer.sender.close()
+    transfer.sender.drop(SHARD)
     transfer.runtime.run(0.1)
     assert not Path(new).exists()
 
