@@ -40,9 +40,6 @@ class Scan(BaseScan, AsyncIterator[Item]):
 
     _driver: Driver
 
-    def __aiter__(self) -> Scan:
-        return self
-
     async def __anext__(self) -> Item:
         while not self._pages.ready:
             if not self._pages.next_count:

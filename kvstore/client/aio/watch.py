@@ -58,9 +58,6 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
             self._plan.close()
         self._ready.clear()
 
-    def __aiter__(self) -> Watch:
-        return self
-
     async def __anext__(self) -> Change:
         change = await self.next(self._idle_s)
         if change is None:
@@ -142,9 +139,6 @@ class Observed(AsyncIterator[Leader | None]):
 
     async def __aexit__(self, *exception: object) -> None:
         self._watch.close()
-
-    def __aiter__(self) -> Observed:
-        return self
 
     async def __anext__(self) -> Leader | None:
         return elected(await self._watch.__anext__())

@@ -70,9 +70,6 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         self._closed.set()
         self._close_stream()
 
-    def __iter__(self) -> Watch:
-        return self
-
     def __next__(self) -> Change:
         change = self.next(self._idle_s)
         if change is None:
@@ -163,9 +160,6 @@ class Observed(Iterator[Leader | None]):
 
     def __exit__(self, *exception: object) -> None:
         self._watch.close()
-
-    def __iter__(self) -> Observed:
-        return self
 
     def __next__(self) -> Leader | None:
         return elected(self._watch.__next__())
