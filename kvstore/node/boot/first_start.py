@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, agreed_facts, as_text, config_hash
+from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Fatal
 from kvstore.node.boot.founding import in_force
@@ -40,6 +41,8 @@ class StartupState:
         self._directory = directory
         self._addresses = addresses
         self._runtime = runtime
+        # Only warn: a full disk must not keep a node from serving its data.
+        self._on_saved = warn_on_error(log, f"identity of {directory.path} could not be written")
 
     def check(self) -> None:
         """Check the configuration against the founding proposal. They can differ if this node accepted the
@@ -87,8 +90,3 @@ class StartupState:
         self._runtime.in_thread(
             lambda: self._directory.save_with(addresses=book), self._on_saved, lane="files"
         )
-
-    def _on_saved(self, _result: Any, error: BaseException | None) -> None:
-        if error is not None:
-            # Only warn: a full disk must not keep a node from serving its data.
-            log.warning("identity of %s could not be written: %s", self._directory.path, error)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.runtime.promises import Promise, sleep, spawn
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.turns import detach
 from kvstore.errors import Fatal, KvError
 from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
@@ -46,11 +47,7 @@ class Overdue:
         is_due = waited_s >= (LOOK_S_MIN if host.full_nodes else self._look_s)
         if is_due and not self._is_busy and host.features.may_reclaim:
             self._is_busy = True
-            spawn(self._look()).on_done(self._looked)
-
-    def _looked(self, done: Promise[None]) -> None:
-        self._is_busy, self._looked_at = False, self._host.runtime.now()
-        done.result()
+            detach(self._look())
 
     async def _look(self) -> None:
         runtime = self._host.runtime
@@ -63,6 +60,7 @@ class Overdue:
                 except KvError:
                     break
                 await sleep(runtime, REST_S)
+        self._is_busy, self._looked_at = False, runtime.now()
 
     def _next_op(self, replica: Replica, clock_ms: int) -> commands.Op | None:
         host = self._host

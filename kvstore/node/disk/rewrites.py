@@ -13,7 +13,8 @@ from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from kvstore.base.runtime.promises import Promise, in_thread, spawn
+from kvstore.base.runtime.promises import in_thread
+from kvstore.base.runtime.turns import detach
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
@@ -69,20 +70,17 @@ class Rewrites:
         now = self._host.runtime.now()
         if not self._is_busy and (router.holds_deletes or now - self._ended_at >= wait_s):
             self._is_busy = True
-            spawn(self._pass(is_held=router.holds_deletes)).on_done(partial(self._passed, now))
+            detach(self._pass(now, is_held=router.holds_deletes))
 
-    def _passed(self, began_at: float, done: Promise[None]) -> None:
-        self._is_busy, self._ended_at = False, self._host.runtime.now()
-        self._rest_s = max(REST_S_MIN, REST_TIMES * (self._ended_at - began_at))
-        done.result()
-
-    async def _pass(self, *, is_held: bool) -> None:
+    async def _pass(self, began_at: float, *, is_held: bool) -> None:
         for replica in list(self._host.replicas.values()):
             if self._is_due(replica):
                 await self.rewrite(replica)
         if is_held:
             await self._maintenance.measure()
             self._bytes_max, self._router.holds_deletes = None, False
+        self._is_busy, self._ended_at = False, self._host.runtime.now()
+        self._rest_s = max(REST_S_MIN, REST_TIMES * (self._ended_at - began_at))
 
     def _byte_count(self) -> int:
         """Unlike the free space, this leaves out the files that a rewrite has not finished."""

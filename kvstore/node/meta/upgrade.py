@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.promises import Promise, sleep, warn_on_error
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import NotUpgradable
 from kvstore.node.boot.identity import DataDirectory
@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 ASK_AGAIN_S = 0.1
 NAMED_MAX = 20
 """Maximum number of conflicting keys listed in a refusal."""
+
+_warn_if_unsaved = warn_on_error(log, "the feature level could not be saved")
 
 
 class Upgrade:
@@ -63,7 +65,7 @@ class Upgrade:
         level = self._features.level
         if level > self._directory.identity.level:
             runtime = self._host.runtime
-            runtime.in_thread(lambda: self._directory.save_level(level), self._saved, lane="files")
+            runtime.in_thread(lambda: self._directory.save_level(level), _warn_if_unsaved, lane="files")
 
     async def run(self, deadline: float) -> int:
         """Raise the level to the highest that this node supports, and return the resulting level.
@@ -128,14 +130,10 @@ class Upgrade:
             return
 
         def done(result: object, error: BaseException | None) -> None:
-            self._saved(result, error)
+            _warn_if_unsaved(result, error)
             go_on()
 
         self._host.runtime.in_thread(lambda: self._directory.raise_min_level(level), done, lane="files")
-
-    def _saved(self, _result: object, error: BaseException | None) -> None:
-        if error is not None:
-            log.warning("the feature level could not be saved: %s", error)
 
 
 def _refusal(level: int, too_old: dict[NodeId, str], silent: list[NodeId]) -> NotUpgradable:

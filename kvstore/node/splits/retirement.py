@@ -10,7 +10,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.base.runtime.promises import gather, spawn
+from kvstore.base.runtime.promises import gather
+from kvstore.base.runtime.turns import detach
 from kvstore.core.wal import Key
 from kvstore.errors import KvError
 from kvstore.node.moves.hosting import Hosting
@@ -40,7 +41,7 @@ class Retirement:
                 self._hosting.destroy(key)
             else:
                 self._asking.add(key)
-                spawn(self._retire(key)).on_done(lambda done: done.result())
+                detach(self._retire(key))
 
     def _has_children_here(self, key: Key) -> bool:
         """Whether the replica is sealed, and this node hosts the children that were created from it."""
