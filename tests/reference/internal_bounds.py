@@ -151,7 +151,6 @@ store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
 store.etcd.evaluation: KEPT_BYTES_MAX
 store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
 store.expiry: EXPIRED_MAX
-store.format.keys: REVISION_MAX
 store.format.records: INLINE_BYTES_MAX
 store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX

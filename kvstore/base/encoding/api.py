@@ -52,7 +52,6 @@ _WEIGHT = re.compile(r"q[ \t]*=[ \t]*(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.AS
 
 # These headers are looked up in every request, which is three times as fast with `istr` as with `str`.
 _ACCEPT = istr("Accept")
-_CONTENT_TYPE = istr("Content-Type")
 _IDEMPOTENCY_KEY = istr("Idempotency-Key")
 _KV_ACKED_BELOW = istr("KV-Acked-Below")
 _KV_EPOCH = istr("KV-Epoch")
@@ -298,15 +297,6 @@ def timeout_s(headers: HeaderLookup, default_s: float) -> float:
 def epoch_of(headers: HeaderLookup) -> int | None:
     value = headers.get(_KV_EPOCH)
     return None if value is None else integer(value, "KV-Epoch", 0, INT64_MAX)
-
-
-def content_type_of(headers: HeaderLookup, bytes_max: int) -> str | None:
-    """Return the media type to store with a value, validated so that it can be sent back as a header."""
-    value = headers.get(_CONTENT_TYPE)
-    if not value:
-        return None
-    check_content_type(value, bytes_max, "Content-Type")
-    return value
 
 
 def check_content_type(value: str, bytes_max: int, where: str) -> None:

@@ -6,7 +6,7 @@ contain. A tablet is the database of one replica.
 The oldest segment is dropped when little in it is live. The live records (a straggler's last entries, the
 newest hard state of a quiet replica) are first copied to the end of the log and synced. The inventory in the
 same batch declares which segments are garbage (pitfall 14 in docs/pitfalls.md). A segment with much live data
-stays, and `Wal.holders` lists the replicas that should flush their tablets.
+stays until its replicas have flushed their tablets.
 """
 
 from collections.abc import Collection, Sequence
@@ -36,11 +36,6 @@ LIVE_SHARE: Final = 16
 READ_BYTES_MAX: Final = 4 << 20
 """The bytes after which one `Wal.reclaim` call stops reading. An append that is queued behind the call then
 waits about 20 ms."""
-
-
-def holders(index: Index, segment: int) -> tuple[Key, ...]:
-    """Replicas that still need entries of the segment."""
-    return tuple(key for key, replica in index.replicas.items() if replica.live_pieces(segment))
 
 
 def stuck(index: Index, idle: Collection[Key]) -> set[Key]:

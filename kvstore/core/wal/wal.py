@@ -50,9 +50,6 @@ class Wal:
         self.sync_count = 0
         """The number of batches written and synced."""
         self.bytes_written = 0
-        self.holders: tuple[Key, ...] = ()
-        """Replicas whose entries kept `reclaim` from dropping the oldest segment. They should flush their
-        databases, so that those entries are no longer needed."""
 
     @classmethod
     def open(
@@ -122,7 +119,6 @@ class Wal:
             budget = self._drop_oldest(budget)
         with self._poisoned_by_failure():
             self._segments.fill_reserve()
-        self.holders = reclaim.holders(self._index, self.oldest_segment) if self.segment_count > 1 else ()
         return budget <= 0
 
     def drop_spare(self) -> None:

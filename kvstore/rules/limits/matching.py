@@ -25,12 +25,6 @@ class Match(NamedTuple):
     """True for a limit that was given in the check itself and belongs to no stored policy."""
     is_shadow: bool = False
 
-    @property
-    def home(self) -> str:
-        """The subject's first identity. It selects the shard, so counters that begin with the same user share
-        a shard."""
-        return self.subject.partition("\0")[0]
-
 
 class Rule:
     """A policy compiled for fast matching. `revision` is the revision of the policy's document."""

@@ -179,10 +179,10 @@ def document_of(policy: Policy) -> dict[str, Any]:
     }
 
 
-def parse_limit(document: Any, at: str = "", revision: int = 0) -> Limit:
+def parse_limit(document: Any, at: str = "") -> Limit:
     """Parses a bare limit: `{"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20}`."""
     rate, period_ms, algorithm, burst = _numbers(_Fields(document, at, _NUMBERS))
-    return Limit(algorithm, rate, period_ms, burst, revision)
+    return Limit(algorithm, rate, period_ms, burst)
 
 
 def parse_rate(document: Mapping[str, Any], at: str = "") -> Limit:

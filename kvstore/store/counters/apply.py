@@ -46,7 +46,6 @@ LOOK_MS_MIN: Final = 60_000
 """The minimum time between two deadlines of a counter."""
 LOOKED_AT: Final = 8 * CANDIDATES
 """The number of counters that one eviction examines."""
-VERDICT_FIELDS: Final = 6
 
 _DUE_BYTES: Final = 8
 

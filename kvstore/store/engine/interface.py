@@ -116,10 +116,6 @@ class Engines(Protocol):
         """Shrinks the read cache to what the tablets can need. `stored_bytes` is their total size."""
         ...
 
-    def destroy(self, directory: str) -> None:
-        """Deletes a closed tablet, if it exists."""
-        ...
-
 
 def kinds_of(files: Files, directory: str) -> set[str]:
     """Returns the kinds of engine whose marker file is in `directory`. Raises: DiskFailed."""

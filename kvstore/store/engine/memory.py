@@ -144,6 +144,3 @@ class MemoryEngines:
 
     def trim_cache(self, stored_bytes: int) -> None:
         """There is no cache."""
-
-    def destroy(self, directory: str) -> None:
-        self._files.remove_tree(directory)

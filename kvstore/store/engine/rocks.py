@@ -344,9 +344,6 @@ class RocksEngines:
         self._cache.set_capacity(min(self._cache_bytes, stored_bytes * _UNPACKED_TIMES))
         self._cache.set_capacity(self._cache_bytes)
 
-    def destroy(self, directory: str) -> None:
-        self._files.remove_tree(directory)
-
     def _options(self) -> Options:
         options = Options(raw_mode=True)
         options.create_if_missing(True)

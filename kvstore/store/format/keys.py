@@ -90,7 +90,6 @@ HOME_SHARD: Final = (1 << 32) - 1
 """In the list of shards that have keys of a lease, this number stands for the shard that stores the lease
 itself. A tablet does not know its own shard number."""
 
-REVISION_MAX: Final = (1 << 63) - 1
 _ALL_ONES: Final = (1 << 64) - 1
 
 

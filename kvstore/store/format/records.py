@@ -18,7 +18,7 @@ from kvstore.core.raft.messages import Configuration
 from kvstore.errors import Corrupt, Fatal
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.results import OK
-from kvstore.types import ClockMs, ReplicaId, Term
+from kvstore.types import ClockMs, Term
 
 FORMAT: Final = 1
 
@@ -220,10 +220,6 @@ class SealRecord(msgspec.Struct, frozen=True, array_like=True):
     configuration: Configuration
     term: Term
     clock_ms: ClockMs
-
-    @property
-    def voters(self) -> tuple[ReplicaId, ...]:
-        return self.configuration.voters
 
 
 NO_FLOOR: Final = -1

@@ -148,9 +148,6 @@ class SimRocksEngines(RocksEngines):
     def verify(self, directory: str) -> bool:
         return super().verify(self.files.real(directory))
 
-    def destroy(self, directory: str) -> None:
-        super().destroy(self.files.real(directory))
-
     def crash(self) -> None:
         """Discard the unflushed data of all open tablets, as the death of the process would."""
         for engine in list(self.opened.values()):

@@ -132,7 +132,7 @@ def test_headers_raise_nothing_but_errors_of_ours(name: str, value: str) -> None
     for read in (
         lambda: api.timeout_s(headers, 5.0),
         lambda: api.epoch_of(headers),
-        lambda: api.content_type_of(headers, 20),
+        lambda: api.check_content_type(value, 20, "Content-Type"),
         lambda: api.request_id_of(headers),
         lambda: api.wants_msgpack(headers),
     ):

@@ -80,7 +80,6 @@ def test_stragglers_entries_move_on_and_its_segment_goes() -> None:
     log.fill(1, 20)
     log.reclaim(s1=log.last(1) + 1, s2=3)
     assert log.wal.segment_count <= 2
-    assert log.wal.holders == ()
     log.check()
     log.append(entries(2, 5))
     log.fill(1, 20)
@@ -88,7 +87,7 @@ def test_stragglers_entries_move_on_and_its_segment_goes() -> None:
     log.check()
 
 
-def test_segment_with_much_that_is_needed_stays_and_its_holders_are_named() -> None:
+def test_segment_with_much_that_is_needed_stays_until_it_is_not() -> None:
     log = _Log()
     log.append(created(1), created(2))
     log.fill(2, 4)
@@ -96,10 +95,8 @@ def test_segment_with_much_that_is_needed_stays_and_its_holders_are_named() -> N
     count = log.wal.segment_count
     log.reclaim(s1=log.last(1), s2=1)
     assert log.wal.segment_count == count
-    assert log.wal.holders == (key(2),)
     log.reclaim(s1=log.last(1) + 1, s2=log.last(2) + 1)
     assert log.wal.segment_count < count
-    assert log.wal.holders == ()
     log.check()
 
 

@@ -88,7 +88,7 @@ def test_all_policies_that_count_a_caller():
     rules = [rule("users"), rule("addresses", by="ip"), rule("logins", by=["user", "endpoint"])]
     found = matches(rules, caller(user="ann", endpoint="POST /login"))
     assert [each.policy for each in found] == ["users", "logins"]
-    assert {each.home for each in found} == {"user:ann"}
+    assert {each.subject.partition("\0")[0] for each in found} == {"user:ann"}
 
 
 @pytest.mark.parametrize("ip", ["localhost", "10.0.0.1:80", "[::1]", "10.0.0.0/8"])

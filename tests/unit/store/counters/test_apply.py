@@ -13,7 +13,6 @@ from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import Op, RequestIdentity
-from kvstore.store.counters import apply as counters
 from kvstore.store.counters import ops as counter_commands
 from tests.support.tablets import MakeTablet, Tablet
 
@@ -31,7 +30,7 @@ def charge(*subjects: str, limit: Limit = LOG3, cost: int = 1, room: int = ROOM,
 
 def allowed(result: list[Any]) -> list[bool]:
     assert result[0] == 0, result
-    return result[3 :: counters.VERDICT_FIELDS]
+    return result[3::6]  # Each verdict has six fields.
 
 
 def admitted(tablet: Tablet, op: Op) -> bool:

@@ -188,18 +188,6 @@ def test_flush_and_checkpoint_run_beside_writes(engines: Engines, engine: Engine
         assert first == second, "a checkpoint lies between two writes"
 
 
-def test_destroy_removes_the_directory_and_absent_is_fine(
-    engines: Engines, directory: str, tmp_path: Path
-) -> None:
-    engine = engines.open(directory)
-    fill(engine, "a")
-    engine.flush()
-    engine.close()
-    engines.destroy(directory)
-    assert not Path(directory).exists()
-    engines.destroy(directory)
-
-
 def test_byte_count_grows_with_what_is_kept(engine: Engine) -> None:
     engine.write({b"%d" % number: b"x" * 1000 for number in range(300)})
     engine.flush()

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from kvstore.store.format import keys
 
 KEY = st.binary(min_size=1, max_size=6) | st.lists(st.sampled_from([0, 1, 255]), min_size=1).map(bytes)
-REVISION = st.integers(0, keys.REVISION_MAX)
+REVISION = st.integers(0, 2**63 - 1)
 
 
 @pytest.mark.slow

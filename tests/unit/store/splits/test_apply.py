@@ -42,7 +42,7 @@ def test_a_seal_records_configuration_term_and_clock_and_survives_a_restart(make
     assert tablet.machine.seal == SealRecord(members, 4, 7_000)
     tablet.reopen()
     assert tablet.machine.seal == SealRecord(members, 4, 7_000)
-    assert tablet.machine.seal.voters == VOTERS.voters
+    assert tablet.machine.seal.configuration.voters == VOTERS.voters
 
 
 @pytest.mark.parametrize(
