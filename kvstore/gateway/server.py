@@ -6,7 +6,6 @@ Exit codes: 0 after a clean stop, 1 after a failure, 2 when the command line or 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
 import random
@@ -18,7 +17,7 @@ from typing import Any
 
 from kvstore.base.config import ConfigError, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer
-from kvstore.base.runtime.aio import run_on_best_loop
+from kvstore.base.runtime.aio import run_on_best_loop, wait_at_most
 from kvstore.base.runtime.allocator import keep_large_blocks
 from kvstore.base.runtime.open_files import raise_limit
 from kvstore.base.tcp.listener import TlsPort
@@ -170,9 +169,7 @@ class Server:
         log.info("stopping")
         self._is_leaving = True
         self._stopping.clear()
-        with contextlib.suppress(TimeoutError):  # a second signal ends the wait
-            async with asyncio.timeout(self._drain_s):
-                await self._stopping.wait()
+        await wait_at_most(self._stopping, self._drain_s)  # a second signal ends the wait
         await self._http.stop(STOP_S)
         await self._admin.stop(0.0)
         self._keys.stop()
@@ -195,9 +192,7 @@ class Server:
     async def _watch_config(self) -> None:
         seen: Contents = self._loaded.content, self._loaded.jwks
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._hangup.wait()
+            await wait_at_most(self._hangup, POLL_S)
             is_hangup = self._hangup.is_set()
             self._hangup.clear()
             await asyncio.to_thread(self._certificates.refresh, self._wall_s(), is_hangup)

@@ -7,7 +7,6 @@ fatal error ends the process at once. That is safe, because every acknowledged w
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
 import os
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer
-from kvstore.base.runtime.aio import AioRuntime, run_on_best_loop
+from kvstore.base.runtime.aio import AioRuntime, run_on_best_loop, wait_at_most
 from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
@@ -324,9 +323,7 @@ class Server:
         """Keep serving for `drain_s`, so that load balancers notice that this node is not ready. A failure or
         a second signal ends the wait."""
         self._stopping.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._config.timeouts.drain_s):
-                await self._stopping.wait()
+        await wait_at_most(self._stopping, self._config.timeouts.drain_s)
 
     def _on_fatal(self, error: BaseException) -> None:
         if isinstance(error, Removed):

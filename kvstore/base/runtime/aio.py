@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from random import Random
@@ -29,6 +30,12 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 boottime: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 """Seconds since boot, including suspends on platforms that have CLOCK_BOOTTIME."""
+
+
+async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
 
 
 def run_on_best_loop(main: Coroutine[Any, Any, T]) -> T:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.runtime.aio import wait_at_most
 from kvstore.gateway.workers.messages import Report, Start, receive, send
 from kvstore.gateway.workers.totals import Samples
 
@@ -74,9 +75,7 @@ class WorkerProcess:
                 self._on_report(self.report)
             finally:
                 arrived.set()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REPORT_S):
-                    await self._wanted.wait()
+            await wait_at_most(self._wanted, REPORT_S)
 
     async def refresh(self) -> None:
         """Wait for a report that is newer than this call, or for `ANSWER_S`."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore.base.http.messages import Request
 from kvstore.base.http.server import HttpServer
+from kvstore.base.runtime.aio import wait_at_most
 from kvstore.errors import Fatal
 from kvstore.gateway.admin import Admin, Readiness
 from kvstore.gateway.loading import Loaded, Source
@@ -114,9 +115,7 @@ class Supervisor:
                 return
             pause_s = min(2 * pause_s, PAUSE_S_MAX) if now() - began_s < PAUSE_S_MAX else PAUSE_S_MIN
             log.error("%s, and is replaced in %g s", ending, pause_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._dismissed.wait()
+            await wait_at_most(self._dismissed, pause_s)
             self._workers[index] = WorkerProcess(self._on_report)
             self._metrics.replaced.value += 1
 
