@@ -157,7 +157,7 @@ def test_every_type_arrives_with_its_deadline_and_a_repetition_doubles_nothing(c
     new("RPUSH", "bits", "of another type")
     new("HSET", b"1\xff\r\n\0 0", "old", "field")
     new("EXPIRE", "bits", 1000)
-    counts = {"imported": old("DBSIZE"), "vanished": 0, "refused": 0}
+    counts = {"imported": old("DBSIZE"), "vanished": 0, "missed": 0, "refused": 0}
     for _ in range(2):
         result = import_(cluster, server.url)
         assert json.loads(result.stdout) == counts | {"left_out": []}
@@ -322,6 +322,13 @@ def test_a_source_that_changes_is_reported(cluster, server, old, new, monkeypatc
     assert words in import_(cluster, server.url).stderr
 
 
+def test_a_renamed_key_is_reported_although_the_counts_agree(cluster, server, old, new, monkeypatch):
+    old("SET", "before", "v")
+    before_a_write(monkeypatch, b"SET", 2, lambda _: old("RENAME", "before", "after"))
+    assert "1 key(s) of the source are not in the target" in import_(cluster, server.url).stderr
+    assert "not in the target" not in import_(cluster, server.url).stderr
+
+
 @pytest.mark.parametrize("rights", ["+info", "-info"])
 def test_other_databases_with_keys_are_named(cluster, server, old, new, rights):
     for database in (7, 0):
@@ -360,6 +367,7 @@ def test_urls_may_have_the_forms_of_other_clients(cluster, server, old, new):
         import_(cluster, f"redis://{rest}", "--to", to)
         assert_equal(old, new)
     assert "expected redis[s]://" in import_(cluster, place, exit_code=2).stderr
+    assert "always checked" in import_(cluster, f"rediss://{place}?ssl_cert_reqs=none", exit_code=2).stderr
 
 
 def test_the_import_waits_for_a_new_cluster_to_announce_its_ports(cluster, server, old, new, monkeypatch):
@@ -391,7 +399,7 @@ def test_a_read_only_user_of_a_replica_with_tls_is_enough(cluster, server, old, 
             time.sleep(0.02)
         ask("ACL", "SETUSER", "reader", "on", f">{SECRET}/@", "+@read", "+select", "~*")
         ask("ACL", "SETUSER", "default", "resetpass", ">other")
-        place = f"127.0.0.1:{replica.port}/5?ssl_ca_certs={files.ca}"
+        place = f"127.0.0.1:{replica.port}/5/?ssl_cert_reqs=CERT_REQUIRED&ssl_ca_certs={files.ca}"
         assert "needs a password" in import_(cluster, f"rediss://{place}", exit_code=5).stderr
         assert "not accept" in import_(cluster, f"rediss://reader:{SECRET}@{place}", exit_code=5).stderr
         assert "not trusted" in import_(cluster, f"rediss://{place.partition('?')[0]}", exit_code=1).stderr

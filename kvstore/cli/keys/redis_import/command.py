@@ -100,12 +100,13 @@ def _copy(settings: Settings, source: Source, target: Target, count_before: int)
         try:
             for names in source.names():
                 copier.copy(names)
+            missed_count = 0 if copier.left_out_count else _count_missed(source, target)
         except KeyboardInterrupt:
             progress.say(f"next: {REPEAT}")
             raise
     count_after = source.key_count()
     counts = {"imported": progress.keys, "vanished": copier.vanished_count, "refused": copier.left_out_count}
-    settings.show_on_request(counts | {"left_out": copier.left_out})
+    settings.show_on_request(counts | {"missed": missed_count, "left_out": copier.left_out})
     settings.tell(progress.text())
     if copier.vanished_count or count_after != count_before:
         output.warn(
@@ -113,5 +114,22 @@ def _copy(settings: Settings, source: Source, target: Target, count_before: int)
             f"{count_after:,}, and {copier.vanished_count:,} vanished before they were copied. That is "
             "normal if keys expire. Otherwise stop the programs that write, and repeat the command"
         )
+    if missed_count:
+        output.warn(
+            f"{missed_count:,} key(s) of the source are not in the target, as happens to keys that are added "
+            "or renamed during the copy. Stop the programs that write, and repeat the command"
+        )
     if copier.left_out_count:
         raise Failure(f"{copier.left_out_count} key(s) were left out, and {progress.keys:,} imported")
+
+
+def _count_missed(source: Source, target: Target) -> int:
+    """Lists the source again, and counts the keys that the target lacks. SCAN may skip a key that is renamed
+    meanwhile, and the number of keys does not show that."""
+    count = 0
+    for names in filter(None, source.names()):
+        replies = target.retrying(target.run, [[[b"EXISTS", name]] for name in names])
+        absent = [[b"EXISTS", name] for name, reply in zip(names, replies, strict=True) if reply != [1]]
+        # A key that has just expired on both sides is not missing.
+        count += source.exchange(absent).count(1)
+    return count

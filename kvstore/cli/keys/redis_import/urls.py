@@ -16,6 +16,8 @@ from kvstore.cli import output
 _FORM = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], with special characters percent-encoded"
 _TLS_FILES = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The names that redis-py gives these files in a URL."""
+_TLS_CHECKS = {"ssl_cert_reqs": ("required", "cert_required"), "ssl_check_hostname": ("true", "yes", "1")}
+"""The values of redis-py and Celery that ask for the checks that the import always makes."""
 _PARAMETERS = ("db", "username", "password")
 _CLIENT_OPTIONS = re.compile(
     "socket_(timeout|connect_timeout|keepalive)|retry_on_timeout|health_check_interval|max_connections|timeout"
@@ -46,7 +48,7 @@ def parse(url: str, what: str, default_password: str) -> Server:
         parts = urlsplit(url)
         host, port = parts.hostname or "", 6379 if parts.port is None else parts.port
         host.encode("idna")
-        path = re.fullmatch(r"/?([0-9]{1,9})?", parts.path)
+        path = re.fullmatch(r"(?:/([0-9]{1,9}))?/?", parts.path)
         if parts.scheme not in ("redis", "rediss") or not host or not path or "#" in url:
             raise ValueError
         query = dict(parse_qsl(parts.query, strict_parsing=True, errors="surrogateescape"))
@@ -54,6 +56,11 @@ def parse(url: str, what: str, default_password: str) -> Server:
     except ValueError:
         raise click.UsageError(f"{what}: expected {_FORM}") from None
     is_tls = parts.scheme == "rediss"
+    for name, values in _TLS_CHECKS.items():
+        if is_tls and query.pop(name, values[0]).lower() not in values:
+            raise click.UsageError(
+                f"{what}: the certificate is always checked: remove {name}, and name the CA in ssl_ca_certs"
+            )
     ignored = list(filter(_CLIENT_OPTIONS.fullmatch, query))
     if not query.keys() <= {*_PARAMETERS, *ignored, *(_TLS_FILES if is_tls else ())}:
         raise click.UsageError(
