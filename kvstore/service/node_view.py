@@ -80,6 +80,11 @@ class NodeView:
     def leader_of(self, shard: ShardId) -> NodeId | None:
         return self._node.router.leader_node(shard)
 
+    async def reaches_leader(self, shard: ShardId) -> bool:
+        """Whether a node that answers this one says that it leads the shard. A leader that has lost its
+        majority still says so until it steps down."""
+        return shard in newest_leaders(await self._node.status.ask_all())
+
     def term_of(self, shard: ShardId) -> int:
         """The shard's newest term that this node knows of, or 0. Without a replica of the shard, this asks
         the other nodes now and then, and later calls get their answer."""

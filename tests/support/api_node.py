@@ -442,6 +442,9 @@ class StubCluster:
     def node_records(self) -> dict[NodeId, NodeRecord]:
         return self.records
 
+    def reaches_leader(self, shard: ShardId) -> Promise[bool]:
+        return _known(self.leader_of(shard) is not None)
+
     def extent_of(self, shard: ShardId) -> Promise[tuple[int, int]]:
         return _known((9, 4096))
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep
-from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import KvError, Overloaded, Unavailable
 from kvstore.ports.etcd.service.space import Space
+from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Clock
 
 LEADERLESS_S: Final = 3.0
@@ -20,8 +20,9 @@ class LeaderProbe:
     """Probes with linearizable reads while any stream listens. Unlike a replica's Raft state, a read also
     works on a node without a replica, and detects a leader that has lost its majority."""
 
-    def __init__(self, runtime: Runtime, space: Space) -> None:
-        self._runtime = runtime
+    def __init__(self, backend: Backend, space: Space) -> None:
+        self._runtime = backend.runtime
+        self._view = backend.view
         self._space = space
         self._listeners: dict[Promise[None], Callable[[KvError], None]] = {}
         self._is_probing = False
@@ -54,7 +55,8 @@ class LeaderProbe:
                 return True
             except KvError:
                 if self._runtime.now() >= deadline:
-                    return False
+                    # Reads also wait while a large entry is applied, which is no reason to end a stream.
+                    return await self._view.reaches_leader(self._space.shard)
                 await sleep(self._runtime, min(PROBE_S, deadline - self._runtime.now()))
             else:
                 return True

@@ -22,7 +22,7 @@ class Etcd:
         self.leases = EtcdLeases(backend, self.space)
         self.watches = Watches(backend, self.space)
         self.queues = Queues(backend, self.space, self.keys, self.leases, self.watches)
-        self.leader_probe = LeaderProbe(backend.runtime, self.space)
+        self.leader_probe = LeaderProbe(backend, self.space)
         self.imports = Imports(backend, self.space)
         self.cluster = Cluster(backend, self.space)
         self.logins = Logins(backend)

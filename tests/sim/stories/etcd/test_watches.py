@@ -7,11 +7,13 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.node.replication.status import ASK_S
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store.etcd import apply, pages
 from tests.sim.stages.script import Script
 from tests.sim.stages.split_stages import hosted
+from tests.sim.world.slices import slices
 from tests.support.etcd_calls import LocalCall
 
 AT_ONCE_S = 0.05
@@ -86,6 +88,23 @@ def test_watches_and_leases_go_on_across_a_split() -> None:
     cluster.check()
 
 
+def test_a_stream_that_requires_a_leader_outlasts_a_delete_that_takes_long() -> None:
+    cluster = Cluster()
+    keys = {"key": b"a", "range_end": b"b"}
+    cluster.call(cluster.leader(), "Txn", success=[{"request_put": {"key": b"a%d" % n}} for n in range(20)])
+    streams = [cluster.watch(name, requires_leader=True, **keys) for name in cluster.names]
+    until = cluster.world.now + 8.0
+    with slices(1, lambda _replica: max(0.0, until - cluster.world.now)):
+        delete = LocalCall(
+            cluster.ports[cluster.leader()], "DeleteRange", METHODS["DeleteRange"].request(**keys)
+        )
+        cluster.run(7.5)
+        assert not delete.is_ended
+        cluster.run(3.0)
+    assert [(each.is_ended, len(revisions_of(each))) for each in streams] == [(False, 20)] * 4
+    cluster.check()
+
+
 def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -> None:
     cluster = Cluster()
     cut_off = {cluster.leader(), cluster.outsider}
@@ -93,7 +112,7 @@ def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -
     patient = [cluster.watch(name, key=b"a") for name in sorted(cut_off)]
     for name in sorted(cut_off):
         cluster.part(name)
-    cluster.run(4.0)
+    cluster.run(4.0 + ASK_S)
     assert {name: each.failure.text for name, each in strict.items() if each.is_ended} == dict.fromkeys(
         cut_off, "etcdserver: no leader"
     )

@@ -198,6 +198,7 @@ def test_without_a_leader_a_watch_waits_unless_its_stream_requires_one():
     node = EtcdNode()
     strict = [node.open(name, requires_leader=True) for name in ("Watch", "LeaseKeepAlive")]
     node.router.fail[node.router.shard_of(PREFIX)] = NoLeader("none")
+    node.view.leaders.clear()
     patient = node.open("Watch")
     patient.write(create_request={"key": b"a"})
     node.runtime.run(3)
