@@ -1,7 +1,8 @@
 """Stores a stream's consumer groups, their consumers and their pending entries.
 
-Each *part* below is one record with the root of a tree. A part's id extends that of its owner, so one marker
-makes the sweep delete a stream, a group or a consumer with everything in it.
+Each row below is a *part*: one record that holds the root of a tree of items. On the left is its id, made of
+its owner's id, a literal letter and perhaps a number. So everything in a stream, a group or a consumer shares
+an id prefix, and one record can mark all of it for deletion in the background.
 
     stream id, G            the names of the groups, each with its number
     stream id, g, number    a group, with its pending entries by id

@@ -39,7 +39,7 @@ class Records(Protocol):
 
     def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
         """Sends the message once the writes are committed. Returns the number of subscribers on the client's
-        node, which PUBLISH reports until all nodes are upgraded to share their counts."""
+        node. PUBLISH replies with it only below feature level 3, and otherwise counts those of all nodes."""
 
     def notify(self, name: bytes, event: bytes, route: int, /) -> None:
         """Sends a keyspace notification for `name` after the commit, in order with published messages."""

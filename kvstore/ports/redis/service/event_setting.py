@@ -31,7 +31,9 @@ class _Copy(NamedTuple):
 
 
 async def read(backend: Backend, deadline: float) -> bytes:
-    """Returns the notification flags that all databases share. Raises TRYAGAIN if one cannot be read."""
+    """Returns the flags that are set in every database's copy of `notify-keyspace-events`.
+
+    Raises: CommandError (TRYAGAIN), if any copy cannot be read."""
     return common_flags({copy.flags for copy in await _read_all(backend, deadline)})
 
 
