@@ -10,8 +10,8 @@ from kvstore.ports.redis.engine.replies import OK, CommandError, Error, Status, 
 from kvstore.ports.redis.engine.table import lookup
 from kvstore.ports.redis.service import messages
 from tests.support.real_redis import read_reply
+from tests.support.replayed_lua import Replayed, run
 from tests.unit.ports.redis.engine.memory import MemoryRedis
-from tests.unit.ports.redis.lua.replayed import Replayed, run
 
 
 class MemoryServer:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvstore.base.runtime.promises import Promise
 from kvstore.ports.redis.engine.lua_messages import Killed, LuaAnswer, LuaRequest
 from tests.sim.world.world import SimRuntime
-from tests.unit.ports.redis.lua.replayed import Replayed
+from tests.support.replayed_lua import Replayed
 
 
 class SimInterpreter:

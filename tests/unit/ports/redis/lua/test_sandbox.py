@@ -5,9 +5,9 @@ from lupa.lua51 import LuaRuntime
 
 from kvstore.ports.redis.engine import stored_scripts
 from kvstore.ports.redis.engine.execution import run_command, run_multi
+from tests.support.replayed_lua import Replayed, run
 from tests.support.shares import few, few_rows
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
-from tests.unit.ports.redis.lua.replayed import Replayed, run
 
 
 class Scripted(MemoryRedis):
