@@ -180,7 +180,7 @@ class _Last(argparse.Action):
 def _require_etcd_extra(source: str) -> None:
     if not has_etcd_extra():
         remedy = "in kvstore's source directory: pip install '.[etcd]'"
-        raise ConfigError(source, "", f"the etcd port needs the packages h2 and protobuf; {remedy}")
+        raise ConfigError(source, "", f"the etcd port needs the packages hpack and protobuf; {remedy}")
 
 
 def _is_founded(data: str) -> bool:

@@ -112,7 +112,9 @@ core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
 core.placement.balancer: LEADERS_FACTOR_MAX
 core.placement.planner: LOAD_FACTOR_MAX
 ports.etcd.transport.grpc: TEXT_CHARS_MAX
-ports.etcd.transport.http2: FLUSH_BYTES_MAX HEADER_TABLE_BYTES_MAX
+ports.etcd.transport.frame_reader: BLOCK_FRAMES_MAX
+ports.etcd.transport.header_blocks: TABLE_BYTES_MAX
+ports.etcd.transport.http2: FLUSH_BYTES_MAX
 ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
 ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
 ports.redis.engine.commands.keys: _DROPPED_KEYS_MAX

@@ -417,7 +417,7 @@ GROUPS = {
             ENDED,
         ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
-        ("a frame of HTTP/2", "ports.etcd.transport.frame_meter:FRAME_BYTES_MAX", "the connection is closed"),
+        ("a frame of HTTP/2", "ports.etcd.transport.frames:FRAME_BYTES_MAX", "the connection is closed"),
     ),
     "The Redis port": (
         (

@@ -7,7 +7,7 @@ from hpack import Decoder, Encoder
 
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS
-from kvstore.ports.etcd.transport.frame_meter import PREFACE
+from kvstore.ports.etcd.transport.frames import PREFACE
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
     range(10)

@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 
 def has_etcd_extra() -> bool:
-    return all(find_spec(name) is not None for name in ("h2", "google", "google.protobuf"))
+    return all(find_spec(name) is not None for name in ("hpack", "google", "google.protobuf"))
 
 
 def has_redis_extra() -> bool:

@@ -104,7 +104,7 @@ def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int | str, repl
         "# and zones are kept apart where possible. `weight: 2` gives a node twice the share.",
         "# `bind` is the IP address to listen on, where it differs from that of `client` and `peer`.",
         '# `resp: "HOST:6379"` opens a port for Redis\' clients; Lua scripts need the package lupa.',
-        '# `etcd: "HOST:2379"` opens a port for etcd\'s clients; it needs the packages h2 and protobuf.',
+        '# `etcd: "HOST:2379"` opens a port for etcd\'s clients; it needs the packages hpack and protobuf.',
         "nodes:",
     ]
     for node in nodes:

@@ -15,7 +15,7 @@ from kvstore.base.tcp import connection as tcp
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport import http2
-from kvstore.ports.etcd.transport.frame_meter import PREFACE
+from kvstore.ports.etcd.transport.frames import PREFACE
 from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from kvstore.ports.etcd.transport.json_api import JsonApi
 from kvstore.ports.protocol import export_connections

@@ -40,7 +40,10 @@ FAKES: dict[str, tuple[str, ...]] = {
     ),
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.ports.etcd.transport.frame_meter",
+        "kvstore.ports.etcd.transport.frame_reader",
+        "kvstore.ports.etcd.transport.frames",
         "kvstore.ports.etcd.transport.grpc",
+        "kvstore.ports.etcd.transport.header_blocks",
         "kvstore.ports.etcd.transport.http2",
         "kvstore.ports.etcd.transport.json_api",
         "kvstore.ports.etcd.transport.monitoring",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import chain
 from struct import Struct
 from typing import Final
 from urllib.parse import quote
@@ -30,17 +29,17 @@ from kvstore.ports.etcd.api.status import (
 )
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Fields, Http2, Limits, Socket, Stream
+from kvstore.ports.etcd.transport.header_blocks import encode
+from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Http2, Limits, Socket, Stream
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 
 TEXT_CHARS_MAX: Final = 1000
-_FIELD_BYTES: Final = 32
-"""HTTP/2 counts this many bytes for each header in addition to its name and value."""
+"""Escaped, a character takes up to 12 bytes, so trailers with this many still fit into one frame."""
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
 _CONTENT_TYPES: Final = (b"application/grpc", b"application/grpc+proto")
-_HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
-_NOT_GRPC: Final = ((b":status", b"415"),)
-_OK: Final = ((b"grpc-status", b"0"),)
+_HEAD: Final = encode((b":status", b"200"), (b"content-type", b"application/grpc"))
+_NOT_GRPC: Final = encode((b":status", b"415"))
+_OK: Final = encode((b"grpc-status", b"0"))
 _UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _PREFIX: Final = Struct(">BI")
 """Precedes each message: whether it is compressed, and its length."""
@@ -60,14 +59,13 @@ class GrpcConnection:
         self._header_bytes_max = limits.header_bytes_max
         self.http2 = Http2(socket, self.runtime, limits, port.held, self._on_stream)
 
-    def _on_stream(self, stream: Stream, fields: Fields) -> None:
+    def _on_stream(self, stream: Stream, headers: dict[bytes, bytes], size: int) -> None:
         channel = stream.receiver = _Channel(self, stream)
-        size = sum(map(len, chain.from_iterable(fields))) + _FIELD_BYTES * len(fields)
         if size > self._header_bytes_max:
             detail = f"the metadata has {size} bytes, limits.header_bytes_max is {self._header_bytes_max}"
             channel.finish(None, Status(RESOURCE_EXHAUSTED, f"kvstore: {detail}"))
         else:
-            channel.open(dict(fields))
+            channel.open(headers)
 
 
 class _Channel:
@@ -78,7 +76,7 @@ class _Channel:
     def __init__(self, connection: GrpcConnection, stream: Stream) -> None:
         self._connection = connection
         self._stream = stream
-        self._head: Fields | None = _HEAD
+        self._head: bytes | None = _HEAD
         """The response headers, or None once they are sent."""
         self._call: EtcdCall | None = None
         """None if the stream is refused, or has ended."""
@@ -220,7 +218,9 @@ class _Channel:
             self._stream.promise(call.answer_bytes)
             detach(self._send_large(last))
         else:
-            self._send((_framed(last),), _OK)
+            head, content = self._head, _framed(last)
+            if head is None or not self._connection.http2.try_answer(self._stream, head, content, _OK):
+                self._send((content,), _OK)
 
     async def _send_large(self, message: Message) -> None:
         slices = Slices(self._connection.port.service.backend.turns)
@@ -236,15 +236,15 @@ class _Channel:
 
     def _fail(self, failure: Status) -> None:
         text = quote(failure.text[:TEXT_CHARS_MAX], _UNESCAPED, errors="replace")
-        self._end(((b"grpc-status", b"%d" % failure.code), (b"grpc-message", text.encode())))
+        self._end(encode((b"grpc-status", b"%d" % failure.code), (b"grpc-message", text.encode())))
 
-    def _end(self, tail: Fields) -> None:
+    def _end(self, tail: bytes) -> None:
         self._stream.waits_since_s = None
         if self._head is not None:
-            tail, self._head = (*self._head, *tail), None
+            tail, self._head = self._head + tail, None
         self._send((), tail)
 
-    def _send(self, pieces: Sequence[bytes], tail: Fields | None = None) -> None:
+    def _send(self, pieces: Sequence[bytes], tail: bytes | None = None) -> None:
         if self._is_started and (pieces or tail):
             self._stream.answer_count += 1
         head, self._head = self._head, None

@@ -1,11 +1,11 @@
-"""The server side of one HTTP/2 connection, without a socket. No other module imports `h2`.
+"""The server side of one HTTP/2 connection, without a socket: the states of streams, flow control, and the
+bounds on what a peer can cost.
 
-`h2` parses frames and tracks the state of streams. This module adds flow control, and the bounds on what a
-peer can cost. A peer that breaks the protocol or floods the node loses its connection. Any other limit ends
-only the stream that has met it, because the others may keep leases alive.
+A peer that breaks the protocol or floods the node loses its connection. Any other limit ends only the stream
+that has met it, because the others may keep leases alive.
 
-All output waits for `_flush`, which runs in a later turn of the loop. So the answers of one turn share a
-write, and nothing is sent on a stream whose reset `h2` has seen but not yet reported.
+A stream is open while it is in `streams`. Otherwise it is closed if the peer has used its id or a higher one,
+and else idle. All output waits for `_flush` in a later turn of the loop, so that answers share a write.
 
 A gRPC client silently repeats a call whose stream was refused, or is above the last id of a GOAWAY. So no
 stream is ever refused, and every GOAWAY covers all streams that have been opened.
@@ -16,22 +16,15 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
-from functools import lru_cache
-from struct import Struct
-from typing import Any, Final, NamedTuple, Protocol
-
-from h2 import events
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.errors import ErrorCodes
-from h2.settings import SettingCodes, Settings
-from h2.stream import StreamInputs
-from hpack import Encoder, NeverIndexedHeaderTuple
-from hyperframe.frame import GoAwayFrame
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.transport.frame_meter import FrameMeter, Misuse
+from kvstore.ports.etcd.transport import frames
+from kvstore.ports.etcd.transport.frame_meter import FrameMeter
+from kvstore.ports.etcd.transport.frame_reader import FrameReader
+from kvstore.ports.etcd.transport.frames import DATA, END_HEADERS, END_STREAM, HEADERS, Violation, frame
+from kvstore.ports.etcd.transport.header_blocks import NO_TABLE, BlockDecoder
 from kvstore.ports.etcd.transport.outbox import Outbox
 
 log = logging.getLogger("kvstore.ports.etcd.http2")
@@ -48,28 +41,10 @@ CONNECTION_WINDOW_BYTES: Final = 1 << 23
 BACKLOG_BYTES: Final = 1 << 16
 """A stream with more unsent bytes is backed up. Streams also take turns after sending this many."""
 FLUSH_BYTES_MAX: Final = 1 << 19
-HEADER_TABLE_BYTES_MAX: Final = 4096
-"""Caps the table of sent headers, which `h2` would otherwise grow as far as the peer allows."""
 HEADER_EXCESS: Final = 2
 """Headers must be decoded even if their call is refused, because they change the connection's table. Beyond
 this multiple of their limit, the connection is closed instead."""
-_LAST_STREAM_ID: Final = (1 << 31) - 1
-_DATA, _HEADERS = 0, 1
-"""Frame types."""
-_END_STREAM, _END_HEADERS = 1, 4
-"""Frame flags."""
-_frame_head = Struct(">IBI").pack
-_CONFIGURATION: Final = H2Configuration(
-    client_side=False,
-    # These checks protect proxies that forward headers, which this server does not do.
-    validate_inbound_headers=False,
-    normalize_inbound_headers=False,
-    validate_outbound_headers=False,
-    normalize_outbound_headers=False,
-)
-
-Fields = Sequence[tuple[bytes, bytes]]
-"""HTTP/2 headers as (name, value) pairs. Headers to be sent must be given as a tuple."""
+_frame_head = frames.HEAD.pack
 
 
 class Limits(NamedTuple):
@@ -110,6 +85,7 @@ class Stream:
     __slots__ = (
         "_connection",
         "answer_count",
+        "declared_bytes",
         "head",
         "id",
         "inbox",
@@ -124,6 +100,7 @@ class Stream:
         "tail",
         "unread_since_s",
         "waits_since_s",
+        "window_change",
     )
 
     def __init__(self, connection: Http2, number: int) -> None:
@@ -133,16 +110,21 @@ class Stream:
         """None once the stream has ended. What is sent then is dropped."""
         self.inbox = bytearray()
         self.is_input_ended = False
+        self.declared_bytes: int | None = None
+        """What is still to come of the request's `content-length`, if it has one."""
         self.owed_bytes = 0
         """The bytes received for which the peer has not yet been sent a window update."""
         self.waits_since_s: float | None = None
         """Since when the receiver has waited for the rest of a message. The receiver sets it."""
         self.answer_count = 0
         """The number of queued answers, which earn the peer credit once sent. The receiver counts them."""
-        self.head: Fields | None = None
+        self.head: bytes | None = None
         self.outbox = Outbox()
-        self.tail: Fields | None = None
-        """`head`, `outbox` and `tail` are still to be sent, in this order. `tail` ends the stream."""
+        self.tail: bytes | None = None
+        """`head`, `outbox` and `tail` are still to be sent, in this order. `head` and `tail` are header
+        blocks that fit into a frame, and `tail` ends the stream."""
+        self.window_change = 0
+        """The peer's window updates less the bytes sent. Adding its initial window gives what may be sent."""
         self.is_lasting = False
         """True for a stream, such as a watch, that may stay open for as long as the peer likes."""
         self.kept_bytes = 0
@@ -160,7 +142,8 @@ class Stream:
     def take(self, count: int) -> bytearray:
         taken = self.inbox[:count]
         del self.inbox[:count]
-        self._connection.hold(-self.kept_bytes)
+        if self.kept_bytes:
+            self._connection.hold(-self.kept_bytes)
         self.kept_bytes = count
         return taken
 
@@ -181,7 +164,7 @@ class Stream:
         if self.owed_bytes >= STREAM_WINDOW_BYTES // 2:
             self._connection.schedule(self)
 
-    def send(self, head: Fields | None, pieces: Sequence[bytes], tail: Fields | None = None) -> None:
+    def send(self, head: bytes | None, pieces: Sequence[bytes], tail: bytes | None = None) -> None:
         if self.receiver is None or self.tail is not None:
             return
         if head is not None:
@@ -194,52 +177,6 @@ class Stream:
         self._connection.hold_unsent(self, self.outbox.size - counted)
 
 
-@lru_cache(16)
-def _block(fields: Fields) -> bytes:
-    """Encode headers without the connection's table, so that the bytes are valid on every connection."""
-    return Encoder().encode([NeverIndexedHeaderTuple(*field) for field in fields])
-
-
-class _H2(H2Connection):
-    MAX_CLOSED_STREAMS = STREAMS_MAX
-
-    _count_at = 0
-
-    def send_whole(self, number: int, head: Fields, outbox: Outbox, tail: Fields) -> bool:
-        """Send a whole answer as three frames, which takes a fifth of the time of `h2`'s methods. Return
-        False and send nothing if the content does not fit, or the peer must be told of a new table size."""
-        room = min(self.local_flow_control_window(number), self.max_outbound_frame_size)
-        if outbox.size > room or self.encoder.header_table.resized:
-            return False
-        content = outbox.take(outbox.size)
-        states = self.streams[number].state_machine
-        states.process_input(StreamInputs.SEND_HEADERS)
-        states.process_input(StreamInputs.SEND_END_STREAM)
-        self.outbound_flow_control_window -= len(content)
-        first, last = _block(head), _block(tail)
-        self._data_to_send += b"".join(
-            (
-                *(_frame_head(len(first) << 8 | _HEADERS, _END_HEADERS, number), first),
-                *(_frame_head(len(content) << 8 | _DATA, 0, number), content),
-                *(_frame_head(len(last) << 8 | _HEADERS, _END_HEADERS | _END_STREAM, number), last),
-            )
-        )
-        return True
-
-    @property
-    def open_inbound_streams(self) -> int:
-        """Count the streams only now and then. `h2` does so for each new stream, which also forgets the
-        closed ones; `Http2` keeps its own count."""
-        if len(self.streams) >= self._count_at:
-            self._count_at = 2 * super().open_inbound_streams + 16
-        return 0
-
-    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[events.Event]]:
-        """Ignore a client's GOAWAY, after which `h2` would refuse to go on. The client's calls keep running,
-        and it closes the socket after the last."""
-        return [], []
-
-
 class Http2:
     def __init__(
         self,
@@ -247,12 +184,14 @@ class Http2:
         runtime: Runtime,
         limits: Limits,
         held: HeldBytes,
-        on_stream: Callable[[Stream, Fields], None],
+        on_stream: Callable[[Stream, dict[bytes, bytes], int], None],
     ) -> None:
-        """`on_stream` must set the stream's `receiver`."""
+        """`on_stream` gets a new stream, its headers and their size. It must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
         self.held_bytes = self._unsent_bytes = 0
-        self.meter = FrameMeter(HEADER_EXCESS * limits.header_bytes_max, runtime.now())
+        self._meter = FrameMeter(runtime.now())
+        self._reader = FrameReader(self._meter, HEADER_EXCESS * limits.header_bytes_max, runtime.now())
+        self._decoder = BlockDecoder(HEADER_EXCESS * limits.header_bytes_max)
         self._socket = socket
         self._runtime = runtime
         self._limits = limits
@@ -264,82 +203,159 @@ class Http2:
         """Streams that have only headers or a window update to send, which need no window."""
         self._blocked: dict[Stream, None] = {}
         """Streams that wait for their own window. Those that wait for the connection's stay due."""
-        self._is_flush_scheduled = self._is_paused = self._is_input_held = False
+        self._is_flush_scheduled = self._is_paused = self._is_input_held = self._is_receiving = False
         self._ends_when_idle = self._is_closed = self._has_new_limit = False
         self._streams_max = STREAMS_MAX
         self._lasting_count = 0
         self._written_bytes = 0
         self._unread_since_s = runtime.now()
-        self._h2 = h2 = _H2(_CONFIGURATION)
+        self._last_id = 0
+        self._reset_ids: dict[int, None] = {}
+        """The streams that this side has reset last. Frames for them may still be on their way."""
+        self._receive_window = self._send_window = self._initial_window = frames.FIRST_WINDOW_BYTES
+        """What the peer may still send, what it may be sent, and what it may be sent on a new stream."""
+        self._table_update = b""
+        """Goes before the next header block, after the peer has changed the size of its table."""
         settings = {
-            SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
-            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
-            SettingCodes.MAX_HEADER_LIST_SIZE: limits.header_bytes_max,
+            frames.CONCURRENT_STREAMS: STREAMS_MAX,
+            frames.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            frames.HEADER_LIST_SIZE: limits.header_bytes_max,
         }
-        h2.local_settings = Settings(client=False, initial_values=settings)
-        h2.decoder.max_header_list_size = HEADER_EXCESS * limits.header_bytes_max
-        h2.initiate_connection()
+        self._output = bytearray(frames.settings_frame(settings))
         held.add(self)
 
     # ---- input -----------------------------------------------------------------------------------
 
-    def receive(self, content: bytes = b"") -> None:
+    def receive(self, received: bytes = b"") -> None:
         """Take bytes from the peer, from the preface on. Many frames are handled over several turns."""
         if self._is_closed:
             return
+        self._is_receiving = True
         try:
-            frames, has_more = self.meter.admit(content, self._runtime.now())
-            happened = self._h2.receive_data(frames)
-        except Exception as error:  # noqa: BLE001 - whatever malformed frames make `h2` raise
-            self._fail(error)
-            return
-        for event in happened:
-            if self._is_open():
-                self._on_event(event)
-        if self._is_open():
-            self._schedule_flush()
-            if has_more != self._is_input_held:
-                self._is_input_held = has_more
-                self._socket.hold_input(has_more)
-            if has_more:
-                self._runtime.call_soon(self.receive)
+            self._receive(received)
+        except Violation as violation:
+            self._close(violation.code, str(violation))
+        except Exception:
+            # An error that reached the event loop would stop the node.
+            log.exception("an HTTP/2 connection failed")
+            self._close(frames.INTERNAL_ERROR, "the node failed to handle a frame; see its log")
+        self._is_receiving = False
 
-    def _on_event(self, event: Any) -> None:
-        kind = type(event)
-        if kind is events.RequestReceived:
-            if len(self.streams) >= self._streams_max:
-                self.drop(f"more than {self._streams_max} streams")
+    def _receive(self, received: bytes) -> None:
+        arrived, has_more = self._reader.read(received, self._runtime.now())
+        for kind, flags, number, content, length in arrived:
+            if kind == DATA:
+                self._on_data(flags, number, content, length)
+            elif kind == HEADERS:
+                self._on_headers(flags, number, content)
+            elif kind == frames.WINDOW_UPDATE:
+                self._on_window_update(number, int.from_bytes(content) & frames.LARGEST)
+            elif kind == frames.PING and not flags & frames.ACK:
+                self._output += frame(frames.PING, frames.ACK, 0, content)
+            elif kind == frames.SETTINGS and not flags & frames.ACK:
+                self._on_settings(frames.settings_of(content))
+            elif kind == frames.RST_STREAM and (stream := self._stream_of(number)):
+                self._cut(stream)
+            # Other frames change nothing. After a client's GOAWAY its calls go on, as Node.js expects.
+            if self._is_closed:
                 return
-            opened = self.streams[event.stream_id] = Stream(self, event.stream_id)
-            # Count the stream before it can end. The limit is enforced only once it has a receiver.
-            self.held_bytes += STREAM_BYTES
-            self._held.total += STREAM_BYTES
-            self._on_stream(opened, event.headers)
-            self._held.enforce()
-        elif kind is events.RemoteSettingsChanged:
-            self._due |= self._blocked
-            self._blocked.clear()
-            if self._h2.encoder.header_table_size > HEADER_TABLE_BYTES_MAX:
-                self._h2.encoder.header_table_size = HEADER_TABLE_BYTES_MAX
-        elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is None:
+        self._schedule_flush()
+        if has_more != self._is_input_held:
+            self._is_input_held = has_more
+            self._socket.hold_input(has_more)
+        if has_more:
+            self._runtime.call_soon(self.receive)
+
+    def _on_headers(self, flags: int, number: int, block: bytes) -> None:
+        headers, size = self._decoder.decode(block)
+        if number <= self._last_id or not number & 1:
+            self._on_trailers(flags, number)
             return
-        elif kind is events.DataReceived:
-            if stream.tail is not None:
-                return
-            stream.owed_bytes += event.flow_controlled_length
-            stream.inbox += event.data
-            self.meter.reward(0, len(event.data))
-            self.hold(len(event.data))
-            if event.stream_ended is None and stream.receiver is not None:
-                stream.receiver.on_input()
-        elif kind is events.StreamEnded:
-            stream.is_input_ended = True
+        self._last_id = number
+        if len(self.streams) >= self._streams_max:
+            raise Violation(frames.ENHANCE_YOUR_CALM, f"more than {self._streams_max} streams")
+        stream = Stream(self, number)
+        if b"content-length" in headers:
+            stream.declared_bytes = _length_of(headers[b"content-length"])
+        self.streams[number] = stream
+        # Count the stream before it can end. The limit is enforced only once it has a receiver.
+        self.held_bytes += STREAM_BYTES
+        self._held.total += STREAM_BYTES
+        self._on_stream(stream, headers, size)
+        self._held.enforce()
+        if flags & END_STREAM:
+            self._on_input(stream, b"", is_last=True)
+
+    def _on_trailers(self, flags: int, number: int) -> None:
+        stream = self._stream_of(number)
+        if stream is None:
+            if number not in self._reset_ids:
+                code = frames.STREAM_CLOSED if number == self._last_id else frames.PROTOCOL_ERROR
+                raise Violation(code, f"stream {number} cannot begin after stream {self._last_id}")
+        elif stream.is_input_ended:
+            self._reset(number, frames.STREAM_CLOSED)
+        elif flags & END_STREAM:
+            self._on_input(stream, b"", is_last=True)
+        else:
+            raise Violation(frames.PROTOCOL_ERROR, f"the trailers of stream {number} do not end it")
+
+    def _on_data(self, flags: int, number: int, content: bytes, length: int) -> None:
+        self._receive_window -= length
+        if self._receive_window < 0:
+            raise Violation(frames.FLOW_CONTROL_ERROR, "more data than the connection's window allows")
+        stream = self._stream_of(number)
+        if stream is None or stream.is_input_ended:
+            self._reset(number, frames.STREAM_CLOSED)
+            return
+        stream.owed_bytes += length
+        if stream.owed_bytes > STREAM_WINDOW_BYTES:
+            raise Violation(frames.FLOW_CONTROL_ERROR, f"more data than the window of stream {number} allows")
+        self._on_input(stream, content, is_last=flags & END_STREAM != 0)
+
+    def _on_input(self, stream: Stream, content: bytes, *, is_last: bool) -> None:
+        size = len(content)
+        if stream.declared_bytes is not None:
+            stream.declared_bytes -= size
+            if stream.declared_bytes < 0 or (is_last and stream.declared_bytes):
+                raise Violation(frames.PROTOCOL_ERROR, f"stream {stream.id} differs from its content-length")
+        stream.is_input_ended = is_last
+        if stream.tail is None:
+            stream.inbox += content
+            self._meter.reward(0, size)
+            self.hold(size)
             if stream.receiver is not None:
                 stream.receiver.on_input()
-        elif kind is events.WindowUpdated and stream in self._blocked:
-            self._due[stream] = self._blocked.pop(stream)
-        elif kind is events.StreamReset:
-            self._cut(stream)
+
+    def _on_window_update(self, number: int, increment: int) -> None:
+        if not increment:
+            raise Violation(frames.PROTOCOL_ERROR, "a window update adds nothing")
+        if not number:
+            self._send_window += increment
+            if self._send_window > frames.LARGEST:
+                raise Violation(frames.FLOW_CONTROL_ERROR, "the connection's window overflows")
+        elif stream := self._stream_of(number):
+            stream.window_change += increment
+            if self._initial_window + stream.window_change > frames.LARGEST:
+                self._reset(number, frames.FLOW_CONTROL_ERROR)
+            elif stream in self._blocked:
+                self._due[stream] = self._blocked.pop(stream)
+
+    def _on_settings(self, settings: dict[int, int]) -> None:
+        if (window := settings.get(frames.INITIAL_WINDOW_SIZE)) is not None:
+            if any(window + each.window_change > frames.LARGEST for each in self.streams.values()):
+                raise Violation(frames.FLOW_CONTROL_ERROR, "a stream's window overflows")
+            self._initial_window = window
+            self._due |= self._blocked
+            self._blocked.clear()
+        if frames.TABLE_SIZE in settings:
+            self._table_update = NO_TABLE
+        self._output += frame(frames.SETTINGS, frames.ACK, 0)
+
+    def _stream_of(self, number: int) -> Stream | None:
+        """Return None for a closed stream. Raises: Violation for an idle one."""
+        if number > self._last_id or not number & 1:
+            raise Violation(frames.PROTOCOL_ERROR, f"stream {number} is not one that the client has opened")
+        return self.streams.get(number)
 
     def count_lasting(self) -> None:
         self._lasting_count += 1
@@ -349,8 +365,8 @@ class Http2:
         self._has_new_limit = False
         added = max(self._lasting_count + STREAMS_MAX - self._streams_max, 0)
         self._streams_max += added
-        self.meter.allow_streams(added)
-        self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: self._streams_max})
+        self._meter.allow_streams(added)
+        self._output += frames.settings_frame({frames.CONCURRENT_STREAMS: self._streams_max})
 
     # ---- memory ----------------------------------------------------------------------------------
 
@@ -387,17 +403,39 @@ class Http2:
         stream.tail = None
         stream.receiver.on_limit(reason)
 
-    def _empty(self, stream: Stream) -> None:
+    def _empty(self, stream: Stream, own_bytes: int = 0) -> None:
         self._due.pop(stream, None)
         self._blocked.pop(stream, None)
         if unsent_bytes := stream.outbox.size + stream.promised_bytes:
             self.hold_unsent(stream, -unsent_bytes)
             stream.outbox.clear()
-        self.hold(-len(stream.inbox) - stream.kept_bytes)
+        self.hold(-len(stream.inbox) - stream.kept_bytes - own_bytes)
         stream.inbox.clear()
         stream.kept_bytes = stream.promised_bytes = 0
 
     # ---- output ----------------------------------------------------------------------------------
+
+    def try_answer(self, stream: Stream, head: bytes, content: bytes, tail: bytes) -> bool:
+        """Add all of a stream's output to the next write, unless it must queue through `Stream.send`.
+
+        It must queue while frames are being handled, so that it earns no credit if one of them resets it."""
+        size = len(content)
+        if self._is_receiving or self._is_paused or self._due or self._table_update:
+            return False
+        if stream.receiver is None or stream.tail is not None or not stream.is_input_ended:
+            return False
+        if size > self._room_of(stream, frames.FRAME_BYTES_MAX) or len(self._output) > BACKLOG_BYTES:
+            return False
+        first = _frame_head(len(head) << 8 | HEADERS, END_HEADERS, stream.id)
+        second = _frame_head(size << 8 | DATA, 0, stream.id)
+        third = _frame_head(len(tail) << 8 | HEADERS, END_HEADERS | END_STREAM, stream.id)
+        self._output += b"".join((first, head, second, content, third, tail))
+        self._send_window -= size
+        self._written_bytes += size
+        self._meter.reward(1, size)
+        self._forget(stream)
+        self._schedule_flush()
+        return True
 
     def schedule(self, stream: Stream) -> None:
         (self._due if stream.outbox.size else self._bare)[stream] = None
@@ -417,25 +455,22 @@ class Http2:
         self._is_flush_scheduled = False
         if self._is_closed:
             return
-        h2, room = self._h2, FLUSH_BYTES_MAX
+        room = FLUSH_BYTES_MAX
         drained: list[Stream] = []
-        try:
-            if self._has_new_limit:
-                self._raise_limit()
-            while room > 0 and (queue := self._next_queue()):
-                stream = next(iter(queue))
-                del queue[stream]
-                was_backed_up = stream.outbox.size > BACKLOG_BYTES
-                room -= self._send_some(stream)
-                if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
-                    drained.append(stream)
-            if (window := h2.inbound_flow_control_window) < CONNECTION_WINDOW_BYTES // 2:
-                h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES - window)
-        except Exception as error:  # noqa: BLE001 - the peer can bring `h2` into states that refuse output
-            self._fail(error)
-            return
+        if self._has_new_limit:
+            self._raise_limit()
+        while room > 0 and (queue := self._next_queue()):
+            stream = next(iter(queue))
+            del queue[stream]
+            was_backed_up = stream.outbox.size > BACKLOG_BYTES
+            room -= self._send_some(stream)
+            if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
+                drained.append(stream)
+        if (increment := CONNECTION_WINDOW_BYTES - self._receive_window) > CONNECTION_WINDOW_BYTES // 2:
+            self._output += frame(frames.WINDOW_UPDATE, 0, 0, increment.to_bytes(4))
+            self._receive_window += increment
         self._written_bytes += FLUSH_BYTES_MAX - room
-        self._socket.write(h2.data_to_send())
+        self._write()
         for stream in drained:
             if stream.receiver is not None:
                 stream.receiver.on_drain()
@@ -444,54 +479,70 @@ class Http2:
         elif self._ends_when_idle and not self.streams:
             self._close()
 
+    def _write(self) -> None:
+        if self._output:
+            output, self._output = self._output, bytearray()
+            self._socket.write(bytes(output))
+
     def _next_queue(self) -> dict[Stream, None] | None:
         if self._is_paused:
             return None
-        return self._bare or (self._due if self._h2.outbound_flow_control_window > 0 else None)
+        return self._bare or (self._due if self._send_window > 0 else None)
 
     def _send_some(self, stream: Stream) -> int:
         """Give a stream its turn, and return the number of bytes of content that it has sent."""
-        h2, number, outbox = self._h2, stream.id, stream.outbox
-        head, tail, size = stream.head, stream.tail, outbox.size
-        if head and tail and stream.is_input_ended and h2.send_whole(number, head, outbox, tail):
-            self.meter.reward(stream.answer_count, size)
-            self.hold_unsent(stream, -size)
-            self._forget(stream)
-            return size
+        number, outbox, size = stream.id, stream.outbox, stream.outbox.size
         if stream.head is not None:
-            h2.send_headers(number, stream.head)
+            self._send_headers(number, stream.head, END_HEADERS)
             stream.head = None
-        sent = allowed = min(size, BACKLOG_BYTES, max(h2.local_flow_control_window(number), 0))
-        while allowed:
-            count = min(allowed, h2.max_outbound_frame_size)
-            h2.send_data(number, outbox.take(count))
-            allowed -= count
+        sent = min(size, max(self._room_of(stream, BACKLOG_BYTES), 0))
+        for left in range(sent, 0, -frames.FRAME_BYTES_MAX):
+            self._output += frame(DATA, 0, number, outbox.take(min(left, frames.FRAME_BYTES_MAX)))
+        self._send_window -= sent
+        stream.window_change -= sent
         if sent or not size:
-            self.meter.reward(stream.answer_count, sent)
+            self._meter.reward(stream.answer_count, sent)
             stream.answer_count = 0
             self.hold_unsent(stream, -sent)
         stream.sent_bytes += sent
         if not outbox.size or stream.sent_bytes >= self._limits.write_bytes_min:
             stream.unread_since_s = None
         if outbox.size:
-            (self._due if sent or h2.outbound_flow_control_window <= 0 else self._blocked)[stream] = None
+            (self._due if sent or self._send_window <= 0 else self._blocked)[stream] = None
         elif stream.tail is not None:
-            h2.send_headers(number, stream.tail, end_stream=True)
-            if not stream.is_input_ended:
-                h2.reset_stream(number, ErrorCodes.NO_ERROR)
+            self._send_headers(number, stream.tail, END_HEADERS | END_STREAM)
             self._forget(stream)
-            return sent
-        if not stream.is_input_ended:
+            if not stream.is_input_ended:
+                self._reset(number, frames.NO_ERROR)
+        if stream.tail is None and not stream.is_input_ended:
             self._open_window(stream)
         return sent
+
+    def _room_of(self, stream: Stream, wanted_bytes: int) -> int:
+        """Return how much the windows allow. It may be negative after the peer has lowered their size."""
+        return min(wanted_bytes, self._send_window, self._initial_window + stream.window_change)
+
+    def _send_headers(self, number: int, block: bytes, flags: int) -> None:
+        self._output += frame(HEADERS, flags, number, self._table_update + block)
+        self._table_update = b""
 
     def _open_window(self, stream: Stream) -> None:
         """Input that the receiver has left in the inbox stays charged to the window, unless it is the start
         of a message whose rest the receiver waits for."""
         kept = len(stream.inbox) if stream.waits_since_s is None else 0
         if (increment := stream.owed_bytes - kept) >= STREAM_WINDOW_BYTES // 2:
-            self._h2.increment_flow_control_window(increment, stream.id)
+            self._output += frame(frames.WINDOW_UPDATE, 0, stream.id, increment.to_bytes(4))
             stream.owed_bytes -= increment
+
+    def _reset(self, number: int, code: int) -> None:
+        if number in self._reset_ids:
+            return
+        self._output += frame(frames.RST_STREAM, 0, number, code.to_bytes(4))
+        self._reset_ids[number] = None
+        if len(self._reset_ids) > STREAMS_MAX:
+            del self._reset_ids[next(iter(self._reset_ids))]
+        if stream := self.streams.get(number):
+            self._cut(stream)
 
     def _cut(self, stream: Stream) -> None:
         """End a stream. Its receiver is told in the next turn, as this may run inside another `send`."""
@@ -503,8 +554,7 @@ class Http2:
         del self.streams[stream.id]
         self._bare.pop(stream, None)
         self._lasting_count -= stream.is_lasting
-        self._empty(stream)
-        self.hold(-STREAM_BYTES)
+        self._empty(stream, STREAM_BYTES)
         stream.receiver = None
 
     # ---- the end ---------------------------------------------------------------------------------
@@ -519,7 +569,7 @@ class Http2:
             self._written_bytes = 0
         if now_s - self._unread_since_s > limits.write_s:
             self.drop("the answers are not read")
-        elif self.meter.waited_s(now_s) > limits.header_s:
+        elif self._reader.waited_s(now_s) > limits.header_s:
             self.drop(f"a frame did not arrive whole within {limits.header_s:g} s")
         for stream in self.streams.values():
             if stream.waits_since_s is not None and now_s - stream.waits_since_s > limits.body_s:
@@ -540,34 +590,24 @@ class Http2:
         return self._limits.write_s
 
     def announce_end(self) -> None:
-        """Send a GOAWAY but keep serving streams in flight, which `h2`'s own method would refuse to do."""
-        goodbye = GoAwayFrame(last_stream_id=_LAST_STREAM_ID, error_code=ErrorCodes.NO_ERROR)
-        self._socket.write(self._h2.data_to_send() + goodbye.serialize())
+        """Send a GOAWAY, but keep serving streams, also those that are still on their way."""
+        self._output += frames.goaway_frame(frames.LARGEST, frames.NO_ERROR)
+        self._write()
 
     def end_when_idle(self) -> None:
         self._ends_when_idle = True
         self._schedule_flush()
 
     def drop(self, reason: str) -> None:
-        self._close(ErrorCodes.ENHANCE_YOUR_CALM, reason)
+        self._close(frames.ENHANCE_YOUR_CALM, reason)
 
-    def _fail(self, error: Exception) -> None:
-        if isinstance(error, Misuse):
-            self.drop(str(error))
-        else:
-            self._close(getattr(error, "error_code", ErrorCodes.PROTOCOL_ERROR), f"{error!s:.200}")
-
-    def _close(self, code: int = ErrorCodes.NO_ERROR, reason: str = "") -> None:
+    def _close(self, code: int = frames.NO_ERROR, reason: str = "") -> None:
         if self._is_closed:
             return
         if code:
             log.debug("closed an HTTP/2 connection: %s", reason)
-        goodbye = GoAwayFrame(
-            last_stream_id=self._h2.highest_inbound_stream_id,
-            error_code=code,
-            additional_data=reason.encode(errors="replace"),
-        )
-        self._socket.write(self._h2.data_to_send() + goodbye.serialize())
+        self._output += frames.goaway_frame(self._last_id, code, reason)
+        self._write()
         self.on_lost()
         self._socket.hang_up(is_dropped=bool(code))
 
@@ -580,6 +620,8 @@ class Http2:
         for stream in list(self.streams.values()):
             self._cut(stream)
 
-    def _is_open(self) -> bool:
-        """A method, because the type checker assumes that callbacks change no attribute."""
-        return not self._is_closed
+
+def _length_of(header: bytes) -> int:
+    if not header.isdigit() or len(header) > 18:
+        raise Violation(frames.PROTOCOL_ERROR, f"content-length cannot be {header!r:.40}")
+    return int(header)

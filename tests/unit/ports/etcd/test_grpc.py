@@ -28,6 +28,7 @@ LIMITS = http2.Limits(header_bytes_max=32_768, header_s=10, body_s=30, write_s=3
 PUT = pb.PutRequest(key=b"a", value=b"1")
 GET = pb.RangeRequest(key=b"a")
 PING = frame(wire.PING, content=b"12345678")
+DEFAULTS = wire.PREFACE + frame(wire.SETTINGS)
 CALM = 11
 
 
@@ -162,9 +163,7 @@ def test_an_answer_keeps_to_the_window_and_holds_up_no_other(node):
 
 def test_answers_keep_to_the_window_of_the_connection(node):
     node.call("Put", key=b"a", value=bytes(100_000))
-    peer = Peer(
-        node, first=frame_meter.PREFACE + frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 20))
-    )
+    peer = Peer(node, first=wire.PREFACE + frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 20)))
     peer.send(unary(1, "Range", GET) + unary(3, "Range", GET))
     assert len(peer.content[1] + peer.content[3]) == 65_535
     peer.send(credit(0, 200_000))
@@ -213,7 +212,7 @@ def test_calls_pay_for_the_frames_around_them(node, little_credit):
         peer.send(unary(stream, "Check", pb.HealthCheckRequest()))
         peer.send(PING + credit(stream, 10) + reset(stream))
     assert not peer.is_closed
-    assert len(peer.http2._h2.streams) < 50, "h2 must forget closed streams"
+    assert (peer.http2.streams, peer.http2._reset_ids) == ({}, {})
 
 
 FLOODS = {
@@ -242,7 +241,7 @@ def test_a_flood_ends_the_connection(node, little_credit, name):
 def test_the_peer_cannot_enlarge_the_table_of_sent_headers(node):
     peer = Peer(node)
     peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 1, 1 << 30)) + unary(1, "Put", PUT))
-    assert (peer.status(1), peer.http2._h2.encoder.header_table_size) == ((0, ""), 4096)
+    assert (peer.status(1), peer._decoder.header_table_size) == ((0, ""), 0)
 
 
 def test_many_frames_are_read_over_several_turns(node):
@@ -258,10 +257,10 @@ def test_many_frames_are_read_over_several_turns(node):
     [
         (b"\xff\xff\xff\0\0\0\0\0\1", "a frame has 16777215 bytes"),
         (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1, bytes(16_000)) * 5, "more than 65536"),
-        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1) * 100, "Too many continuation"),
+        (frame(wire.HEADERS, 0, 1) + frame(wire.CONTINUATION, 0, 1) * 100, "more than 64 frames"),
         (frame(wire.HEADERS, 4, 1, b"\x40\1a\x7f\x81\x1e" + bytes(3968) + b"\xbe" * 20), "header"),
         (frame(wire.HEADERS, 4, 1, b"\xff\xff"), "header"),
-        (frame(wire.DATA), "invalid header"),
+        (frame(wire.DATA), "not allowed on stream 0"),
         (b"".join(headers(stream, "Put") for stream in range(1, 20, 2)), "more than 8 streams"),
     ],
     ids=["huge frame", "huge headers", "continuations", "bomb", "bad headers", "no stream", "streams"],
@@ -338,7 +337,7 @@ def values_of(peer, stream):
     return [event.kv.value for each in peer.messages(stream, pb.WatchResponse) for event in each.events]
 
 
-@pytest.mark.parametrize("first", [opening(1000), frame_meter.PREFACE], ids=["own window", "shared window"])
+@pytest.mark.parametrize("first", [opening(1000), DEFAULTS], ids=["own window", "shared window"])
 def test_a_watch_may_stay_unread_for_any_time(node, first):
     peer, values = Peer(node, first=first), [bytes([each]) * 100_000 for each in range(5)]
     peer.send(watch(1))
@@ -347,7 +346,7 @@ def test_a_watch_may_stay_unread_for_any_time(node, first):
         peer.wait(100)
     assert peer.held.total < 250_000
     assert_usable(peer)
-    peer.send(credit(1, 1 << 20) + (credit(0, 1 << 20) if first == frame_meter.PREFACE else b""))
+    peer.send(credit(1, 1 << 20) + (credit(0, 1 << 20) if first == DEFAULTS else b""))
     assert (values_of(peer, 1), peer.status(1)) == (values, None)
 
 
@@ -502,7 +501,9 @@ def test_an_answer_that_is_encoded_in_pieces_has_the_same_bytes(node, monkeypatc
     assert (peer.content[1], peer.held.total) == (prefixed(node.call("Txn", request)), 0)
 
 
-@pytest.mark.parametrize("bad", [frame(wire.DATA), b"\xff" * 9, PING * 400], ids=["h2", "size", "flood"])
+@pytest.mark.parametrize(
+    "bad", [frame(wire.DATA), b"\xff" * 9, PING * 400], ids=["protocol", "size", "flood"]
+)
 def test_a_goaway_never_tells_the_client_to_repeat_a_write(node, little_credit, bad):
     node.call("Put", PUT)
     peer = Peer(node)

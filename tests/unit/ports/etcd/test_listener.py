@@ -206,6 +206,6 @@ def test_a_port_without_its_packages_stops_the_start(tmp_path, monkeypatch, caps
     config.write_text(
         '{cluster: c, replication: 1, nodes: [{id: n1, client: "a:1", peer: "a:2", etcd: "a:3"}]}'
     )
-    monkeypatch.setitem(sys.modules, "h2", None)
+    monkeypatch.setitem(sys.modules, "hpack", None)
     assert main.run(["--config", str(config), "--node", "n1"]) == 2
     assert "pip install '.[etcd]'" in capsys.readouterr().err
