@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Protocol, TypeVar, runtime_checkable
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
@@ -19,6 +19,8 @@ from kvstore.types import ShardId
 
 MESSAGES_PER_TURN: Final = 64
 """A stream yields to the event loop after this many messages from its client."""
+
+T = TypeVar("T")
 
 
 class Channel(Protocol):
@@ -173,6 +175,22 @@ class EtcdCall:
 
     def header(self, revision: int) -> Message:
         return self.port.headers.at(revision)
+
+    def response(self, revision: int) -> Message:
+        """Return a new response of the call's method, with only its header."""
+        response = self.method.response()
+        self.port.headers.fill(response.header, revision)
+        return response
+
+    def resume(self, step: Callable[[T], None], value: T | None, error: BaseException | None) -> None:
+        """Run the next step of a plain handler. With `step` bound, this is a `Done` that never raises."""
+        if value is None:
+            self.fail(error)
+        elif self.is_open:
+            try:
+                step(value)
+            except Exception as failure:  # noqa: BLE001 - becomes the call's status
+                self.fail(failure)
 
     # ---- the end ---------------------------------------------------------------------------------
 

@@ -38,7 +38,7 @@ class EtcdPort:
     def __init__(self, service: Etcd) -> None:
         backend = service.backend
         self.service = service
-        self.headers = Headers(backend)
+        self.headers = Headers(backend, service.space)
         self.now: Any = backend.runtime.now
         self.request_s = backend.config.timeouts.request_s
         self.request_bytes_max = backend.config.etcd.request_bytes_max

@@ -5,20 +5,21 @@ None of them waits for a prepared transaction, because no such transaction can w
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation, floor_of
 from kvstore.store.etcd.pages import Pages
-from kvstore.store.etcd.space import stored_range
+from kvstore.store.etcd.space import PREFIX, row_of, stored_range
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta, key_space_of, unpack_changes
 from kvstore.store.kv import history
 from kvstore.store.kv.changes import records_from
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
-from kvstore.store.results import Fields, Result
+from kvstore.store.results import OK, Fields, Result
 
 GROWTH_WORK: Final = 5000
 """The changes, and the KiB of their records, that one `EtcdGrowth` reads: a few milliseconds."""
@@ -38,6 +39,16 @@ class EtcdRead(Query[Result], frozen=True, tag="etcd"):
     def answer(self, engine: Engine, meta: Meta) -> Result:
         pages = Pages(engine, meta, is_first=self.root[0] == tree.RANGE)
         return Evaluation(_Applied(engine, meta), pages.read).result_of(self.root)
+
+
+def read_one_key(root: Packed, head_of: Callable[[bytes], bytes | None], revision: int) -> Result | None:
+    """A fast path for an `EtcdRead` of one key without options. Returns None for any other."""
+    if root[0] != tree.RANGE or any(root[2:]):
+        return None
+    key = PREFIX + root[1]
+    head = head_of(keys.HEAD + key)
+    rows = [] if head is None else [row_of(key, head)]
+    return [OK, revision, False, [[revision, rows, len(rows), None]]]
 
 
 @since_level(2)

@@ -68,6 +68,12 @@ async def in_batch(service: Service, context: Any, *ops: Any) -> Any:
     return first
 
 
+def once_open(service: Any, operation: Callable[..., bool], *arguments: Any) -> Any:
+    """etcd's fast paths decline while its key space is not open."""
+    service.etcd.space.is_open = True
+    return promised(operation, *arguments)
+
+
 def bulk(service: Service, context: Any, *puts: Put) -> Any:
     """Like a port: a batch that the fast path declines takes the general path."""
     if not service.batches.try_puts_then(context, puts, lambda done: None):
@@ -229,6 +235,12 @@ CASES: dict[str, Case] = {
     "redis.revision": Case("redis 3", in_redis()),
     "redis.subscriptions.present": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
+    "etcd.keys.try_put_then": Case(
+        "etcd-write app/", lambda s, c: once_open(s, s.etcd.keys.try_put_then, c, tree.Put(KEY))
+    ),
+    "etcd.keys.try_get_then": Case(
+        "etcd-read app/", lambda s, c: once_open(s, s.etcd.keys.try_get_then, c, tree.Range(KEY), False)
+    ),
     "etcd.keys.cursor": Case(
         "etcd-read app/", lambda s, c: s.etcd.keys.cursor(c, tree.Range(KEY), is_serializable=False)
     ),

@@ -5,36 +5,35 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from kvstore.ports.etcd.api.messages import Message, pb
+from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
-from kvstore.store.etcd.space import PREFIX
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 
 
 class Headers:
-    def __init__(self, backend: Backend) -> None:
-        self._router = backend.router
+    def __init__(self, backend: Backend, space: Space) -> None:
+        self._space = space
         self._view = backend.view
         self._ids: tuple[int, int] | None = None
         self._term = 0
 
     def at(self, revision: int) -> Message:
+        header = pb.ResponseHeader()
+        self.fill(header, revision)
+        return header
+
+    def fill(self, header: Message, revision: int) -> None:
         if self._ids is None:
             self._ids = self._id_of(b""), self.member_id(self._view.me)
-        cluster, member = self._ids
-        return pb.ResponseHeader(
-            cluster_id=cluster, member_id=member, revision=revision, raft_term=self.raft_term()
-        )
+        header.cluster_id, header.member_id = self._ids
+        header.revision, header.raft_term = revision, self.raft_term()
 
     def member_id(self, node: NodeId) -> int:
         return self._id_of(node.encode())
 
-    def shard(self) -> ShardId:
-        """The shard that holds etcd's keys now."""
-        return self._router.shard_of(PREFIX)
-
     def raft_term(self) -> int:
         """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""
-        self._term = max(self._term, self._view.term_of(self.shard()))
+        self._term = max(self._term, self._view.term_of(self._space.shard))
         return self._term
 
     def _id_of(self, name: bytes) -> int:

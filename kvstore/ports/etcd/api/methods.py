@@ -6,6 +6,7 @@
 | streamed answers | `async def (call, request)` calls `call.send` |
 | streamed both ways | `async def (call)` also awaits `call.receive` |
 
+A plain `def` may also return a coroutine, for the requests that need one.
 A stream ends when its handler returns. What a handler raises becomes the call's status (`status.py`).
 """
 

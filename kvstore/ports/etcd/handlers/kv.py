@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
+from kvstore.base.runtime.promises import then
 from kvstore.errors import KeyNotFound, TooLarge
 from kvstore.ports.etcd.api.large_messages import LARGE_BYTES
 from kvstore.ports.etcd.api.messages import Message, pb
@@ -17,6 +19,7 @@ from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
 from kvstore.store.etcd import selection, tree
+from kvstore.store.etcd.ops import TreeResult
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
 from kvstore.store.ops import Packed
 
@@ -41,16 +44,38 @@ _RESPONSE_FIELDS: Final[dict[type, str]] = {
 
 
 @handlers.add("Range")
-async def range_(call: EtcdCall, request: Message) -> Message:
-    root = _range(request)
+def range_(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
+    root, is_serializable = _range(request), request.serializable
+    call.key = root.key
+    done = partial(call.resume, partial(_answer_get, call, root, is_serializable))
+    if call.service.keys.try_get_then(call, root, is_serializable, done):
+        return None
+    return _run_range(call, root, is_serializable)
+
+
+def _answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, result: TreeResult) -> None:
+    found = call.service.keys.small_answer(root, result)
+    if found is None:
+        then(_run_range(call, root, is_serializable, result), call.reply)
+        return
+    response = call.response(found.revision)
+    response.count = found.count
+    for row in found.rows:
+        _set_row(response.kvs.add(), row)
+    call.reply(response)
+
+
+async def _run_range(
+    call: EtcdCall, root: tree.Range, is_serializable: bool, result: TreeResult | None = None
+) -> Message:
     try:
         with _reading(call) as reading:
-            return await _run(call, root, reading, is_serializable=request.serializable)
+            return await _run(call, root, reading, is_serializable=is_serializable, result=result)
     except TooLarge:
         channel = call.pieces
         if channel is None or not selection.is_in_key_order(root):
             raise
-    cursor = await call.service.keys.cursor(call, root, is_serializable=request.serializable)
+    cursor = await call.service.keys.cursor(call, root, is_serializable=is_serializable)
     await _send_in_pieces(call, channel, cursor)
     return None
 
@@ -75,11 +100,16 @@ async def range_stream(call: EtcdCall, request: Message) -> None:
 
 
 @handlers.add("Put")
-async def put(call: EtcdCall, request: Message) -> Message:
+def put(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
     root = _put(request)
     call.key = root.key
+    done = partial(call.resume, lambda result: call.reply(call.response(result.revision)))
+    return None if call.service.keys.try_put_then(call, root, done) else _run_put(call, root)
+
+
+async def _run_put(call: EtcdCall, root: tree.Put) -> Message:
     ran = await call.service.keys.run(call, root)
-    return _fill_put(call, pb.PutResponse(header=call.header(ran.revision)), ran.response)
+    return _fill_put(call, call.response(ran.revision), ran.response)
 
 
 @handlers.add("DeleteRange")
@@ -111,11 +141,18 @@ def _reading(call: EtcdCall) -> Reading:
 
 
 async def _run(
-    call: EtcdCall, root: tree.Tree, reading: Reading, *, is_serializable: bool = False
+    call: EtcdCall,
+    root: tree.Tree,
+    reading: Reading,
+    *,
+    is_serializable: bool = False,
+    result: TreeResult | None = None,
 ) -> Message:
     call.key = b"" if isinstance(root, tree.Txn) else root.key
-    ran = await call.service.keys.run(call, root, is_serializable=is_serializable, reading=reading)
-    answer = await _fill(call, call.method.response(header=call.header(ran.revision)), ran.response, reading)
+    ran = await call.service.keys.run(
+        call, root, is_serializable=is_serializable, reading=reading, result=result
+    )
+    answer = await _fill(call, call.response(ran.revision), ran.response, reading)
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:
         await call.port.held.admit(call.answer_bytes, reading.sleep)
     return answer
@@ -277,6 +314,10 @@ async def _add_rows(call: EtcdCall, field: Any, rows: list[Packed], reading: Rea
         call.answer_bytes += byte_count + count * _ROW_BYTES
         if call.answer_bytes > BYTES_PER_STEP or rows:
             await reading.pause()
+
+
+def _set_row(kv: Message, row: Packed) -> None:
+    kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = row
 
 
 def key_value(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> Message:

@@ -45,6 +45,12 @@ def _count_parts(request: Tree, ops_max: int, depth: int) -> int:
             + len(request.compares)
             + sum(_count_parts(each, ops_max - op_count, depth + 1) for each in nested)
         )
+    check_request(request)
+    return 1
+
+
+def check_request(request: Range | Put | Delete) -> None:
+    """Raises: InvalidArgument."""
     if not request.key:
         raise InvalidArgument("key is not provided")
     if isinstance(request, Put):
@@ -57,7 +63,6 @@ def _count_parts(request: Tree, ops_max: int, depth: int) -> int:
         and tree.BY_KEY <= request.sort_target <= tree.BY_VALUE
     ):
         raise InvalidArgument("invalid sort option")
-    return 1
 
 
 def _check_compare(compare: Compare) -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
+from kvstore.node.replication.calls import ReadAnswer
 from kvstore.ports.etcd.service import checks
 from kvstore.ports.etcd.service.checks import require_read, require_write
 from kvstore.ports.etcd.service.range_cursor import RangeCursor
@@ -14,7 +17,7 @@ from kvstore.ports.etcd.service.reading import Line, MustWait, Reading
 from kvstore.ports.etcd.service.space import Space
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.backend import Backend
-from kvstore.service.context import Context
+from kvstore.service.context import Context, Done
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
 from kvstore.store.etcd.queries import EtcdRead
@@ -31,6 +34,7 @@ from kvstore.store.etcd.tree import (
     TxnResponse,
 )
 from kvstore.store.ops import Packed
+from kvstore.store.results import Result
 
 SMALL_VALUE_BYTES: Final = 4096
 STEP_OPS: Final = 16
@@ -57,11 +61,49 @@ class Keys:
         self.line = Line(backend)
         self._txn_ops_max = backend.config.etcd.txn_ops_max
 
+    def try_put_then(self, context: Context, put: Put, done: Done[TreeResult]) -> bool:
+        """Writes a small value without a coroutine. Returns False, and does nothing, if it needs `run`."""
+        if not (self._space.is_open and _is_small_put(put)) or (
+            put.lease and context.caller is not UNRESTRICTED
+        ):
+            return False
+        checks.check_request(put)
+        self._admit(context.caller, put)
+        self._put_then(put, context.deadline, done)
+        return True
+
+    def try_get_then(
+        self, context: Context, get: Range, is_serializable: bool, done: Done[TreeResult]
+    ) -> bool:
+        """Reads one key without a coroutine. Returns False, and does nothing, if the range needs `run`. Pass
+        the result to `small_answer`."""
+        if get.range_end or not self._space.is_open:
+            return False
+        checks.check_request(get)
+        self._admit(context.caller, get)
+        self._read_then(get, context.deadline, is_serializable, done)
+        return True
+
+    def small_answer(self, get: Range, result: TreeResult) -> Found | None:
+        """Returns None if the value is so large that its memory counts. Then pass `result` to `run`."""
+        [response] = result.boxed
+        assert response is not None, "only a replayed result lacks its response"
+        return self._ranges.complete_if_small(get, RangeResponse(*response))
+
     async def run(
-        self, context: Context, root: Tree, *, is_serializable: bool = False, reading: Reading | None = None
+        self,
+        context: Context,
+        root: Tree,
+        *,
+        is_serializable: bool = False,
+        reading: Reading | None = None,
+        result: TreeResult | None = None,
     ) -> Ran:
         """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads. A
-        caller that goes on to build a large answer passes its own `reading`."""
+        caller that goes on to build a large answer passes its own `reading`, and with it any `result` that
+        `try_get_then` has read for `root`."""
+        if reading is not None and result is not None:
+            return await self._answer_read(context, root, result, reading, is_serializable)
         if reading is None and not _is_small_put(root):
             with Reading(self.line, context) as own:
                 return await self.run(context, root, is_serializable=is_serializable, reading=own)
@@ -73,7 +115,9 @@ class Keys:
         if context.caller is not UNRESTRICTED and Put in kinds:
             await self._authorize_attachments(context, root)
         if reading is None:
-            result = EtcdTxn.result_of(await space.write_with_others(EtcdTxn(root), deadline))
+            written: Promise[TreeResult] = Promise()
+            self._put_then(root, deadline, written.settle)
+            result = await written
             return Ran(result.revision, PutResponse(result.revision, None))
         if Put in kinds or Delete in kinds:
             reading.may_wait = False
@@ -82,13 +126,8 @@ class Keys:
                 deadline = max(deadline, context.started_s + wait_s)
             result = await self._write(self._op_of(root, has_put=Put in kinds), deadline)
             return await self._answer(root, result, reading)
-        query = EtcdRead(tree.packed(root))
-        with suppress(MustWait):
-            return await self._answer(root, await self._read(query, deadline, is_serializable), reading)
-        await reading.wait()
-        self._guard.authenticate_again(context)
-        await self._check_requests(context, root, reading)
-        return await self._answer(root, await self._read(query, reading.deadline, is_serializable), reading)
+        result = await self._read(root, deadline, is_serializable)
+        return await self._answer_read(context, root, result, reading, is_serializable)
 
     async def cursor(self, context: Context, request: Range, *, is_serializable: bool) -> RangeCursor:
         """Begins to read a range whose rows are wanted in the order of their keys."""
@@ -97,8 +136,8 @@ class Keys:
         deadline = self._backend.runtime.now() + self._backend.config.timeouts.request_s
         await self._space.open(deadline)
         # This learns the newest revision, and checks the wanted one.
-        query = EtcdRead(tree.packed(Range(request.key, revision=request.revision, count_only=True)))
-        newest = (await self._read(query, deadline, is_serializable)).revision
+        probe = Range(request.key, revision=request.revision, count_only=True)
+        newest = (await self._read(probe, deadline, is_serializable)).revision
 
         def authorize() -> None:
             self._guard.authenticate_again(context)
@@ -120,13 +159,16 @@ class Keys:
             if reading is not None and count % STEP_OPS == 0:
                 await reading.pause()
             kinds.add(type(request))
-            if isinstance(request, Put):
-                self._guard.check_key(request.key)
-            if context.caller is not UNRESTRICTED:
-                self._authorize(context.caller, request)
-            if not isinstance(request, Txn):
-                self._backend.activity.note(PREFIX + request.key, not isinstance(request, Range))
+            self._admit(context.caller, request)
         return kinds
+
+    def _admit(self, caller: Caller, request: Tree) -> None:
+        if isinstance(request, Put):
+            self._guard.check_key(request.key)
+        if caller is not UNRESTRICTED:
+            self._authorize(caller, request)
+        if not isinstance(request, Txn):
+            self._backend.activity.note(PREFIX + request.key, not isinstance(request, Range))
 
     def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
         if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:
@@ -149,13 +191,34 @@ class Keys:
         if attachments := [(PREFIX + put.key, lease_id(put.lease)) for put in puts]:
             await self._backend.lease_grants.authorize_attachments(context, attachments)
 
-    async def _read(self, query: EtcdRead, deadline: float, is_serializable: bool) -> TreeResult:
+    def _read(self, root: Tree, deadline: float, is_serializable: bool) -> Promise[TreeResult]:
+        promise: Promise[TreeResult] = Promise()
+        self._read_then(root, deadline, is_serializable, promise.settle)
+        return promise
+
+    def _read_then(self, root: Tree, deadline: float, is_serializable: bool, done: Done[TreeResult]) -> None:
         """Reads at the leader if a serializable read finds the local replica behind. Go's STM learns a
         revision at one node and reads it at another, and fails if that is called a future revision."""
+        consistency = "linearizable"
         if is_serializable:
-            with suppress(RevisionInFuture):
-                return EtcdTxn.result_of(await self._space.read(query, deadline, "stale"))
-        return EtcdTxn.result_of(await self._space.read(query, deadline))
+            consistency, done = "stale", partial(self._on_stale, root, deadline, done)
+        self._space.read_then(EtcdRead(tree.packed(root)), deadline, consistency, partial(_on_read, done))
+
+    def _on_stale(
+        self,
+        root: Tree,
+        deadline: float,
+        done: Done[TreeResult],
+        result: TreeResult | None,
+        error: BaseException | None,
+    ) -> None:
+        if isinstance(error, RevisionInFuture):
+            self._read_then(root, deadline, False, done)
+        else:
+            done(result, error)
+
+    def _put_then(self, put: Tree, deadline: float, done: Done[TreeResult]) -> None:
+        self._space.write_with_others(EtcdTxn(put), deadline, partial(_on_result, done))
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
         """Writes an op. A resent op gets its first result, which the shard may have stored only in part. In
@@ -166,6 +229,20 @@ class Keys:
                 return result
             if result.has_written:
                 raise OutcomeUnknown("the request was applied, but its answer was lost with a leader")
+
+    async def _answer_read(
+        self, context: Context, root: Tree, result: TreeResult, reading: Reading, is_serializable: bool
+    ) -> Ran:
+        try:
+            with suppress(MustWait):
+                return await self._answer(root, result, reading)
+        finally:
+            # The callers still refer to `result`, and must not keep its rows in memory while they wait.
+            result.boxed.clear()
+        await reading.wait()
+        self._guard.authenticate_again(context)
+        await self._check_requests(context, root, reading)
+        return await self._answer(root, await self._read(root, reading.deadline, is_serializable), reading)
 
     async def _answer(self, root: Tree, result: TreeResult, reading: Reading) -> Ran:
         [response] = result.boxed
@@ -189,6 +266,19 @@ class Keys:
         if len(ran.responses) >= STEP_OPS:
             await reading.pause()
         return TxnResponse(ran.succeeded, [await self._complete(*pair, reading) for pair in pairs])
+
+
+def _on_read(done: Done[TreeResult], answer: ReadAnswer[Result] | None, error: BaseException | None) -> None:
+    _on_result(done, None if answer is None else answer.value, error)
+
+
+def _on_result(done: Done[TreeResult], result: Result | None, error: BaseException | None) -> None:
+    try:
+        named = None if result is None else EtcdTxn.result_of(result)
+    except Exception as failure:  # noqa: BLE001 - passed on, since a callback must not raise
+        done(None, failure)
+    else:
+        done(named, error)
 
 
 def _deletes_a_range(root: Tree) -> bool:

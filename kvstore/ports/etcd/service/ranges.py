@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.errors import Compacted, Overloaded, RevisionInFuture, TooLarge
+from kvstore.ports.etcd.service.reading import SMALL_BYTES as UNQUEUED_BYTES
 from kvstore.ports.etcd.service.reading import Reading
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.answer_budget import SMALL_BYTES
@@ -55,6 +56,14 @@ class Ranges:
         self._latest: dict[tuple[bytes, bytes], tuple[int, int]] = {}
         """The revision and the result of the latest count of recent long ranges."""
         self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
+        self._small_bytes = min(UNQUEUED_BYTES, backend.config.etcd.answer_bytes_max)
+
+    def complete_if_small(self, request: Range, first: RangeResponse) -> Found | None:
+        """Like `complete`, if the first page is the whole range and too small for any limit to apply."""
+        if first.rest is not None or _bytes_of(first.rows) > self._small_bytes:
+            return None
+        rows, has_more = selection.finish(request, first.rows)
+        return Found(first.revision, rows, first.count, has_more)
 
     async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
         """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
@@ -169,4 +178,7 @@ async def _sorted_in_steps(request: Range, rows: list[Packed], reading: Reading)
 
 
 def _bytes_of(rows: list[Packed]) -> int:
-    return sum(len(row[0]) + len(row[1]) for row in rows)
+    byte_count = 0
+    for row in rows:
+        byte_count += len(row[0]) + len(row[1])
+    return byte_count

@@ -6,9 +6,10 @@ from typing import Final
 
 from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
-from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.calls import Answer, ReadAnswer, ReadDone
 from kvstore.reserved import ETCD
 from kvstore.service.backend import Backend
+from kvstore.service.context import Done
 from kvstore.service.identities import Identities
 from kvstore.store import commands
 from kvstore.store.etcd.ops import EtcdOpen
@@ -20,8 +21,8 @@ from kvstore.types import ShardId
 
 GATHERED_OPS_MAX: Final = 64
 
-_Write = tuple[commands.Op, Promise[Result], float]
-"""An op, the promise of its result, and its deadline."""
+_Write = tuple[commands.Op, Done[Result], float]
+"""An op, the callback for its result, and its deadline."""
 
 
 class Space:
@@ -30,6 +31,7 @@ class Space:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._router = backend.router
+        self._shard_map, self._shard = self._router.shard_map, self._router.shard_of(PREFIX)
         principal = f"etcd port of {backend.view.me}".encode()
         self._identities = Identities(backend, principal, backend.config.sessions.window)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
@@ -38,7 +40,9 @@ class Space:
 
     @property
     def shard(self) -> ShardId:
-        return self._router.shard_of(PREFIX)
+        if self._shard_map is not self._router.shard_map:
+            self._shard_map, self._shard = self._router.shard_map, self._router.shard_of(PREFIX)
+        return self._shard
 
     async def open(self, deadline: float) -> None:
         """Makes sure that the key space exists, and keeps as much history as this node's settings say.
@@ -60,22 +64,25 @@ class Space:
         return await self.read(EtcdState(), deadline, consistency)
 
     async def read(self, query: Query[A], deadline: float, consistency: str = "linearizable") -> A:
-        return (await self._router.read(self.shard, query, consistency, deadline, None, PREFIX)).value
+        promise: Promise[ReadAnswer[A]] = Promise()
+        self.read_then(query, deadline, consistency, promise.settle)
+        return (await promise).value
+
+    def read_then(self, query: Query[A], deadline: float, consistency: str, done: ReadDone[A]) -> None:
+        self._router.read_then(self.shard, query, consistency, deadline, done, None, PREFIX)
 
     def write(self, op: commands.Op, deadline: float) -> Promise[Result]:
         """Returns the op's result, which may be a failed one. The op is sent again if the shard's leader
         changes, and is applied at most once."""
         promise: Promise[Result] = Promise()
-        self._send([(op, promise, deadline)], deadline)
+        self._send([(op, promise.settle, deadline)], deadline)
         return promise
 
-    def write_with_others(self, op: commands.Op, deadline: float) -> Promise[Result]:
+    def write_with_others(self, op: commands.Op, deadline: float, done: Done[Result]) -> None:
         """Like `write`, for a small op with a small result. Those of one turn of the event loop share a
         command, because an identity costs each replica more than a put does. They also share the latest of
         their deadlines, and wait together if a transaction has locked a key of one of them."""
-        promise: Promise[Result] = Promise()
-        self._gatherer.add((op, promise, deadline))
-        return promise
+        self._gatherer.add((op, done, deadline))
 
     def _send_gathered(self, gathered: list[_Write]) -> None:
         deadline = max(deadline for _, _, deadline in gathered)
@@ -90,7 +97,7 @@ class Space:
 
         def on_answer(answer: Answer | None, error: BaseException | None) -> None:
             self._identities.release(identity)
-            for position, (_, promise, _) in enumerate(writes):
-                promise.settle(None if answer is None else answer.result.results[position], error)
+            for position, (_, done, _) in enumerate(writes):
+                done(None if answer is None else answer.result.results[position], error)
 
         self._router.write_then(self.shard, command, True, deadline, on_answer, PREFIX)

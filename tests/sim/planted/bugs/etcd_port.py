@@ -21,9 +21,11 @@ from tests.sim.runs.aim import Aim
     sign="not linearizable",
 )
 def etcd_ranges_are_stale() -> Iterator[None]:
-    read = Space.read
+    read = Space.read_then
     with patch.object(
-        Space, "read", lambda space, query, deadline, *_: read(space, query, deadline, "stale")
+        Space,
+        "read_then",
+        lambda space, query, deadline, _, done: read(space, query, deadline, "stale", done),
     ):
         yield
 

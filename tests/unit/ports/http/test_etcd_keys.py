@@ -134,7 +134,7 @@ def test_restored_keys_have_their_revisions_and_go_on_from_there():
     assert rows_of(node.call("Range", **ALL, revision=REVISION)) == restored
     # A late copy of the step must not bring the key back.
     assert step(node, "etcd", restore_id, rows=ROWS).status == 503
-    shard = node.port.headers.shard()
+    shard = node.etcd.service.space.shard
     target = f"/v1/backup/{shard}?revision={REVISION}&format=2"
     page = msgpack.unpackb(node.ask("GET", target, accept="application/msgpack").body)
     assert page["items"] == [[key, value, None, lease, None, *rest] for key, value, lease, *rest in ROWS[:2]]
