@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, to_builtins
+from msgspec.structs import astuple
 
 from kvstore.errors import InvalidArgument
 from kvstore.store.ops import Int64, Key, Packed, Shape, checked_among
@@ -120,6 +121,8 @@ def unpack(root: Packed | Tree) -> Tree:
 
 def packed(root: Tree) -> Packed:
     """The inverse of `unpack`, for the whole tree."""
+    if isinstance(root, Range):  # The most common tree, in a quarter of the time.
+        return [RANGE, *astuple(root)]
     lists: Packed = to_builtins(root, builtin_types=(bytes,))
     return lists
 

@@ -180,7 +180,7 @@ class _Channel:
         call, stream = self._call, self._stream
         if call is None or self._is_over:
             return None
-        size = self._next_size(call)
+        size = call.request_bytes or self._next_size(call)
         if len(stream.inbox) >= size:
             return self._parse(call, size)
         if stream.inbox and stream.is_input_ended:

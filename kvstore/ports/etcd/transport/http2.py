@@ -303,7 +303,7 @@ class Http2:
         self._receive_window -= length
         if self._receive_window < 0:
             raise Violation(frames.FLOW_CONTROL_ERROR, "more data than the connection's window allows")
-        stream = self._stream_of(number)
+        stream = self.streams.get(number) or self._stream_of(number)
         if stream is None or stream.is_input_ended:
             self._reset(number, frames.STREAM_CLOSED)
             return

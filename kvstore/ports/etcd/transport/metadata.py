@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from kvstore.node.meta.access import Credentials
@@ -17,6 +18,7 @@ def credentials_of(token: str | None, certificate_name: str, address: str) -> Cr
     return token or None, certificate_name, address
 
 
+@lru_cache(1024)
 def timeout_s_of(header: bytes | None) -> float | None:
     """Parse `grpc-timeout`. The result is never 0. Raises: Status."""
     if header is None:

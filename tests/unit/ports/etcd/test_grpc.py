@@ -197,6 +197,16 @@ def test_nothing_is_sent_to_a_full_socket_until_it_drains(node):
     assert peer.status(1) == (0, "")
 
 
+def test_the_answers_of_one_turn_share_a_write_and_pay_for_their_calls(node, little_credit):
+    node.call("Put", PUT)
+    peer, writes = Peer(node), []
+    peer.write = writes.append
+    for first in range(1, 400, 100):
+        peer.send(b"".join(unary(stream, "Put", PUT) for stream in range(first, first + 100, 2)))
+    peer.feed(b"".join(writes))
+    assert (len(writes), {peer.status(stream) for stream in range(1, 400, 2)}) == (4, {(0, "")})
+
+
 def test_an_idle_connection_stays_and_its_pings_are_answered(node, little_credit):
     peer = Peer(node)
     for _ in range(400):

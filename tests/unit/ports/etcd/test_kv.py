@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.base.config.settings import EtcdSettings, Limits, Sessions
 from kvstore.errors import NoLeader
+from kvstore.ports.etcd import dispatch
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.service import ranges, reading
@@ -165,6 +166,68 @@ def test_only_serializable_reads_are_stale():
     node.call("Txn", success=[get], failure=[{"request_range": {"key": b"k"}}])
     node.call("Txn", compare=[{"key": b"k"}])
     assert [kind for kind, *_ in node.router.calls] == ["stale"] * 2 + ["linearizable"] * 3
+
+
+# ---- one key -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("key", [b"k0000", b"absent"])
+def test_one_key_needs_no_coroutine_and_is_answered_like_a_range_around_it(monkeypatch, key):
+    node = filled(2, b"old")
+    lease = node.call("LeaseGrant", TTL=60).ID
+    node.call("Put", key=b"k0000", value=b"new", lease=lease)
+    options = (
+        {},
+        {"serializable": True},
+        {"revision": 2},
+        {"limit": 1},
+        {"count_only": True},
+        {"keys_only": True, "sort_target": tree.BY_VALUE},
+        {"min_mod_revision": 99},
+    )
+    wanted = [node.call("Range", key=key, range_end=key + b"\0", **each) for each in options]
+    monkeypatch.delattr(dispatch, "then")
+    assert [node.call("Range", key=key, **each) for each in options] == wanted
+    assert node.call("Put", key=key).header.revision == wanted[0].header.revision + 1
+
+
+def test_one_key_is_checked_like_any_request():
+    node = filled(1, bytes(2000), etcd=EtcdSettings(answer_bytes_max=1024))
+    assert refusal(node, "Put") == refusal(node, "Range") == (3, "key is not provided")
+    assert "key_bytes_max" in refusal(node, "Put", key=bytes(Limits().key_bytes_max + 1))[1]
+    assert "answer_bytes_max" in refusal(node, "Range", key=b"k0000")[1]
+    assert refusal(node, "Range", key=b"k", revision=99, serializable=True)[0] == 11
+    assert [kind for kind, *_ in node.router.calls] == ["linearizable", "stale", "linearizable"]
+
+
+def test_a_large_value_is_read_once():
+    node = filled(1, bytes(100_000))
+    assert (len(node.call("Range", key=b"k0000").kvs[0].value), len(node.router.calls)) == (100_000, 1)
+
+
+@pytest.mark.parametrize("name", ["Put", "Range"])
+def test_a_call_for_one_key_has_a_deadline_may_be_cancelled_and_is_logged_if_slow(name):
+    node = filled(1)
+    held = node.router.held = []
+    cancelled, slow = (node.open(name, key=b"k", timeout_s=3) for _ in range(2))
+    assert node.router.deadlines[-1] == node.runtime.now() + 3
+    cancelled.cancel()
+    node.runtime.run(2)
+    while held:
+        held.pop()()
+    assert (len(cancelled.messages), len(slow.messages)) == (0, 1)
+    [(_, logged)] = node.etcd.service.backend.activity.report().slow_requests
+    assert (logged.operation, logged.status, logged.key) == (name, "OK", b"_etcd/{etcd}/k")
+
+
+@pytest.mark.parametrize("name", ["Put", "Range"])
+def test_a_bug_in_building_an_answer_fails_its_call_and_not_the_replica(name):
+    node = filled(1)
+    held = node.router.held = []
+    call = node.open(name, key=b"k")
+    node.port.headers = None
+    held.pop()()
+    assert call.failure.code == 13
 
 
 # ---- limits --------------------------------------------------------------------------------------
