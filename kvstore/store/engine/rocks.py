@@ -66,7 +66,9 @@ class RocksEngine:
         # Typed as Any, because the binding's annotations allow non-bytes keys, which never occur in raw mode.
         self._database: Any
         try:
-            self._database = Rdict(directory, options)
+            # Unless the column family is named, the binding takes its options from the tablet's last run,
+            # and replaces the shared cache by a private one and the bloom filter by none.
+            self._database = Rdict(directory, options, {"default": options})
         except Exception as error:
             raise _translated(error, f"cannot open tablet {directory}") from error
         self._database.set_write_options(engines.log_off)

@@ -33,6 +33,16 @@ def test_writes_leave_no_byte_in_a_log(engines: RocksEngines, tmp_path: Path) ->
     engine.close()
 
 
+def test_a_reopened_tablet_has_the_shared_cache_and_writes_bloom_filters(engines, tmp_path):
+    engines.open(str(tmp_path)).close()
+    engine = engines.open(str(tmp_path))
+    engine.write({b"a": b"1"})
+    engine.flush()
+    assert engine._property("rocksdb.block-cache-capacity") == 1 << 20
+    assert "entries for filter=1;" in engine._database.property_value("rocksdb.aggregated-table-properties")
+    engine.close()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("budget_bytes", "shard_count"), [(8 << 20, 64), (1 << 20, 32), (1, 32)])
 def test_a_few_writes_to_a_tablet_of_every_shard_flush_nothing(tmp_path, budget_bytes, shard_count):
