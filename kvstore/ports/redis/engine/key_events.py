@@ -255,7 +255,8 @@ def _xadd(ran: _Ran) -> _Events:
 
 
 def _on_stream(event: bytes, ran: _Ran) -> _Events:
-    """Yields `event` unless the reply is 0. XGROUP may change a group without writing the stream's key."""
+    """Yields `event` unless the command replied 0, which means that nothing changed. The reply decides,
+    because XGROUP can change a group without writing the stream's key."""
     name = ran.arguments[0]
     if name in ran.before and ran.before[name] is None:
         yield b"new", name

@@ -74,8 +74,8 @@ class Subscriptions:
         self._delivered_to: list[int] = []
         """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
-        """The databases in which a client of this node has published to subscribers on this node. Each such
-        PUBLISH stores a fresh `object()`, so that `catch_up` notices if another came while it waited."""
+        """The databases that may hold undelivered messages from this node's clients to its subscribers.
+        `catch_up` waits for them and removes the entry, unless a newer PUBLISH has replaced its token."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()

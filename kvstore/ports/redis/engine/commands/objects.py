@@ -103,8 +103,8 @@ def _estimate_in_order(
 
 
 def _group_bytes(database: Database, header: Collection) -> Work[int]:
-    """Returns the bytes of a stream's consumer groups. The scan skips the records of the stream's entries,
-    whose keys have a zero byte after the prefix."""
+    """Returns the bytes of a stream's consumer groups. Groups and entries share a key prefix. The keys of
+    entries continue with byte 0, so the scan starts at byte 1."""
     byte_count = 0
     for prefix in (header.members, header.order):
         for sizes in _row_sizes(database.pages(prefix + b"\1", layout.end_of(prefix))):

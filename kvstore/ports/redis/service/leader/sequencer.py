@@ -123,8 +123,8 @@ class Sequencer:
             self._end_early(pending)
         elif (wait := pending.wait) is not None and not pending.is_in_commit:
             self._set_wait_timer(pending)
-            # A resent request proves that the client is still connected only if it arrives before its
-            # `held_until_s`. If it is later, the client's node may have been frozen and missed a disconnect.
+            # The client's node sets `held_until_s` a few seconds ahead. If that has passed, the node may have
+            # been frozen and missed a disconnect, so this resend does not prove that the client is there.
             if message.held_until_s > self._runtime.now():
                 if wait.is_skipped:
                     self._waiters.note_written(wait.keys)
