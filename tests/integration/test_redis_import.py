@@ -324,9 +324,10 @@ def test_a_source_that_changes_is_reported(cluster, server, old, new, monkeypatc
 
 def test_a_renamed_key_is_reported_although_the_counts_agree(cluster, server, old, new, monkeypatch):
     old("SET", "before", "v")
+    old("SET", "too long a name " * 10_000, "v")
     before_a_write(monkeypatch, b"SET", 2, lambda _: old("RENAME", "before", "after"))
-    assert "1 key(s) of the source are not in the target" in import_(cluster, server.url).stderr
-    assert "not in the target" not in import_(cluster, server.url).stderr
+    assert "1 key(s) of the source are not in the target" in import_(cluster, server.url, exit_code=1).stderr
+    assert "not in the target" not in import_(cluster, server.url, exit_code=1).stderr
 
 
 @pytest.mark.parametrize("rights", ["+info", "-info"])

@@ -100,7 +100,7 @@ def _copy(settings: Settings, source: Source, target: Target, count_before: int)
         try:
             for names in source.names():
                 copier.copy(names)
-            missed_count = 0 if copier.left_out_count else _count_missed(source, target)
+            missed_count = _count_missed(source, target, copier.left_out_hashes)
         except KeyboardInterrupt:
             progress.say(f"next: {REPEAT}")
             raise
@@ -123,11 +123,12 @@ def _copy(settings: Settings, source: Source, target: Target, count_before: int)
         raise Failure(f"{copier.left_out_count} key(s) were left out, and {progress.keys:,} imported")
 
 
-def _count_missed(source: Source, target: Target) -> int:
+def _count_missed(source: Source, target: Target, left_out_hashes: set[int]) -> int:
     """Lists the source again, and counts the keys that the target lacks. SCAN may skip a key that is renamed
     meanwhile, and the number of keys does not show that."""
     count = 0
-    for names in filter(None, source.names()):
+    for listed in source.names():
+        names = [name for name in listed if hash(name) not in left_out_hashes]
         replies = target.retrying(target.run, [[[b"EXISTS", name]] for name in names])
         absent = [[b"EXISTS", name] for name, reply in zip(names, replies, strict=True) if reply != [1]]
         # A key that has just expired on both sides is not missing.

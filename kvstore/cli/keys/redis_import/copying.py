@@ -44,6 +44,8 @@ class Copier:
         """Keys that the source listed, and no longer had when their turn came."""
         self.left_out_count = 0
         self.left_out: list[dict[str, str]] = []
+        self.left_out_hashes: set[int] = set()
+        """The `hash` of each name that was left out. The names themselves may be very long."""
 
     def copy(self, names: list[bytes]) -> None:
         small, others = self._sort(names)
@@ -54,6 +56,7 @@ class Copier:
                 self._copy_alone(name)
             except LeftOut as error:
                 self.left_out_count += 1
+                self.left_out_hashes.add(hash(name))
                 if len(self.left_out) < LISTED_MAX:
                     self.left_out.append(output.named_bytes("key", name) | {"reason": str(error)})
                 self._progress.say(f"key {output.printable(name, 200)}: {error}")
