@@ -1,15 +1,16 @@
 """One client of the Redis port: bytes in, bytes out, and the state between its commands.
 
-Commands are served strictly in order, by one coroutine that runs while there is input. Memory is bounded
-from both sides: no command starts while the client is slow to read its replies, and reading from the socket
-pauses while commands wait for their turn.
+Commands are served strictly in order, by one coroutine that runs while there is input. A plain command that
+arrives alone takes the same steps without the coroutine. Memory is bounded from both sides: no command starts
+while the client is slow to read its replies, and reading from the socket pauses while commands wait for their
+turn.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 import msgspec
@@ -74,6 +75,9 @@ _INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b
 """The reply to a blocking command that was cut short starts with one of these: a null if it found no element,
 or an error if no shard leader answered."""
 _MINUS: Final = ord("-")
+
+_Taken = bool | Awaitable[None]
+"""Whether the input held a whole command or, if that command has to wait, the work that remains for it."""
 
 
 class Socket(Protocol):
@@ -169,7 +173,14 @@ class Connection:
             self._parser.feed(piece)
             self.is_serving, self.active_s = True, self.port.now()
             self.is_ending |= self.port.is_stopping
-            spawn(self._serve()).on_done(self._on_served)
+            try:
+                caller = self._access.caller(self.credentials)
+                taken = None if caller is None else self._take(caller)
+                is_alone = taken is True and not self._parser.is_inside_command
+                if not (is_alone and self.pipeline.start_single(self._on_single_served)):
+                    self._start_serving(taken)
+            except Exception as error:  # noqa: BLE001 - logged, and reported to the client
+                self._on_served(error)
 
     def end(self) -> None:
         """Answer the commands that have arrived, interrupt a blocking one, and close. Call this when the node
@@ -285,25 +296,23 @@ class Connection:
 
     # ---- serving ---------------------------------------------------------------------------------
 
-    async def _serve(self) -> None:
-        parser, pipeline, checks = self._parser, self.pipeline, self.port.checks
+    def _start_serving(self, first: _Taken | None) -> None:
+        spawn(self._serve(first)).on_done(lambda served: self._on_served(served.error))
+
+    async def _serve(self, first: _Taken | None) -> None:
+        """Serve all input. `first` is the result of `_take`, if it was called for the first command."""
+        parser, pipeline = self._parser, self.pipeline
         gathered_count = 0
-        while self.is_open:
-            caller: Caller | CommandError | None = self._access.caller(self.credentials)
-            if caller is None:
-                try:
-                    caller = await checks.authenticate(self.credentials)
-                except CommandError as error:
-                    caller = error
-            self.is_trusted = caller is UNRESTRICTED or not isinstance(caller, Caller) or is_admitted(caller)
-            try:
-                words = parser.take(self.is_trusted)
-            except ProtocolError as error:
-                await pipeline.finish()
-                self.close(Error(f"ERR Protocol error: {error}".encode()))
-                return
-            if words is not None:
-                await self._on_command(words, caller)
+        while self.is_open or first is not None:
+            taken, first = first, None
+            if taken is None:
+                taken = self._take(self._access.caller(self.credentials) or await self._authenticate())
+            if taken is not False:
+                if taken is not True:
+                    try:
+                        await taken
+                    except CommandError as error:
+                        self.reply(error.reply)
                 if pipeline.is_full:
                     await pipeline.finish()
                 if pipeline.is_empty:
@@ -331,9 +340,15 @@ class Connection:
                     return
                 await self.pause()
 
-    def _on_served(self, served: Promise[None]) -> None:
+    def _on_single_served(self, error: BaseException | None) -> None:
+        if self._input and error is None:
+            self._start_serving(True)
+        else:
+            self._on_served(error)
+
+    def _on_served(self, error: BaseException | None) -> None:
         self.is_serving = False
-        if (error := served.error) is not None:
+        if error is not None:
             log.error("a Redis connection of %s failed", self.peer[0], exc_info=error)
             self.close(Error(b"ERR outcome unknown: the node failed to handle this; its log says more"))
         elif self.is_ending:
@@ -358,13 +373,27 @@ class Connection:
             self.socket.hold_input(is_held)
         self.socket.account(self.input_bytes + self._parser.held_bytes + self.transaction.byte_count)
 
-    async def _on_command(self, words: list[bytes] | Oversized, caller: Caller | CommandError) -> None:
+    async def _authenticate(self) -> Caller | CommandError:
+        try:
+            return await self.port.checks.authenticate(self.credentials)
+        except CommandError as error:
+            return error
+
+    def _take(self, caller: Caller | CommandError) -> _Taken:
+        """Parse and check the next command, and queue or refuse it if that needs no waiting."""
+        self.is_trusted = caller is UNRESTRICTED or not isinstance(caller, Caller) or is_admitted(caller)
+        try:
+            words = self._parser.take(self.is_trusted)
+        except ProtocolError as error:
+            return self._finish_and_close(Error(f"ERR Protocol error: {error}".encode()))
+        if words is None:
+            return False
         if self._is_input_awaited:
             self._is_input_awaited = False
             self.socket.await_input(False)
         if isinstance(words, Oversized):
             self.reply(self.transaction.on_refused(b"", self.too_large("command", words.byte_count)))
-            return
+            return True
         try:
             command = self._accept(words, caller)
         except CommandError as error:
@@ -375,34 +404,27 @@ class Connection:
                 self.drop()
             else:
                 self.reply(self.transaction.on_refused(name, error))
-            return
-        name_of_command = self.last_command = command.name
-        self.port.command_counts[name_of_command] += 1
-        try:
-            if not self.is_open:
-                return
-            if self.transaction.is_open and name_of_command not in _NEVER_QUEUED:
+            return True
+        self.last_command = command.name
+        self.port.command_counts[command.name] += 1
+        if not self.is_open:
+            return True
+        if self.transaction.is_open and command.name not in _NEVER_QUEUED:
+            try:
                 self.transaction.queue(command, words, self._parser.command_bytes)
-            elif name_of_command in HANDLERS and not (
-                name_of_command in LOCAL_REPORTS and self.port.census.is_in_force
-            ):
-                if name_of_command not in _NEED_NO_EARLIER_REPLY:
-                    await self.pipeline.finish()
-                if self.is_open:
-                    began_s = self.port.now()
-                    reply = await HANDLERS[name_of_command](self, words[command.name_words :])
-                    if name_of_command not in _TIMED_BY_PIPELINE:
-                        self.port.command_seconds[name_of_command] += self.port.now() - began_s
-                    if not isinstance(reply, Answered):
-                        self.pipeline.add_reply(await self.encoded(reply))
-            elif not command.flags.isdisjoint(_RUN_ALONE_FLAGS) or (
-                self.database == NATIVE_DB and name_of_command in PUBLISHING
-            ):
-                await self._run_alone(command, words)
-            else:
-                self.pipeline.add(words, self._parser.command_bytes)
-        except CommandError as error:
-            self.reply(error.reply)
+            except CommandError as error:
+                self.reply(error.reply)
+        elif command.name in HANDLERS and not (
+            command.name in LOCAL_REPORTS and self.port.census.is_in_force
+        ):
+            return self._run_handler(command, words)
+        elif not command.flags.isdisjoint(_RUN_ALONE_FLAGS) or (
+            self.database == NATIVE_DB and command.name in PUBLISHING
+        ):
+            return self._run_alone(command, words)
+        else:
+            self.pipeline.add(words, self._parser.command_bytes)
+        return True
 
     def _accept(self, words: list[bytes], caller: Caller | CommandError) -> Command:
         command, checks = lookup(words), self.port.checks
@@ -431,6 +453,21 @@ class Connection:
     def too_large(self, what: str, byte_count: int) -> CommandError:
         bytes_max = self.port.backend.config.redis.write_bytes_max
         return CommandError(f"ERR the {what} has {byte_count} bytes, redis.write_bytes_max is {bytes_max}")
+
+    async def _finish_and_close(self, error: Error) -> None:
+        await self.pipeline.finish()
+        self.close(error)
+
+    async def _run_handler(self, command: Command, words: list[bytes]) -> None:
+        if command.name not in _NEED_NO_EARLIER_REPLY:
+            await self.pipeline.finish()
+        if self.is_open:
+            began_s = self.port.now()
+            reply = await HANDLERS[command.name](self, words[command.name_words :])
+            if command.name not in _TIMED_BY_PIPELINE:
+                self.port.command_seconds[command.name] += self.port.now() - began_s
+            if not isinstance(reply, Answered):
+                self.pipeline.add_reply(await self.encoded(reply))
 
     async def _run_alone(self, command: Command, words: list[bytes]) -> None:
         pipeline = self.pipeline

@@ -23,7 +23,7 @@ from kvstore.ports.redis.service.wire import (
 from kvstore.store.redis.space import prefix_of
 
 if TYPE_CHECKING:
-    from kvstore.ports.redis.resp.connection import Connection
+    from kvstore.ports.redis.resp.connection import CommandContext, Connection
 
 FULL_BYTES: Final = 1 << 20
 """A pipeline takes no further command once it has this size."""
@@ -46,7 +46,8 @@ class CommandQueue:
         """The unsent replies, in command order. None holds the place of a command that has not run yet."""
         self._byte_count = 0
         self._cancel: Callable[..., None] | None = None
-        self._answer: Promise[list[bytes]] | None = None
+        self._done: Callable[[list[bytes]], None] | None = None
+        """The callback for the replies of the pipeline that is running, if any."""
         self.blocked_in: list[bytes] | None = None
         """The blocking command that is running, if any."""
 
@@ -99,48 +100,90 @@ class CommandQueue:
         if not connection.is_open:
             return []
         context = connection.new_context()
-        pipeline = Pipeline(database, connection.protocol, commands, receivers)
         answer: Promise[list[bytes]] = Promise()
-        self._answer = answer
-        self._cancel = port.service.run(context, pipeline, answer.resolve)
-        if connection.is_ending:
-            self.end_wait()
+        self._send(context, Pipeline(database, connection.protocol, commands, receivers), answer.resolve)
         replies = await answer
-        self._cancel = self._answer = None
         if receivers:
             port.subscriptions.on_counted(database)
-        activity, seconds = port.backend.activity, port.now() - context.started_s
-        activity.note_all(
-            range(len(replies)),
-            lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at]),
-        )
-        if self.blocked_in is None:
-            port.durations.observe(seconds)
-            for command in commands[: len(replies)]:
-                words = _EXEC if isinstance(command, Multi) else command
-                name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
-                port.command_seconds[name] += seconds / len(replies)
-            if seconds >= SLOW_S and replies:
-                # Log only OK, OOM or ERR, because a script could put user data into an error code.
-                error = next((reply for reply in replies if reply[:1] == b"-"), None)
-                status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
-                name, key = _name_and_key(database, commands[: len(replies)])
-                activity.note_slow("redis", name, status, seconds, context.caller.name, key)
-                port.slow_log.note(connection, context.caller.name, commands[: len(replies)], seconds)
+        self._record(context, database, commands, replies)
         return replies
+
+    def start_single(self, done: Callable[[BaseException | None], None]) -> bool:
+        """Do the work of `finish` without a coroutine, and call `done` with its exception or None. Return
+        False and do nothing, unless the queue holds just one small command that can be sent at once."""
+        connection, commands = self._connection, self._commands
+        if len(self._replies) != 1 or self._byte_count >= FULL_BYTES:
+            return False
+        if not self._port.subscriptions.is_empty and _may_publish(commands[0]):
+            return False
+        connection.flush()
+        context, database = connection.new_context(), connection.database
+
+        def on_replies(replies: list[bytes]) -> None:
+            self._replies.clear()
+            self._commands, self._byte_count = [], 0
+            try:
+                self._record(context, database, commands, replies)
+                if connection.is_open:
+                    connection.write(replies[0])
+            except Exception as error:  # noqa: BLE001 - passed on, so that only this connection fails
+                done(error)
+            else:
+                done(None)
+
+        self._send(context, Pipeline(database, connection.protocol, commands), on_replies)
+        return True
 
     def end_wait(self) -> None:
         """Make a running blocking command reply now, as if it had timed out. Any other running command gets a
         shorter time limit, because the client may have disconnected."""
-        if self._cancel and self._answer and not self._answer.is_done:
+        if self._cancel:
             self._cancel(True)
 
     def cancel(self) -> None:
         """Abandon all commands, because the connection has closed."""
         self._commands, self._replies = [], deque()
-        if self._cancel and self._answer and not self._answer.is_done:
+        if self._cancel:
             self._cancel()
-            self._answer.resolve([])
+            self._on_replies([])
+
+    def _send(self, context: CommandContext, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> None:
+        self._done = done
+        cancel = self._port.service.run(context, pipeline, self._on_replies)
+        # The service may have answered already.
+        if self._done is done:
+            self._cancel = cancel
+            if self._connection.is_ending:
+                self.end_wait()
+
+    def _on_replies(self, replies: list[bytes]) -> None:
+        done, self._done, self._cancel = self._done, None, None
+        if done is not None:
+            done(replies)
+
+    def _record(
+        self, context: CommandContext, database: int, commands: list[CommandOrMulti], replies: list[bytes]
+    ) -> None:
+        """Enter the answered commands into the metrics, the sample of keys and the slow log."""
+        port, count = self._port, len(replies)
+        activity, seconds = port.backend.activity, port.now() - context.started_s
+        activity.note_all(
+            range(count), lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at])
+        )
+        if self.blocked_in is not None:
+            return
+        port.durations.observe(seconds)
+        for command in commands[:count]:
+            words = command if isinstance(command, list) else _EXEC
+            name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
+            port.command_seconds[name] += seconds / count
+        if seconds >= SLOW_S and replies:
+            # Log only OK, OOM or ERR, because a script could put user data into an error code.
+            error = next((reply for reply in replies if reply[:1] == b"-"), None)
+            status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
+            name, key = _name_and_key(database, commands[:count])
+            activity.note_slow("redis", name, status, seconds, context.caller.name, key)
+            port.slow_log.note(self._connection, context.caller.name, commands[:count], seconds)
 
     def _write(self, replies: list[bytes]) -> None:
         waiting, write = self._replies, self._connection.write

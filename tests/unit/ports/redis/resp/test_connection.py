@@ -33,6 +33,45 @@ def test_a_pipeline_is_one_batch_with_its_errors_and_transactions_in_place(node,
     assert node.metric('kv_redis_errors_total{code="ERR"}') == 1
 
 
+def test_a_single_command_needs_no_coroutine_and_is_counted(node, client, monkeypatch):
+    node.client()("SUBSCRIBE", "news")
+    monkeypatch.delattr(connection, "spawn")
+    assert [client("SET", "a", "x"), client("GET", "a"), client("INCR", "a")[:4]] == ["+OK", b"x", "-ERR"]
+    assert node.metric('kv_redis_commands_total{command="get"}') == 1
+    assert node.metric('kv_redis_errors_total{code="ERR"}') == 1
+    assert node.metric("kv_redis_batch_duration_seconds_count") == 3
+
+
+def test_what_arrives_behind_a_single_command_waits_for_it(node, client):
+    held = node.redis.held = []
+    assert client.send("INCR a") == client.send("PING") == client.send("INCR a") == []
+    client.connection.end()
+    node.redis.held = None
+    (run,) = held
+    run()
+    assert (client.read(), client.ending) == ([1, "+PONG", 2], "closed")
+
+
+def test_the_reply_to_a_single_command_is_dropped_if_its_client_has_left(node, client):
+    node.redis.held = []
+    client.send("INCR a")
+    client.connection.on_lost()
+    assert not client.connection.is_serving
+    node.redis.held.pop()()
+    assert client.read() == []
+
+
+@pytest.mark.parametrize("broken", ["command_counts", "command_seconds"], ids=["before", "after"])
+def test_a_bug_around_a_single_command_closes_its_connection(node, client, broken):
+    getattr(node.port, broken).clear()
+    node.redis.held = []
+    client.connection.receive(packed(["GET", "a"]))
+    for run in node.redis.held:
+        run()
+    assert client.read() == ["-ERR outcome unknown: the node failed to handle this; its log says more"]
+    assert client.ending == "refused"
+
+
 def test_select_and_hello_take_effect_between_batches(node, client):
     client.send("GET a", "SELECT 16", "GET a", "PUBLISH c m", "HELLO 3", "GET a")
     assert [(batch.database, batch.protocol) for batch in node.redis.batches] == [
