@@ -144,6 +144,8 @@ ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
 ports.redis.service.leader.group_commit: REQUESTS_MAX
 ports.redis.service.execution.overlay: SCAN_BYTES_MAX
 ports.redis.service.origin.script_store: _LOOKUPS_MAX
+ports.redis.engine.opening_calls: _READ_BYTES_MAX
+ports.redis.service.head_start: _AHEAD_BYTES_MAX _KNOWN_SCRIPTS_MAX _KNOWN_BYTES_MAX
 ports.redis.service.scripts: START_S_MAX IDLE_S_MAX
 service.standby: ROWS_MAX
 store.counters.apply: LOOK_MS_MIN

@@ -7,6 +7,7 @@ replies that it has had so far. It must not loop: nothing here could stop it.
 from kvstore.base.runtime.promises import Promise
 from kvstore.ports.redis.engine.lua_messages import Killed, Resume
 from kvstore.ports.redis.lua.sandbox import Sandbox
+from kvstore.ports.redis.service.head_start import HeadStart
 
 
 class Replayed:
@@ -16,6 +17,7 @@ class Replayed:
         self.is_alive = True
         self.worked_s = 0.0
         self.logged = []
+        self.head_start = HeadStart(self.ask)
         self._sandbox = Sandbox(self, bytes_max)
         self._request = self._stop = None
         self._replies, self._left = [], iter(())
@@ -55,6 +57,6 @@ def run(work, interpreter):
     try:
         while True:
             request = work.send(answer)
-            answer = None if request is None else interpreter.answer(request)
+            answer = None if request is None else interpreter.head_start.ask(request).result()
     except StopIteration as stop:
         return stop.value

@@ -127,6 +127,14 @@ def test_scripts_serve_every_node_and_database_until_they_are_flushed() -> None:
     assert script.say(N2, f"EVALSHA {sha} 0", 0) == b":2\r\n"
 
 
+def test_a_script_ends_at_its_failed_call_each_time_it_runs() -> None:
+    script = RedisScript()
+    failing = eval_of("redis.call('INCR', 'n')\nredis.call('LPOP', 'n')\nredis.call('DEL', 'n')")
+    first, second = script.say(N1, failing), script.say(N1, failing)
+    assert first.endswith(b"on @user_script:2.\r\n")
+    assert (second, script.say(N1, "GET n")) == (first, b"$1\r\n2\r\n"), "wrong: the second run differs"
+
+
 def test_a_multi_carries_each_source_once() -> None:
     script = RedisScript(redis={"write_bytes_max": 200_000})
     sha = script.say(N1, [b"SCRIPT", b"LOAD", b"return redis.call('INCR', 'n')" + b" " * 100_000])[5:45]

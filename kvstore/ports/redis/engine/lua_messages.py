@@ -18,6 +18,13 @@ class Compile(_Message, frozen=True):
     """True if the script shares its time limit with an earlier script of the same MULTI."""
 
 
+class RedisCall(_Message, frozen=True):
+    """The script has called `redis.call`, and waits for the reply."""
+
+    protocol: int
+    words: Sequence[bytes]
+
+
 class Run(_Message, frozen=True):
     source: bytes
     keys: Sequence[bytes]
@@ -27,19 +34,14 @@ class Run(_Message, frozen=True):
     seed: int
     """The seed for the script's `math.random`."""
     shares_time: bool = False
+    answered: Sequence[tuple[RedisCall, bytes]] = ()
+    """The script's first calls and their encoded replies, if the node has run them already."""
 
 
 class Resume(_Message, frozen=True):
     """Continues a script by giving it the encoded reply to its `redis.call`."""
 
     reply: bytes
-
-
-class RedisCall(_Message, frozen=True):
-    """The script has called `redis.call`, and waits for the reply."""
-
-    protocol: int
-    words: Sequence[bytes]
 
 
 class Finished(_Message, frozen=True):

@@ -18,6 +18,7 @@ _COMPILED_BYTES_MAX: Final = 4 << 20
 _COMPILED_OVERHEAD_BYTES: Final = 1024
 _GARBAGE_BYTES_MAX: Final = 1 << 20
 _PROBLEM_BYTES_MAX: Final = 1024
+_NOT_CALLED: Final = "internal error: the node ran a command that the script did not call"
 
 _TOKEN: Final = re.compile(
     rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z) | --[^\r\n]* | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
@@ -47,6 +48,8 @@ class Sandbox:
         self._bytes_max = bytes_max
         self._compiled: dict[bytes, tuple[Any, bytes]] = {}
         self._compiled_bytes = 0
+        self._answered: list[tuple[RedisCall, bytes]] = []
+        """The calls that the node has run already and the script has yet to make, the next one last."""
         self._lua = lua = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -94,7 +97,10 @@ class Sandbox:
         if isinstance(request, Compile):
             return Finished(b"")
         keys, arguments = self._lua.table_from(request.keys), self._lua.table_from(request.arguments)
+        self._answered = [*reversed(request.answered)]
         reply = self._run(*self._compiled[source], keys, arguments, request.protocol, request.seed)
+        if self._answered:
+            self._host.kill(_NOT_CALLED)
         if len(reply) > CALL_BYTES_MAX:
             self._host.kill(f"the script's result has {len(reply)} bytes, more than redis.reply_bytes_max")
         return Finished(reply)
@@ -112,7 +118,13 @@ class Sandbox:
         lua.set_max_memory(lua.get_memory_used() + self._bytes_max)
 
     def _call(self, protocol: int, *words: bytes) -> bytes:
-        reply = self._host.call(RedisCall(protocol, words))
+        call = RedisCall(protocol, list(words))
+        if self._answered:
+            expected, reply = self._answered.pop()
+            if call != expected:
+                self._host.kill(_NOT_CALLED)
+        else:
+            reply = self._host.call(call)
         if self._lua.get_memory_used() + 2 * len(reply) > self._lua.get_max_memory():
             self._out_of_memory()
         return reply

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.ports.redis.engine.lua_messages import Killed, LuaAnswer, LuaRequest, RedisCall, Resume
+from kvstore.ports.redis.service.head_start import HeadStart
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ class _Timed:
         self.interpreter = interpreter
         self.is_in_script = True
         self._runtime = runtime
+        self._head_start = HeadStart(interpreter.ask)
         self._limit_s = ms_max / 1000
         self._too_long = f"the script ran longer than redis.script_ms_max, {ms_max} ms"
         self._clock: Callable[[], float] = runtime.now if counts_commands else lambda: interpreter.worked_s
@@ -116,7 +118,7 @@ class _Timed:
         elif now_s >= self._deadline_s:
             self._on_deadline()
         self.is_in_script = True
-        answer = self.interpreter.ask(request)
+        answer = (self._head_start if self.interpreter.is_alive else self.interpreter).ask(request)
         if not answer.is_done:
             timer = self._runtime.call_later(max(0.0, self._deadline_s - now_s), self._on_deadline)
             answer.on_done(lambda _: timer.cancel())

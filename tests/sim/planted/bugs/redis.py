@@ -16,7 +16,7 @@ from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.replies import Error
-from kvstore.ports.redis.service import routing
+from kvstore.ports.redis.service import head_start, routing
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
@@ -360,4 +360,15 @@ def redis_lease_without_progress() -> Iterator[None]:
         on_request(census, node, request)
 
     with patch.object(Census, "_on_request", always_leases):
+        yield
+
+
+@planted(
+    0,
+    "a script's opening calls go on after one has failed",
+    shown_by=TESTS + "test_a_script_ends_at_its_failed_call_each_time_it_runs",
+    sign="^wrong",
+)
+def redis_opening_calls_pass_an_error() -> Iterator[None]:
+    with patch.object(head_start, "_is_error", lambda reply: False):
         yield

@@ -186,6 +186,18 @@ async def test_a_dead_child_fails_only_its_script_and_is_replaced(leader_with):
     assert await leader.eval("return redis.call('EXISTS', 'a')") == b":0\r\n"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("excess", "limit"), [(LOOP, b"script_ms_max"), ("string.rep('x', 2^30)", b"script_bytes_max")]
+)
+async def test_the_calls_that_ran_ahead_of_a_killed_script_are_undone(leader_with, excess, limit):
+    leader = leader_with(script_ms_max=2000 if excess == LOOP else PATIENT_MS)
+    source = f"local n = redis.call('INCR', 'n') if n == 3 then {excess} end return n"
+    assert [await leader.eval(source), await leader.eval(source)] == [b":1\r\n", b":2\r\n"]
+    assert limit in await leader.eval(source)
+    assert leader.redis("GET", "n") == b"2"
+
+
 async def test_an_idle_child_ends(leader_with, monkeypatch):
     monkeypatch.setattr(scripts, "IDLE_S_MAX", 0.01)
     leader = leader_with(script_ms_max=500)
