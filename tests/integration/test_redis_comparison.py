@@ -102,6 +102,18 @@ def test_the_libraries_of_scripts_have_the_limits_of_those_of_redis(real):
     compare_scripts(real, LARGE)
 
 
+def test_scripts_whose_opening_calls_run_ahead_answer_as_in_redis(real):
+    sources = [
+        "redis.call('SET', 'n', -5) local n = redis.call('INCR', 'n') redis.call('DEL', 'n') return n",
+        "local key = 'n' redis.call('SET', key, 'x')\nredis.call('INCR', key)\nredis.call('DEL', key)",
+        "local failed = redis.pcall('LPOP', 'n') return {failed.err, redis.call('GET', 'n')}",
+        "if redis.call('GET', 'n') == 'x' then return redis.call('DEL', 'n') end",
+        "redis.call('PING')\nreturn redis.call('GET', KEYS[1])",
+        "return redis.call('NOPE')",
+    ]
+    compare_scripts(real, sources * 2)
+
+
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory):
     with redis_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
