@@ -56,10 +56,12 @@ class Sample(NamedTuple):
     p99_ms: float
     cpu_us: float
     """Processor time of all three servers per operation. Comparable even on a shared machine."""
+    busiest_us: float
+    """That of the busiest process alone. A node uses one core, so this bounds its rate on any machine."""
 
     def __str__(self) -> str:
         latency = f"p50 {self.p50_ms:6.2f} ms  p99 {self.p99_ms:6.2f} ms"
-        return f"{self.per_s:>8,.0f}/s  {latency}  {self.cpu_us:5.0f} us CPU"
+        return f"{self.per_s:>8,.0f}/s  {latency}  {self.cpu_us:5.0f} us CPU, busiest {self.busiest_us:4.0f}"
 
 
 @dataclass(frozen=True)
@@ -69,9 +71,9 @@ class Running:
     address: str
     pids: tuple[int, ...]
 
-    def cpu_s(self) -> float:
-        """Processor time that its processes have used so far."""
-        return sum(map(cpu_s, self.pids))
+    def cpu_s(self) -> dict[int, float]:
+        """Processor time that each of its processes has used so far."""
+        return {pid: cpu_s(pid) for pid in self.pids}
 
 
 @dataclass
@@ -156,8 +158,8 @@ def measure(
         run(WARM_UP_S)
         cpu_before_s = running.cpu_s()
         operations, took_s, p50_ms, p99_ms = run(seconds)
-        cpu_us = (running.cpu_s() - cpu_before_s) / operations * 1e6
-        sample = Sample(operations / took_s, p50_ms, p99_ms, cpu_us)
+        cpu_us = [(s - cpu_before_s.get(pid, 0)) / operations * 1e6 for pid, s in running.cpu_s().items()]
+        sample = Sample(operations / took_s, p50_ms, p99_ms, sum(cpu_us), max(cpu_us))
         system.samples.setdefault(case, []).append(sample)
         print(f"  {system.name:<14} {case:<6} {sample}", flush=True)
 

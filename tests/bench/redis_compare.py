@@ -80,11 +80,11 @@ class RedisBenchmark:
 
 
 class RunningWithLua(Running):
-    def cpu_s(self) -> float:
+    def cpu_s(self) -> dict[int, float]:
         """Includes the nodes' children. A Lua process starts during the warm-up, and outlasts the round."""
         command = ["pgrep", "-P", ",".join(map(str, self.pids))]
         children = subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout.split()
-        return sum(map(cpu_s, [*self.pids, *map(int, children)]))
+        return {pid: cpu_s(pid) for pid in (*self.pids, *map(int, children))}
 
 
 @contextmanager
