@@ -58,6 +58,7 @@ class Caller:
         self._history = history
         self._is_identified = is_identified
         self.timeout_s = timeout_s
+        self.reads_by_lease = False
         self._endpoints = endpoints
         self._connections: dict[str, Connection] = {}
         self._pin = pin
@@ -95,7 +96,8 @@ class Caller:
 
     async def get(self, key: str) -> Operation:
         operation = self._history.invoke(self.number, "get", key, None, self._now())
-        end = await self._ask("GET", _path(key), {}, b"", is_write=False)
+        query = "?consistency=lease" if self.reads_by_lease else ""
+        end = await self._ask("GET", _path(key) + query, {}, b"", is_write=False)
         result = None
         if end.reply and end.reply.status == 200:
             result = {"value": end.reply.body.decode(), "revision": int(end.reply.headers["kv-revision"])}

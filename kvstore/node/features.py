@@ -181,6 +181,8 @@ SUPPORTED: Final = len(LEVELS) - 1
 FINAL_REMOVALS_LEVEL: Final = 3
 """From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
 QUOTAS_LEVEL: Final = 3
+SHORT_PROMISES_LEVEL: Final = 3
+"""From this level on, leaders say how long their leases need a promise (`replication/failover.py`)."""
 SPLITS_LEVEL: Final = 2
 """The level that has splits, and `shards: auto`."""
 ETCD_LEVEL: Final = 2
@@ -223,6 +225,7 @@ class Features:
         self.records = frozenset(each for level in above for each in level.records)
         self.meta_keys = tuple(each for level in above for each in level.meta_keys)
         self.bars_some = bool(above)
+        self.has_short_promises = self.level >= SHORT_PROMISES_LEVEL
 
     @property
     def may_move(self) -> bool:

@@ -169,7 +169,7 @@ GROWN: list[peer.PeerMessage] = [
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(
-        SHARD, (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)), True
+        SHARD, (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)), True, 167
     ),
     peer.IndexRequest(11, SHARD, A, TERM),
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM),

@@ -48,3 +48,12 @@ def test_raft_messages_of_the_second_release_are_not_from_a_lagging_replica() ->
     )
     [envelope] = decode(bytes.fromhex(frame))
     assert (len(envelope.messages), envelope.defers_apply) == (2, False)
+
+
+def test_raft_messages_of_the_third_release_name_no_promise() -> None:
+    frame = (
+        "7cedd15391940407929607a46e312f31a46e322f3305cd012c93cd012c059592a46e312f31"
+        "a46e322f3391a46e312f3191a46e322f3390099608a46e312f31a46e322f3305cd012c05c3"
+    )
+    [envelope] = decode(bytes.fromhex(frame))
+    assert (envelope.defers_apply, envelope.promise_ms) == (True, None)

@@ -157,17 +157,28 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
                 return re.search(rb"^kv_state_hash_comparisons_total [1-9]", metrics.read(), re.M) is not None
 
         async with busy(cluster, clients=8) as load:
+            for caller in load.callers[::2]:
+                caller.reads_by_lease = True
             for name in cluster.names:
                 await load.acknowledge(WRITES_BETWEEN)
                 await releases.replace(name)
             await asyncio.to_thread(cluster.wait_until, has_compared, 60, "no state hashes were compared")
             await releases.replace("n2", by_first=True)
             await load.acknowledge(WRITES_BETWEEN)
+            refused = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", asked="n1")
+            assert (refused.returncode, f"n2 runs release {release}" in refused.stderr) == (7, True)
+
+            # The new level shortens the leases while they are in use.
+            await releases.replace("n2")
+            raised = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade")
+            assert raised.returncode == 0, raised.stderr
+            await load.acknowledge(WRITES_BETWEEN)
+            leader, _shard = await load.leader_of_busy_shard()
+            cluster.kill(leader)
+            await load.acknowledge(WRITES_BETWEEN)
         assert load.contradictions() == []
         logs = "".join(map(cluster.log, cluster.names))
         assert not re.search("malformed|Traceback|the state on", logs)
-        refused = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", asked="n1")
-        assert (refused.returncode, f"n2 runs release {release}" in refused.stderr) == (7, True)
 
 
 @pytest.mark.parametrize(("level", "revision"), [(1, SECOND_RELEASE), (2, THIRD_RELEASE)])

@@ -62,6 +62,8 @@ def parse_config(
     config = _with_default_hosts(
         msgspec.structs.replace(config, file=file, variables=variables, unused=unused)
     )
+    if "lease_ms" in tree.get("timeouts", ()):
+        config = msgspec.structs.replace(config, has_lease_ms=True)
     if "script_ms_max" in tree.get("redis", ()):
         config = msgspec.structs.replace(config, has_script_ms_max=True)
     if word == AUTO:

@@ -130,7 +130,7 @@ class Timeouts(SettingsGroup, frozen=True):
         Millis, "milliseconds; election timeouts are random up to this value, so votes rarely split"
     ] = 2000
     lease_ms: Annotated[
-        Millis, "milliseconds a leader serves lease reads without a quorum; below election_ms_min"
+        Millis, "milliseconds of a leader's lease, below election_ms_min; unless set, only its upper bound"
     ] = 700
     founding_s: Annotated[
         float,
@@ -290,7 +290,7 @@ class Tls(SettingsGroup, frozen=True):
 
 
 class Config(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("has_auto_shards", "has_script_ms_max", "file", "variables", "unused")
+    NOT_IN_FILE = ("has_auto_shards", "has_script_ms_max", "has_lease_ms", "file", "variables", "unused")
 
     cluster: Name
     """The cluster's name: up to 64 letters, digits, `.`, `_` and `-`. It cannot change."""
@@ -318,6 +318,8 @@ class Config(SettingsGroup, frozen=True):
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
     has_script_ms_max: bool = False
     """The file or a variable sets `redis.script_ms_max`, which then bounds a script's whole time."""
+    has_lease_ms: bool = False
+    """The file or a variable sets `timeouts.lease_ms`, which then fixes the length of every lease."""
     file: str = "cluster.yaml"
     """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}

@@ -17,6 +17,8 @@ def as_tree(config: Config) -> dict[str, Any]:
         values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()
         if changed := {key: value for key, value in values.items() if value != getattr(defaults, key)}:
             tree[name] = changed
+    if config.has_lease_ms:
+        tree.setdefault("timeouts", {})["lease_ms"] = config.timeouts.lease_ms
     if config.has_script_ms_max:
         tree.setdefault("redis", {})["script_ms_max"] = config.redis.script_ms_max
     if config.browser_hosts:

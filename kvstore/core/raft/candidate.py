@@ -5,7 +5,8 @@ A replica first holds a pre-vote: it asks whether it would win in the next term,
 A voter refuses both votes and pre-votes for `election_ticks_min` after it has heard from a leader, because
 that leader's read lease relies on no other leader being elected in that time. The exception is a leadership
 transfer, for which the leader has given up its lease. The refusal outlasts a change of term: otherwise one
-stray message of a higher term would free the voters while the lease still runs.
+stray message of a higher term would free the voters while the lease still runs. The host may end the
+refusal early if it knows that the lease is over (`Core.release`).
 
 A voter also refuses for that long after its own start, even in a transfer. It may have heard from a leader
 just before the restart.
@@ -130,7 +131,7 @@ def _is_bound(core: Core, message: VoteRequest) -> bool:
         return True
     if message.is_transfer:
         return False  # the leader that asked for this election has given up its lease
-    return core.role is Role.LEADER or core.promise_left > 0
+    return core.is_bound
 
 
 def on_vote_request(core: Core, message: VoteRequest) -> None:

@@ -73,6 +73,7 @@ class Core:
         "heartbeat_elapsed",
         "is_heartbeat_due",
         "is_leader",
+        "is_released",
         "is_reluctant",
         "leader",
         "lease_forbidden",
@@ -180,6 +181,8 @@ class Core:
         self.promise_left = self.settings.election_ticks_min
         """Remaining ticks in which this replica has promised to grant no vote. The read lease of the leader
         that it last heard, possibly before a restart, relies on this promise."""
+        self.is_released = False
+        """Whether `release` has been called since this replica last heard a leader."""
         self._draw_timeout()
 
     def _start_leader_state(self) -> None:
@@ -267,6 +270,11 @@ class Core:
         """Whether this replica leads or has heard from a leader within the minimum election timeout. It is
         also true for that long after a start."""
         return self.is_leader or self.promise_left > 0
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether this replica refuses to help elect another leader than the one that it hears."""
+        return self.is_leader or (self.promise_left > 0 and not self.is_released)
 
     @property
     def is_voter(self) -> bool:
@@ -380,8 +388,8 @@ class Core:
         leader.transfer(self, target)
 
     def campaign(self) -> None:
-        """Ask for pre-votes now, unless this replica hears a leader or must not campaign."""
-        if not self.hears_leader and candidate.may_campaign(self):
+        """Ask for pre-votes now, unless this replica is bound to a leader or must not campaign."""
+        if not self.is_bound and candidate.may_campaign(self):
             candidate.campaign(self, is_transfer=False)
 
     def give_way(self) -> None:
@@ -472,13 +480,22 @@ class Core:
         """Shorten the election timeout, because the connection to the leader is down.
 
         The timeout stays above `election_ticks_min`, because the leader may be alive and serving reads on its
-        lease. The voters campaign two ticks apart to avoid split votes. `turn` rotates their order, so that
-        the new leaders of many groups end up on different nodes."""
-        successors = [voter for voter in self.configuration.voters if voter != self.leader]
-        if self.me in successors:
-            rank = (successors.index(self.me) + turn) % len(successors)
+        lease. The voters campaign two ticks apart to avoid split votes, in the order of `rank_after`."""
+        rank = self.rank_after(self.leader, turn)
+        if rank is not None:
             soonest = self.settings.election_ticks_min + 1 + 2 * rank
             self.election_timeout = min(self.election_timeout, soonest)
+
+    def rank_after(self, lost: ReplicaId | None, turn: int) -> int | None:
+        """This replica's place among the voters that may succeed the leader `lost`, or None. `turn` rotates
+        their order, so that the new leaders of many groups end up on different nodes."""
+        successors = [voter for voter in self.configuration.voters if voter != lost]
+        return (successors.index(self.me) + turn) % len(successors) if self.me in successors else None
+
+    def release(self) -> None:
+        """Allow votes and `campaign` until a leader is heard again. The caller must know that no lease relies
+        on any reply since this replica's start. The wait after a start (`is_fresh`) stays in force."""
+        self.is_released = True
 
     def wake(self) -> None:
         """Leader: resume the heartbeats that were paused (`quiet`). The next Ready has one for every peer."""
@@ -517,6 +534,12 @@ class Core:
         if self.observe is not None:
             self.trace("commit")
 
+    def bind(self) -> None:
+        """Restart the election timer and the promise, because the leader has been heard."""
+        self.elapsed = 0
+        self.promise_left = self.settings.election_ticks_min
+        self.is_released = False
+
     def become_follower(self, term: Term, leader_known: ReplicaId | None) -> None:
         """Become a follower in `term`, the current term or a later one. The leader may be unknown."""
         assert term >= self.term, f"term {self.term} cannot fall to {term}"
@@ -535,8 +558,7 @@ class Core:
         self.leader = leader_known
         self.votes = {}
         if leader_known is not None:
-            self.elapsed = 0
-            self.promise_left = self.settings.election_ticks_min
+            self.bind()
         self._become(Role.FOLLOWER)
 
     def _stop_leading(self) -> None:

@@ -36,16 +36,14 @@ def note_leader(core: Core, source: ReplicaId) -> None:
             raise Corrupt(f"two leaders in term {core.term}: {core.leader} and {source}")
         core.become_follower(core.term, source)
         return
-    core.elapsed = 0
-    core.promise_left = core.settings.election_ticks_min
+    core.bind()
 
 
 def hear_leader(core: Core, source: ReplicaId, term: Term) -> bool:
     """Handle a heartbeat between nodes, which replaces an idle shard's own; see `Core.hear_leader`."""
     if term != core.term or source != core.leader or core.role is not Role.FOLLOWER:
         return False
-    core.elapsed = 0
-    core.promise_left = core.settings.election_ticks_min
+    core.bind()
     return core.commit == core.log.last_index
 
 

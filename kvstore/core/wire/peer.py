@@ -119,6 +119,9 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, tag=4):
     defers_apply: bool = False
     """Sent with an AppendReply: no reads are waiting at the sender's replica, so the leader may delay telling
     it about a new commit index."""
+    promise_ms: Annotated[int, Meta(ge=0, lt=1 << 32)] | None = None
+    """Sent with an AppendRequest or a Heartbeat: for this long, a broken link to the sender is no reason to
+    elect another leader, because its lease may rely on the receiver. None means a whole election timeout."""
 
 
 class ForwardWrite(msgspec.Struct, frozen=True, array_like=True, tag=5):

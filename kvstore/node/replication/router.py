@@ -344,6 +344,7 @@ class Router:
         if call.shortcut is not None and call.shortcut.is_deferred:
             call.shortcut.answer(replica, call, replica.known_clock_ms)
         elif call.is_unlogged:
+            self._host.use_lease(replica)
             has_lease = replica.holds_lease(self._now())
             # The lease is not enough: a committed seal lets the children serve before it is applied here.
             if has_lease and replica.has_applied_all:
@@ -362,8 +363,12 @@ class Router:
                 return
             if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
                 self._host.propose(replica, call)
-        elif call.consistency != "lease" or not self._serve_lease(replica, call):
-            replica.reads.wants_lease |= call.consistency == "lease"
+        else:
+            if call.consistency == "lease":
+                self._host.use_lease(replica)
+                if self._serve_lease(replica, call):
+                    return
+                replica.reads.wants_lease = True
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
 
@@ -429,6 +434,7 @@ class Router:
 
     def _try_shortcut(self, replica: Replica, call: Call, shortcut: Shortcut) -> bool:
         """Answer a command from the applied state, like a lease read. False if it must be proposed."""
+        self._host.use_lease(replica)
         now = self._now()
         if not replica.has_applied_all or not replica.holds_lease(now):
             return False

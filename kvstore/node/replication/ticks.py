@@ -15,13 +15,17 @@ class Ticks:
         self.count = 0
         self.delay = Peak()
         """Seconds by which recent ticks were late."""
-        self._due_at = self._stalled_at = self._backlog_until = 0.0
+        self.steady_s = 0.0
+        """The time of the last tick, on a clock that counts only what the ticks' timers have waited. It may
+        be slow, but a jump of the node's clock does not make it fast."""
+        self._began_at = self._due_at = self._stalled_at = self._backlog_until = 0.0
 
     def start(self, now: float) -> None:
-        self._due_at = now + self._tick_s
+        self._began_at, self._due_at = now, now + self._tick_s
 
     def begin(self, now: float) -> None:
         """Record how late the tick is that runs now."""
+        self.steady_s, self._began_at = self.steady_at(now), now
         self.delay.note(now - self._due_at, now)
         if now - self._due_at > BACKLOG_S:
             self._note_stall(now)
@@ -31,6 +35,11 @@ class Ticks:
         them would make followers start elections."""
         self._due_at = max(self._due_at + self._tick_s, now + self._tick_s / 2)
         return self._due_at - now
+
+    def steady_at(self, now: float) -> float:
+        """A moment between two ticks on the clock of `steady_s`. After a jump of the node's clock it may be
+        too late, so it can start a wait but must not end one."""
+        return self.steady_s + min(now, self._due_at) - self._began_at
 
     def received_at(self, now: float) -> float:
         """The time at which a frame that is read `now` counts as received. After a stall of this process,

@@ -87,6 +87,17 @@ class ClusterInvariants:
             self._check_hash(replica.shard, replica.machine.applied, replica.machine.state_hash)
             self.membership.look(process, replica)
             self.pace.look(replica)
+            if core.is_leader:
+                self._check_leases(replica)
+
+    def _check_leases(self, leader: Replica) -> None:
+        """No leader is elected within the lease of an earlier one, whether or not a client reads there."""
+        for process in self._cluster.processes.values():
+            other = process.node.host.replicas.get(leader.shard)
+            if other and other.core.term < leader.core.term and other.holds_lease(process.runtime.now()):
+                raise InvariantViolated(
+                    f"shard {leader.shard}: {leader.me} leads within the lease of {other.me}"
+                )
 
     def _check_hash(self, shard: ShardId, applied: int, state_hash: int) -> None:
         known = self._hashes.setdefault((shard, applied), state_hash)

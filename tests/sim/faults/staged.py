@@ -33,6 +33,8 @@ DECIDED_S = 3.0
 MOVE_S = 2.0
 BEHIND_S = (1.2, 2.5)
 """How long a follower is cut off so that it needs a snapshot."""
+DOWN_S = (0.05, 0.2, 0.5, 1.2)
+"""How long a link stays down after a reset."""
 
 
 class Staged:
@@ -126,6 +128,33 @@ class Staged:
 
         self._later(self.rng.uniform(1.5, 2.0), mute)
         return "late_answers"
+
+    # ---- links that are reset --------------------------------------------------------------------
+
+    def reset_leader(self) -> str:
+        """Reset the links of a leader that uses its lease, as a proxy may. To its followers it looks dead."""
+        found = self._led_shard(1)
+        if found is None:
+            return "nothing"
+        shard, leader, others = found
+        self.faults.hurry(shard, 1.2)
+        after_s, spread_s = self.rng.uniform(0.1, 0.4), self.rng.choice((0.0, 0.0, 0.2))
+        down_s = self.rng.choice(DOWN_S)
+        for other in others:
+            reset = partial(self.cluster.reset_links, leader.name, other, down_s)
+            self._later(after_s + self.rng.uniform(0, spread_s), reset)
+        return "reset_leader"
+
+    def flapping_links(self) -> str:
+        """Reset the links between random nodes several times within a second."""
+        names = self.cluster.node_ids()
+        if len(names) < 2:
+            return "nothing"
+        self.faults.hurry(seconds=1.2)
+        for _ in range(2 * len(names)):
+            reset = partial(self.cluster.reset_links, *self.rng.sample(names, 2), self.rng.choice(DOWN_S) / 3)
+            self._later(self.rng.random(), reset)
+        return "flapping_links"
 
     # ---- leadership changes that the old leader misses -------------------------------------------
 
@@ -412,6 +441,7 @@ STAGED = {
 STAGED_LATER = {
     "late": {"unheard_coordinator": 4.5, "equal_rival": 3.2},
     "later": {"late_decision": 2.5},
+    "resets": {"reset_leader": 1.2, "flapping_links": 0.6},
 }
 """More staged faults, each group drawn from an rng of that name so that other seeds stay unchanged."""
 STAGED_MOVES = {"move": 1.0, "move_and_ambush": 4.0}

@@ -122,6 +122,12 @@ class ReleaseWatch:
     def _check_message(self, above: Features, message: peer.PeerMessage, who: str) -> None:
         if type(message) in above.messages:
             self._fail(f"{who} a {type(message).__name__}")
+        if (
+            isinstance(message, peer.RaftMessages)
+            and message.promise_ms is not None
+            and not above.has_short_promises
+        ):
+            self._fail(f"{who} the length of a promise")
         try:
             if isinstance(message, peer.ForwardWrite):
                 above.check_command(message.command, is_meta=message.shard == META_SHARD)

@@ -484,7 +484,7 @@ def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:
 
 
 def _config(config: Config, rng: Random, aim: Aim) -> Config:
-    """Vary the settings: slow or short-lived snapshots, and automatic moves on or off."""
+    """Vary the settings: slow or short-lived snapshots, automatic moves on or off, long or short leases."""
     snapshot = msgspec.structs.replace(
         config.snapshot,
         bytes_per_s=rng.choice((100_000, 64 << 20)),
@@ -498,4 +498,6 @@ def _config(config: Config, rng: Random, aim: Aim) -> Config:
         replace_s=rng.choice((4.0, 600.0)),
         transfer_s=2.0,
     )
-    return msgspec.structs.replace(config, snapshot=snapshot, placement=placement)
+    return msgspec.structs.replace(
+        config, snapshot=snapshot, placement=placement, has_lease_ms=rng.random() < 0.3
+    )

@@ -268,7 +268,7 @@ class Script:
                 return message
             passed = [change(source, target, each) for each in message.messages]
             kept = tuple(each for each in passed if each is not None)
-            return peer.RaftMessages(message.shard, kept) if kept else None
+            return peer.RaftMessages(message.shard, kept, promise_ms=message.promise_ms) if kept else None
 
         self.network.sift = changed
 
@@ -344,5 +344,5 @@ def unremembered(message: peer.PeerMessage) -> peer.PeerMessage:
 def with_timeouts(**values: Any) -> Edit:
     """Settings of the section `timeouts`, for `Script(edit=...)`."""
     return lambda config: msgspec.structs.replace(
-        config, timeouts=msgspec.structs.replace(config.timeouts, **values)
+        config, timeouts=msgspec.structs.replace(config.timeouts, **values), has_lease_ms="lease_ms" in values
     )

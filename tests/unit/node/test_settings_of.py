@@ -11,6 +11,12 @@ def with_timeouts(timeouts: str) -> Config:
 
 def test_a_lease_is_as_long_as_configured() -> None:
     assert host_settings(with_timeouts("lease_ms: 650")).lease_s == 0.65
+    assert host_settings(with_timeouts("lease_ms: 650")).renewal_s == 0.65
+
+
+def test_a_lease_without_a_set_length_bridges_one_heartbeat() -> None:
+    settings = host_settings(with_timeouts("heartbeat_ms: 200"))
+    assert (settings.renewal_s, settings.lease_s) == (0.2, 0.7)
 
 
 def test_a_lease_ends_before_a_promise_that_is_counted_in_coarse_ticks() -> None:

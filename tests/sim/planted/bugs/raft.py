@@ -222,7 +222,8 @@ def lease_from_receipt() -> Iterator[None]:
     def late(self: Host, node: Any, envelope: Any) -> None:
         if envelope.shard in self.replicas:
             lease = self.replicas[envelope.shard].lease
-            lease.unanswered = dict.fromkeys(lease.unanswered, self.runtime.now())
+            for number, sent in lease.unanswered.items():
+                lease.unanswered[number] = sent._replace(left_at=self.runtime.now())
         receive(self, node, envelope)
 
     with patch.object(Host, "_on_raft", late):

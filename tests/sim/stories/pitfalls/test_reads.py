@@ -21,18 +21,21 @@ from kvstore.core.raft.messages import (
 from kvstore.core.wire import peer
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.leader_lease import Round
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.router import Router
 from kvstore.types import NodeId
-from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script
+from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script, with_timeouts
 
 
 def _led_by_n1() -> Script:
-    script = Script()
+    """n1 holds a lease that is long enough for the schedules to happen within it."""
+    script = Script(edit=with_timeouts(lease_ms=700))
     script.start()
     script.lead(N1)
     assert script.put(N1, "a", "old").status == 201
     script.run(0.5)
+    assert script.value(N1, "a", "lease") == "old"
     return script
 
 
@@ -183,7 +186,7 @@ def _date_rounds_again_and_again(patch: pytest.MonkeyPatch) -> None:
     def advance_and_date(host: Host, replica: Replica) -> None:
         advance(host, replica)
         if replica.led_term is not None:
-            replica.lease.unanswered.setdefault(replica.core.round, host.runtime.now())
+            replica.lease.unanswered.setdefault(replica.core.round, Round(host.runtime.now(), 0.7))
 
     patch.setattr(Host, "advance", advance_and_date)
 
@@ -255,6 +258,8 @@ def test_pitfall_06_a_lease_read_waits_for_what_is_committed_but_not_applied() -
 def deposed_leader_hears_that_a_node_is_alive() -> None:
     script = _led_by_n1()
     script.run_until(lambda: script.replica(N1).core.quiet, 3.0, "the shard is quiet")
+    # From now on, the node's heartbeats stand for this shard.
+    script.run(0.5)
     held: list[peer.NodeHeartbeatReply] = []
 
     def holds_beat_replies(
@@ -337,6 +342,7 @@ def timeout_now_arrives_after_the_transfer_was_given_up() -> None:
     assert held
     assert script.leader() == N1
     assert script.put(N1, "a", "old").status == 200, "the leader goes on"
+    assert script.value(N1, "a", "lease") == "old"
     script.run(0.3)
     script.mend()
     script.network.inject(N1, N2, peer.RaftMessages(SHARD, (held[0],)))

@@ -8,7 +8,7 @@ from kvstore.base.runtime.gathering import HOLD_S, WRITES_MIN
 from kvstore.core.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
 from kvstore.core.wire import peer
 from kvstore.types import NodeId
-from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stages.script import N1, N2, N3, Script, with_timeouts
 from tests.support.shares import few
 
 N4, N5 = NodeId("n4"), NodeId("n5")
@@ -79,7 +79,7 @@ def test_two_of_five_that_are_cut_off_together_confirm_no_read() -> None:
 
 
 def test_followers_honour_the_lease_when_their_links_are_reset() -> None:
-    script = led_by_n1()
+    script = led_by_n1(edit=with_timeouts(lease_ms=700))
     assert script.value(N1, "a", "lease") == "old"
     script.network.astray |= {pair for name in (N2, N3) for pair in ((N1, name), (name, N1))}
     write_at_the_next_leader(script, (N2, N3))
@@ -123,5 +123,5 @@ def test_writes_go_on_soon_after_the_first_leaders_process_has_died(seed: int, i
     script.kill(leader)
     killed_at = script.world.now
     assert script.put(other, "a", "new").status == 200
-    assert script.world.now - killed_at < 1.1
+    assert script.world.now - killed_at < 0.25
     script.check()

@@ -31,8 +31,10 @@ def test_a_file_with_every_default_written_out_means_the_same() -> None:
         section, _, name = path.partition(".")
         lines.setdefault(section, []).append(f"  {name}: {default}")
     text = "\n".join(f"{section}:\n" + "\n".join(rows) for section, rows in lines.items())
-    # The one exception: a script limit that is written out also bounds the script's commands.
-    assert parse_config(f"{TEXT}{text}\n") == replace(parse_config(TEXT), has_script_ms_max=True)
+    # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
+    assert parse_config(f"{TEXT}{text}\n") == replace(
+        parse_config(TEXT), has_script_ms_max=True, has_lease_ms=True
+    )
 
 
 def test_the_error_for_an_unknown_node_lists_the_known_nodes() -> None:
@@ -67,3 +69,11 @@ def test_a_script_limit_that_is_set_to_its_default_counts_as_set_and_reaches_joi
 def test_the_example_in_the_repository_is_valid_and_warns_of_nothing() -> None:
     text = (Path(__file__).parents[4] / "cluster.yaml").read_text(encoding="utf-8")
     assert parse_config(text).warnings() == []
+
+
+def test_a_lease_length_that_is_set_to_its_default_is_passed_on_to_joining_nodes() -> None:
+    in_file = parse_config(TEXT + "timeouts: {lease_ms: 700}")
+    in_variable = parse_config(TEXT, environment={"KVSTORE_TIMEOUTS_LEASE_MS": "700"})
+    for config in (in_file, in_variable):
+        assert (config.has_lease_ms, as_tree(config)["timeouts"]) == (True, {"lease_ms": 700})
+    assert not parse_config(TEXT).has_lease_ms

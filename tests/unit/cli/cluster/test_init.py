@@ -40,8 +40,8 @@ def test_a_comment_removed_is_the_default_set() -> None:
     uncommented = "\n".join(line.replace("  # ", "  ", 1) if line.startswith("  # ") else line
                             for line in text.splitlines())  # fmt: skip
     plain, full = parse_config(text), parse_config(uncommented)
-    # The one exception: a script limit that is written out also bounds the script's commands.
-    assert replace(plain, has_script_ms_max=True) == full
+    # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
+    assert replace(plain, has_script_ms_max=True, has_lease_ms=True) == full
     assert plain.limits == Config.__struct_defaults__[-9] or plain.limits == full.limits
 
 

@@ -406,3 +406,36 @@ def test_a_newborn_that_has_heard_a_leader_does_not_campaign() -> None:
     core.step(beat(1))
     core.campaign()
     assert (core.role, core.leader) == (Role.FOLLOWER, rid(2))
+
+
+# --- released by the host
+
+
+def test_released_voter_votes_and_campaigns() -> None:
+    core = make_core(1, term=2)
+    core.step(beat(2))
+    core.release()
+    core.step(ask_vote(3, (9, 2), source=3, is_pre_vote=True))
+    assert granted(core) == [True]
+    core.campaign()
+    assert core.role is Role.PRE_CANDIDATE
+    assert core.hears_leader, "a recovery must still wait for the whole timeout"
+
+
+@pytest.mark.parametrize("term", [2, 3])
+def test_released_voter_is_bound_again_by_any_leader(term: int) -> None:
+    core = make_core(1, term=2)
+    core.step(beat(2))
+    core.release()
+    core.step(beat(term))
+    core.step(ask_vote(4, (9, 2), source=3, is_pre_vote=True))
+    assert granted(core) == [False]
+
+
+def test_release_frees_neither_a_leader_nor_a_voter_that_has_just_started() -> None:
+    for core in (make_leader(1), make_core(1, fresh=True)):
+        role = core.role
+        core.release()
+        core.campaign()
+        core.step(ask_vote(9, (9, 8), is_pre_vote=True))
+        assert (granted(core), core.role) == ([False], role)
