@@ -168,7 +168,9 @@ def read_with_any_peer() -> Iterator[None]:
 )
 def broken_link_ends_the_promise() -> Iterator[None]:
     def at_once(self: Core, turn: int) -> None:
-        self.promise_left, self.elapsed = 0, self.election_timeout
+        # The voters still take turns, or a split vote could outlast the lease.
+        soonest = self.elapsed + 2 + 2 * (self.rank_after(self.leader, turn) or 0)
+        self.promise_left, self.election_timeout = 0, min(self.election_timeout, soonest)
 
     with patch.object(Core, "suspect_leader", at_once):
         yield
