@@ -253,9 +253,12 @@ def a_quick_crystal_was_cut_off() -> None:
     script.cut(N1, N2)
     script.run(20.0)
     script.kill(N1)
+    killed_at = script.world.now
     script.lead(N2)
     died_at = _time_of_death(script, "a", 8.0)
-    assert died_at >= due_at, f"{due_at - died_at} s early"
+    # A shard's clock runs at the rate of its leader's. Only what n2 has gained as a follower must not count.
+    earliest = killed_at + (due_at - killed_at) / script.cluster.machines[N2].clock_rate
+    assert died_at >= earliest, f"{earliest - died_at} s early"
     assert died_at <= due_at + 20.0 * (1 - FOLLOWED_PACE / 1000) + 2.0
     script.restart(N1)
     script.check()
