@@ -4,7 +4,8 @@ A read is safe once a quorum has been seen in the leader's term after the read a
 group of three, the leader and any one follower are a quorum, so one exchange between them is enough:
 
 - a follower sends its term in the request, and the leader answers at once with its commit index;
-- a leader asks its followers for their terms, and the first answer confirms its own commit index.
+- a leader asks its followers for their terms, and the first answer confirms its own commit index. Until the
+  next tick it then asks only that follower. So a follower that stops delays reads once, by at most a tick.
 
 The requests of all shards share one frame per peer, and do not wake an idle Raft group. The fallback is
 Raft's usual round of heartbeats to all followers. It is used in larger groups, before the leader has
@@ -13,6 +14,7 @@ committed in its term, with a node of an older release, and when no answer arriv
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from kvstore.base.runtime.protocols import Lane
@@ -36,13 +38,15 @@ NO_INDEX = LogIndex(0)
 class PendingRequest:
     """An unanswered `IndexRequest` for the reads of one replica. `leader` is None if that replica leads."""
 
-    __slots__ = ("asked_at", "context", "leader", "replica")
+    __slots__ = ("asked_at", "context", "leader", "replica", "unasked")
 
     def __init__(self, replica: Replica, leader: NodeId | None, now: float) -> None:
         self.replica = replica
         self.context = replica.reads.begin()
         self.leader = leader
         self.asked_at = now
+        self.unasked: Sequence[NodeId] = ()
+        """The followers that a leader asks only if it has no answer at the next tick."""
 
 
 class ReadIndexes:
@@ -50,6 +54,8 @@ class ReadIndexes:
         self._host = host
         self._leaders = leaders
         self._asks: dict[int, PendingRequest] = {}
+        self._quickest: set[NodeId] = set()
+        """The followers that have been the first to confirm a read since the last tick."""
         self._next_id = host.runtime.rng.getrandbits(48)
         host.register({IndexRequest: self._on_request, IndexReply: self._on_reply})
 
@@ -63,15 +69,18 @@ class ReadIndexes:
             if leader is not None and self._host.transport.is_connected(leader):
                 self._begin(replica, leader, [leader])
         elif core.partners and core.has_committed_in_term and not replica.reads.wants_lease:
-            self._begin(replica, None, [node_of(partner) for partner in core.partners])
+            nodes = [node_of(partner) for partner in core.partners]
+            first = [node for node in nodes if node in self._quickest][:1] or nodes
+            self._begin(replica, None, first).unasked = [node for node in nodes if node not in first]
         else:
             core.read(replica.reads.begin())
 
-    def _begin(self, replica: Replica, leader: NodeId | None, nodes: list[NodeId]) -> None:
+    def _begin(self, replica: Replica, leader: NodeId | None, nodes: list[NodeId]) -> PendingRequest:
         self._next_id += 1
-        self._asks[self._next_id] = PendingRequest(replica, leader, self._host.runtime.now())
+        ask = self._asks[self._next_id] = PendingRequest(replica, leader, self._host.runtime.now())
         for node in nodes:
             self._send(self._next_id, replica, node)
+        return ask
 
     def _send(self, number: int, replica: Replica, node: NodeId) -> None:
         self._host.post(
@@ -109,6 +118,7 @@ class ReadIndexes:
             if index is None:
                 self._fall_back(ask)
                 return
+            self._quickest.add(node)
         elif reply.error is None:
             index = reply.index
         else:
@@ -126,11 +136,16 @@ class ReadIndexes:
 
     def sweep(self, now: float) -> None:
         """Repeat unanswered requests, and reroute reads whose leader has changed. Runs every tick."""
+        self._quickest.clear()
         for number, ask in list(self._asks.items()):
             replica, is_late = ask.replica, now - ask.asked_at > RETRY_S
             if ask.leader is None:
                 if is_late or replica.led_term is None:
                     self._fall_back(self._asks.pop(number))
+                    continue
+                for node in ask.unasked:
+                    self._send(number, replica, node)
+                ask.unasked = ()
             elif not (self._follows(replica, ask.leader) and replica.reads.is_awaited(ask.context)):
                 del self._asks[number]
                 for call in replica.reads.lost([ask.context]):

@@ -57,6 +57,26 @@ def test_a_leader_does_not_wait_for_a_silent_follower() -> None:
     assert value_of(group.read(N1, b"a").wait(0.02)) == b"1"
 
 
+def test_a_leader_asks_only_the_quickest_follower_until_that_falls_silent() -> None:
+    group, asked = quiet_group(), []
+
+    def note(source, target, message):
+        if isinstance(message, peer.IndexRequest):
+            asked.append(target)
+        return message
+
+    group.network.sift = note
+    for _ in range(20):
+        asked.clear()
+        assert value_of(group.read(N1, b"a").wait()) == b"1"
+        if len(asked) == 1:
+            break
+    [quickest] = asked
+    group.part(quickest)
+    for limit_s in (group[N1].host.settings.tick_s + 0.02, *[0.02] * 50):
+        assert value_of(group.read(N1, b"a").wait(limit_s)) == b"1"
+
+
 def test_a_leader_whose_requests_are_lost_confirms_by_a_round() -> None:
     group = quiet_group()
     group.network.sift = lambda _, __, message: None if isinstance(message, peer.IndexRequest) else message
