@@ -102,10 +102,13 @@ class Membership:
             check_is_new(replica.shard, replica.me)
 
         def written(records: list[Record], *more: Any, **how: Any) -> None:
+            failure_count = len(failures)
             for record in records:
                 if isinstance(record, ShardCreated):
                     check_is_new(record.shard, replica_id(process.name, record.incarnation))
-            write_down(records, *more, **how)
+            # The log would fail its own assertion on such a record, and hide this check's verdict.
+            if len(failures) == failure_count:
+                write_down(records, *more, **how)
 
         def check_is_new(shard: ShardId, replica: ReplicaId) -> None:
             if (shard, replica) in self._ended:
