@@ -213,13 +213,20 @@ def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
 
 @pytest.mark.slow
 def test_the_next_leader_of_the_meta_shard_continues_balancing() -> None:
+    """It plans anew, and the planner leaves a node alone that is one replica off its share of 3."""
     script = begin(N4, N5)
-    for _ in range(6):
+
+    def is_balanced() -> bool:
+        held = replicas(script)
+        return len(held) == 5 and set(held.values()) <= {2, 3, 4}
+
+    for kill_count in range(6):
         script.run(2.0)
+        assert kill_count or not is_balanced(), "the first leader has left no work"
         leader = script.leader(META_SHARD)
         if leader is not None:
             script.kill(leader)
             script.run(3.0)
             script.restart(leader)
-    script.run_until(lambda: set(replicas(script).values()) == {3}, 90.0, "all have their share")
+    script.run_until(is_balanced, 90.0, "all have their share")
     script.check()
