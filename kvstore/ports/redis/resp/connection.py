@@ -24,6 +24,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encod
 from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
+from kvstore.ports.redis.resp.held_output import HeldOutput
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.transactions import Transaction
@@ -57,19 +58,13 @@ _NEED_NO_EARLIER_REPLY: Final = frozenset({"multi", "exec", "discard", "unwatch"
 """These are handled without waiting for earlier replies, so MULTI ... EXEC needs no extra trip to a shard."""
 _TIMED_BY_PIPELINE: Final = frozenset({"exec", "flushall"})
 _NEVER_QUEUED: Final = frozenset({"multi", "exec", "discard", "watch", "quit", "reset"})
-_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
-    [
-        "subscribe",
-        "psubscribe",
-        "ssubscribe",
-        "unsubscribe",
-        "punsubscribe",
-        "sunsubscribe",
-        "ping",
-        "quit",
-        "reset",
-    ]
+_RUN_WHILE_HELD: Final = frozenset(
+    {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "ping"}
 )
+"""These run while an earlier (UN)SUBSCRIBE is unconfirmed. Others wait, since they may count subscribers."""
+_ALLOWED_WHILE_SUBSCRIBED: Final = _RUN_WHILE_HELD | {"quit", "reset"}
+_HELD_FULL_BYTES: Final = 4 << 20
+"""With this much output held back, no further command starts."""
 _RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced"})
 _INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
 """The reply to a blocking command that was cut short starts with one of these: a null if it found no element,
@@ -138,6 +133,7 @@ class Connection:
         self.pipeline = CommandQueue(self)
         self.transaction = Transaction(self)
         self.subscriber = Subscriber(self)
+        self.held = HeldOutput(self._send_held)
         self.is_open = True
         self.is_serving = False
         self.is_trusted = False
@@ -188,7 +184,7 @@ class Connection:
         self.is_ending = True
         if self.is_serving:
             self.pipeline.end_wait()
-        else:
+        elif not self.held.parts:
             self.close()
 
     def on_drain(self) -> None:
@@ -202,6 +198,7 @@ class Connection:
             del self.port.connections[self.id]
             self._input.clear()
             self._output.clear()
+            self.held.clear()
             # Free the buffers now: reference cycles keep this object alive until garbage collection.
             self._parser = Parser(0)
             self.transaction.clear()
@@ -257,8 +254,18 @@ class Connection:
     def write(self, encoded: bytes) -> None:
         if encoded[0] == _MINUS:
             self.port.count_error(encoded)
-        self._output.append(encoded)
-        self._output_bytes += len(encoded)
+        if self.held.parts:
+            self.held.add(encoded)
+        else:
+            self._output.append(encoded)
+            self._output_bytes += len(encoded)
+
+    def _send_held(self, output: list[bytes]) -> None:
+        self._output += output
+        self._output_bytes += sum(map(len, output))
+        self.flush()
+        if self.is_ending and not self.is_serving:
+            self.end()
 
     def flush(self) -> None:
         if output := self._output:
@@ -283,6 +290,7 @@ class Connection:
 
     def close(self, error: Error | None = None) -> None:
         if self.is_open:
+            self.held.clear()
             if error is not None:
                 self.write(encode(error, self.protocol))
             self.flush()
@@ -316,6 +324,8 @@ class Connection:
                 if pipeline.is_full:
                     await pipeline.finish()
                 if pipeline.is_empty:
+                    if self.held.byte_count >= _HELD_FULL_BYTES:
+                        await self.held.until_sent()
                     await self.pause()
                     continue
                 if parser.is_inside_command:
@@ -352,7 +362,7 @@ class Connection:
             log.error("a Redis connection of %s failed", self.peer[0], exc_info=error)
             self.close(Error(b"ERR outcome unknown: the node failed to handle this; its log says more"))
         elif self.is_ending:
-            self.close()
+            self.end()
         elif self.is_open:
             self.flush()
             if self._parser.is_inside_command and not self._is_input_awaited:
@@ -407,6 +417,16 @@ class Connection:
             return True
         self.last_command = command.name
         self.port.command_counts[command.name] += 1
+        if self.held.parts and command.name not in _RUN_WHILE_HELD:
+            return self._dispatch_when_confirmed(command, words)
+        return self._dispatch(command, words)
+
+    async def _dispatch_when_confirmed(self, command: Command, words: list[bytes]) -> None:
+        await self.held.until_sent()
+        if not isinstance(taken := self._dispatch(command, words), bool):
+            await taken
+
+    def _dispatch(self, command: Command, words: list[bytes]) -> _Taken:
         if not self.is_open:
             return True
         if self.transaction.is_open and command.name not in _NEVER_QUEUED:
@@ -456,6 +476,7 @@ class Connection:
 
     async def _finish_and_close(self, error: Error) -> None:
         await self.pipeline.finish()
+        await self.held.until_sent()
         self.close(error)
 
     async def _run_handler(self, command: Command, words: list[bytes]) -> None:

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.turns import Slices
 from kvstore.ports.redis.engine.audience import REPORTS, Kind
 from kvstore.ports.redis.engine.outcomes import PAUSE
-from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply, encode
+from kvstore.ports.redis.engine.replies import Error, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
 from kvstore.ports.redis.service.checks import may_use
@@ -25,8 +26,8 @@ LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|nu
 """Until all nodes are upgraded to share their subscriber counts, the connection answers these PUBSUB
 subcommands itself, from its own node's subscribers."""
 _NAMES_AT_ONCE: Final = 500
-"""SUBSCRIBE, UNSUBSCRIBE and their variants handle this many channels or patterns at a time, and then wait
-until the other nodes know the new subscriber counts."""
+"""SUBSCRIBE, UNSUBSCRIBE and their variants handle this many channels or patterns at a time. Before the next
+ones, they wait until the other nodes know the new subscriber counts."""
 _UNSUBSCRIBE: Final = {
     Kind.CHANNEL: b"unsubscribe",
     Kind.PATTERN: b"punsubscribe",
@@ -41,9 +42,6 @@ class Subscriber:
         self._connection = connection
         self._subscriptions = connection.port.subscriptions
         self._is_flush_due = False
-        self._held: list[bytes] | None = None
-        """Replies and messages that are held back until the other nodes know of a (UN)SUBSCRIBE."""
-        self._held_bytes = 0
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
 
@@ -82,26 +80,25 @@ class Subscriber:
         """Calls `change` to (un)subscribe each name, and sends its reply once the other nodes know of it."""
         connection = self._connection
         for start in range(0, len(names), _NAMES_AT_ONCE):
-            held: list[bytes] = []
-            self._held, self._held_bytes, refusal = held, 0, None
+            if start:
+                await connection.held.until_sent()
+            released = connection.held.hold()
             try:
                 for name in names[start : start + _NAMES_AT_ONCE]:
                     if not connection.is_open:
                         return
-                    held.append(encode(change(name), connection.protocol))
+                    connection.write(encode(change(name), connection.protocol))
                     await connection.pause()
-            except CommandError as error:
-                refusal = error
-            if not await connection.port.census.spread(connection.new_context().deadline if adds else None):
-                connection.close(
-                    Error(b"TRYAGAIN the leader of a database did not learn of the subscription")
-                )
-            self._held, self._held_bytes = None, 0
-            for encoded in held:
-                connection.write(encoded)
-            if refusal is not None:
-                raise refusal
-            await connection.pause()
+            finally:
+                spread = connection.port.census.spread(connection.new_context().deadline if adds else None)
+                spread.on_done(partial(self._on_spread, released))
+
+    def _on_spread(self, released: Promise[None], spread: Promise[bool]) -> None:
+        if not spread.result():
+            self._connection.close(
+                Error(b"TRYAGAIN the leader of a database did not learn of the subscription")
+            )
+        released.resolve(None)
 
     async def leave_all(self) -> None:
         if self.count:
@@ -118,12 +115,8 @@ class Subscriber:
         connection = self._connection
         if not connection.is_open:
             return
-        if connection.unsent_bytes + self._held_bytes > UNSENT_BYTES_MAX:
+        if connection.unsent_bytes + connection.held.byte_count > UNSENT_BYTES_MAX:
             connection.drop()
-            return
-        if self._held is not None:
-            self._held.append(encoded)
-            self._held_bytes += len(encoded)
             return
         connection.write(encoded)
         if not self._is_flush_due:

@@ -67,6 +67,27 @@ def test_no_message_comes_before_the_confirmation():
     assert client.received == [["subscribe", "news", 1], ["message", "news", "m"]]
 
 
+def test_a_subscription_begins_while_earlier_ones_wait_for_a_dead_node():
+    """Celery subscribes to each result without reading the confirmation."""
+    script = RedisScript()
+    client = subscriber(script, N2, "SUBSCRIBE old")
+    client.received.clear()
+    script.kill(N3)
+    for line in ("SUBSCRIBE a", "UNSUBSCRIBE old", "PING", "SUBSCRIBE news", "QUIT"):
+        client.link.send(tuple(line.split()))
+    script.run(0.2)
+    assert (count(script), client.received) == (b":1\r\n", []), "wrong: a subscription began late"
+    script.run(census.HELD_S + census.TICK_S)
+    assert client.received[:6] == [
+        ["subscribe", "a", 2],
+        ["unsubscribe", "old", 1],
+        ["pong", ""],
+        ["subscribe", "news", 2],
+        ["message", "news", "m"],
+        "OK",
+    ]
+
+
 @pytest.mark.parametrize("end", ["unsubscribes", "closes", "dies", "is cut off", "restarts"])
 def test_a_subscriber_stops_being_counted(end):
     script = RedisScript()
