@@ -246,6 +246,7 @@ def test_values_may_come_back_when_they_are_finalized():
         gc.collect()
         done.set()
 
+    gc.collect()  # The finalizers of other tests' garbage may wait for servers that are gone.
     threading.Thread(target=work, daemon=True).start()
     assert done.wait(10)
     assert len(cache) <= 2
