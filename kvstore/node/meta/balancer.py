@@ -311,9 +311,10 @@ class Balancer:
         self._handed_over = {shard: at for shard, at in self._handed_over.items() if now - at < rest_s}
         for shard, group in observed.groups.items():
             before = self._last_leaders.get(shard, group.leader)
-            if before != group.leader and before in group.live:
+            if before != group.leader and before in group.live and shard not in self._handed_over:
                 # The old leader is alive, so an operator may have asked for this transfer: do not undo it.
-                self._handed_over.setdefault(shard, now)
+                # Keep the meta shard too, because its next leader would not know that.
+                self._handed_over[shard] = self._handed_over[META_SHARD] = now
         known = self._last_leaders | {shard: group.leader for shard, group in observed.groups.items()}
         self._last_leaders = {shard: node for shard, node in known.items() if shard in observed.desired}
         transfer = next_transfer(observed, plan, {*self._handed_over, *held})

@@ -201,6 +201,23 @@ def test_a_transfer_by_hand_is_not_forgotten_by_handing_over_the_meta_shard() ->
 
 
 @pytest.mark.slow
+def test_the_meta_shard_also_stays_after_a_transfer_by_hand_to_the_preferred_leader() -> None:
+    """Otherwise the next balancer would undo a second transfer that it has not seen happen."""
+    script = Script(shards=4, edit=lambda config: replace(config, placement=PlacementSettings()))
+    script.start()
+    script.run(80.0)
+    [shard] = [each for each in range(4) if script.leader(each) == N2]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(balancer, "next_transfer", lambda *arguments: None)
+        script.lead(N1, shard)
+        script.lead(N2, META_SHARD)
+        script.run(balancer.IDLE_CHECK_S + 1.0)
+        script.lead(N2, shard)
+    script.run(30.0)
+    assert script.leader(META_SHARD) == N2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [N1, N2])
 def test_the_leader_of_the_only_shard_stays(name: NodeId) -> None:
     """Regression: the leader was moved a second after the start, so requests to it took a detour."""
