@@ -38,6 +38,24 @@ def incarnation_of(replica: ReplicaId) -> Incarnation:
     return Incarnation(int(replica.rpartition("/")[2]))
 
 
+def extra_node_id(machine: NodeId, number: int) -> NodeId:
+    """The id of a further node on a machine with several cores. No id that users choose contains `+`."""
+    return NodeId(f"{machine}+{number}")
+
+
+def machine_of(node: NodeId) -> NodeId:
+    """The id of the node's machine, which is that of its main node: `n1` for both `n1` and `n1+2`."""
+    return NodeId(node.partition("+")[0])
+
+
+def is_extra(node: NodeId) -> bool:
+    return "+" in node
+
+
+def number_of(node: NodeId) -> int:
+    return int(node.partition("+")[2] or 1)
+
+
 def shard_name(shard: int) -> int | str:
     """Returns a shard's id as kvctl's arguments spell it: a number, or "meta"."""
     return "meta" if shard == META_SHARD else int(shard)

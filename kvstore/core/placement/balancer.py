@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.core.placement.planner import Placement
 from kvstore.core.placement.ring import Member
-from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.types import META_SHARD, NodeId, ShardId, machine_of
 
 LEADERS_FACTOR_MAX = Fraction(6, 5)
 """A node gives up leaderships when it leads more than this multiple of its share of the shards."""
@@ -137,10 +137,14 @@ def next_steps(
             elif not is_repair and observed.full.issuperset(able):
                 waiting.append(f"{name} cannot move to {', '.join(able)}, whose disk is nearly full")
             else:
-                able = [node for node in able if node not in observed.full] or able
+                with_room = [node for node in able if node not in observed.full]
                 if not sources and not is_short:
                     sources = [node for node in leaving if node not in staying] or leaving
-                changed = _exchange(desired, sources, able, hosts)
+                changed = _exchange(desired, sources, with_room, hosts)
+                changed = changed or _exchange(desired, sources, able if is_repair else (), hosts)
+                if changed is None:
+                    blocked = ", ".join(node for node in coming if node not in with_room)
+                    waiting.append(f"{name} cannot move to {blocked}, which does not answer or has no room")
         if changed is not None:
             ready.append((not is_repair, len(group.live), shard, _led_by(planned[0], changed)))
         elif desired != observed.desired[shard]:
@@ -194,16 +198,22 @@ def _exchange(
     sources: Sequence[NodeId],
     targets: Sequence[NodeId],
     hosts: Mapping[NodeId, str],
-) -> tuple[NodeId, ...]:
+) -> tuple[NodeId, ...] | None:
     """Replace one of `sources` by one of `targets`, choosing the pair that spreads the shard over the most
-    machines. If `sources` is empty, add a target."""
+    machines. If `sources` is empty, add a target. Returns None if every choice would put two replicas on the
+    cores of one machine."""
     options = [
         tuple(target if node == source else node for node in desired)
         for source in sources
         for target in targets
     ]
     options = options or [(*desired, target) for target in targets]
-    return max(options, key=lambda each: len({hosts.get(node, node) for node in each}))
+    options = [each for each in options if _doubled_count(each) <= _doubled_count(desired)]
+    return max(options, key=lambda each: len({hosts.get(node, node) for node in each}), default=None)
+
+
+def _doubled_count(nodes: Sequence[NodeId]) -> int:
+    return len(nodes) - len({*map(machine_of, nodes)})
 
 
 def _without_one(
@@ -226,7 +236,7 @@ def _led_by(leader: NodeId, desired: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
 
 
 def _without_successor(members: Sequence[Member], plan: Placement, replication: int) -> Iterator[str]:
-    staying = sorted(member.node for member in members if not member.is_leaving)
+    staying = sorted({machine_of(member.node) for member in members if not member.is_leaving})
     for member in members:
         kept = sum(member.node in nodes for nodes in plan.values()) if member.is_leaving else 0
         if kept:
@@ -240,7 +250,7 @@ def _too_few(members: Sequence[Member], plan: Placement, replication: int) -> It
     """Report shards with fewer replicas than `replication`, as happens after `kvctl cluster recover`."""
     short = sum(len(nodes) < replication for nodes in plan.values())
     if short:
-        nodes = ", ".join(sorted(member.node for member in members))
+        nodes = ", ".join(sorted({machine_of(member.node) for member in members}))
         yield f"{short} shards have fewer than {replication} replicas, with only {nodes} left: add a node"
 
 

@@ -2,8 +2,8 @@
 
 The rules, strongest first:
 
-1. A node holds at most one replica of a shard.
-2. So does a machine (`Member.host`), if there are at least `replication` machines.
+1. A node holds at most one replica of a shard, together with the extra nodes on its other cores.
+2. So do all nodes with the same `Member.host`, if there are at least `replication` hosts.
 3. A node holds at most 1.25 times its fair share (by weight, rounded up) and at least its fair share rounded
    down. When an existing placement is changed, a node is filled up only if it is empty, or short by more than
    a quarter of its share and more than one replica. So manual moves and small imbalances are left alone.
@@ -33,7 +33,7 @@ from kvstore.core.placement.paths import Move, shortest_chain
 from kvstore.core.placement.ring import Member, Ring
 from kvstore.core.placement.shares import fair_shares, host_rule_binds
 from kvstore.core.placement.vacancies import FULL, Cost, Crowding, Site, Vacancies
-from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.types import META_SHARD, NodeId, ShardId, machine_of
 
 LOAD_FACTOR_MAX = Fraction(5, 4)
 Placement = dict[ShardId, tuple[NodeId, ...]]
@@ -67,7 +67,11 @@ def plan_placement(
     leaders = spread_leaders(draft.holders, firsts)
     placement = {}
     for shard, nodes in draft.holders.items():
-        kept = [node for node in present.get(shard, ()) if node in leaving][: replication - len(nodes)]
+        machines = {*map(machine_of, nodes)}
+        kept = [
+            node for node in present.get(shard, ()) if node in leaving and machine_of(node) not in machines
+        ]
+        del kept[replication - len(nodes) :]
         placement[shard] = leaders[shard], *(node for node in nodes if node != leaders[shard]), *kept
     return placement
 
@@ -85,12 +89,12 @@ class _Draft:
         is_change: bool,
     ) -> None:
         members = sorted(members, key=lambda each: each.node)
-        self.count = min(replication, len(members))
+        self.count = min(replication, len({machine_of(each.node) for each in members}))
         is_host_bound = host_rule_binds(members, replication)
         self.sites = {
             each.node: Site(each.host, "", each.zone)
             if is_host_bound
-            else Site(each.node, each.host, each.zone)
+            else Site(machine_of(each.node), each.host, each.zone)
             for each in members
         }
         assert len(self.sites) == len(members), "node ids are unique"

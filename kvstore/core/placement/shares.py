@@ -5,23 +5,23 @@ from fractions import Fraction
 from typing import TypeVar
 
 from kvstore.core.placement.ring import Member
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 Owner = TypeVar("Owner", str, NodeId)
 
 
 def fair_shares(members: Sequence[Member], shard_count: int, replication: int) -> dict[NodeId, Fraction]:
-    """Divide `shard_count x replication` replicas among the nodes by weight. A node gets at most one replica
-    per shard, and so does a machine if `host_rule_binds`. The excess goes to the other nodes."""
+    """Divide `shard_count x replication` replicas among the nodes by weight. A node and its extra nodes get
+    at most one replica per shard, and so does a host if `host_rule_binds`. The excess goes to the others."""
     total = Fraction(shard_count * replication)
     limit = Fraction(shard_count)
     weights = {member.node: Fraction(member.weight) for member in members}
-    if not host_rule_binds(members, replication):
-        return _split(total, weights, limit)
+    is_host_bound = host_rule_binds(members, replication)
     shares: dict[NodeId, Fraction] = {}
     hosts: dict[str, dict[NodeId, Fraction]] = {}
     for member in members:
-        hosts.setdefault(member.host, {})[member.node] = weights[member.node]
+        apart = member.host if is_host_bound else machine_of(member.node)
+        hosts.setdefault(apart, {})[member.node] = weights[member.node]
     by_host = _split(total, {host: sum(nodes.values(), Fraction(0)) for host, nodes in hosts.items()}, limit)
     for host, share in by_host.items():
         shares |= _split(share, hosts[host], limit)

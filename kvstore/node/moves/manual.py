@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from kvstore.errors import InvalidArgument
 from kvstore.node.meta.cluster_map import JOINING, MEMBER, NodeRecord, is_expected
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId, ShardId, machine_of
 
 
 def moved(
@@ -27,6 +27,8 @@ def moved(
         raise InvalidArgument(f"shard {shard} is already placed on {target}, with {_others(desired, target)}")
     _check_target(target, nodes)
     for node in desired:
+        if node != source and machine_of(node) == machine_of(target):
+            raise InvalidArgument(f"{node} holds shard {shard}, and is on the same machine as {target}")
         if node != source and node in nodes and nodes[node].host == nodes[target].host != nodes[source].host:
             raise InvalidArgument(
                 f"{target} and {node}, which also holds shard {shard}, are both on host "

@@ -23,7 +23,7 @@ from kvstore.core.raft.membership import Change
 from kvstore.core.raft.messages import Configuration
 from kvstore.core.raft.quorum import majority
 from kvstore.errors import InvalidArgument, Overloaded, Unavailable
-from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, node_of, replica_id
+from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, machine_of, node_of, replica_id
 
 
 class PeerView(Protocol):
@@ -107,7 +107,7 @@ def _advance_learner(
         return _add_learner(configuration, node, instead=(learner,))
     if not (view.keeps_pace(learner) and view.is_live(learner)):
         return None
-    leaving = tuple(older) if is_rebuild else _surplus(configuration, desired or (), view)
+    leaving = tuple(older) if is_rebuild else _replaced_by(node, configuration, desired or (), view)
     if configuration.voters == (view.me,):
         leaving = ()  # a sole voter stays until there is another voter to transfer leadership to
     following = [*(each for each in configuration.voters if each not in leaving), learner]
@@ -119,6 +119,16 @@ def _advance_learner(
 def _add_learner(configuration: Configuration, node: NodeId, instead: tuple[ReplicaId, ...] = ()) -> Change:
     incarnation = next_incarnation(configuration)
     return Change(learners=(replica_id(node, incarnation),), removed=instead, newest=incarnation)
+
+
+def _replaced_by(
+    node: NodeId, configuration: Configuration, desired: Sequence[NodeId], view: PeerView
+) -> tuple[ReplicaId, ...]:
+    """A new voter replaces one on another core of its machine, so that no machine has two votes."""
+    for voter in configuration.voters:
+        if node_of(voter) not in desired and machine_of(node_of(voter)) == machine_of(node):
+            return (voter,)
+    return _surplus(configuration, desired, view)
 
 
 def _surplus(
