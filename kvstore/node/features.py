@@ -168,6 +168,9 @@ LEVELS: Final = (
             peer.SubscribersChanged,
             peer.SubscribersRequest,
             peer.SubscribersReply,
+            peer.SiblingReadiness,
+            peer.MetricsRequest,
+            peer.MetricsReply,
         ),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
@@ -181,6 +184,8 @@ SUPPORTED: Final = len(LEVELS) - 1
 FINAL_REMOVALS_LEVEL: Final = 3
 """From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
 QUOTAS_LEVEL: Final = 3
+CORES_LEVEL: Final = 3
+"""From this level on, a machine may have extra nodes (`cores`)."""
 SHORT_PROMISES_LEVEL: Final = 3
 """From this level on, leaders say how long their leases need a promise (`replication/failover.py`)."""
 SPLITS_LEVEL: Final = 2

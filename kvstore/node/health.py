@@ -53,6 +53,21 @@ class Health:
         ]
 
     def readiness(self) -> list[Check]:
+        """The checks for all nodes that share this node's ports."""
+        checks = self._own_readiness()
+        if self._node.config.own_client:
+            problems = "; ".join(self._node.siblings.problems())
+            checks.append(Check("other_cores", not problems, problems))
+        return checks
+
+    def own_problem(self) -> str:
+        """Say why this node itself is not ready, or return ""."""
+        failed = (
+            f"{each.name}: {each.detail or 'failed'}" for each in self._own_readiness() if not each.is_ok
+        )
+        return "; ".join(failed)[:DETAIL_CHARS_MAX]
+
+    def _own_readiness(self) -> list[Check]:
         node = self._node
         if not node.is_ready:
             return [Check("member", False, "; ".join(node.waiting_for()))]
@@ -75,6 +90,7 @@ class Health:
             _warning("certificates", node.process.certificate_warning()),
             _warning("strangers", self._strangers()),
             *([_warning(PUT_ASIDE, aside)] if (aside := node.aside.describe()) else []),
+            *([_warning("cores", node.extra_nodes.problem)] if node.extra_nodes.problem else []),
             running,
             log,
         ]
@@ -83,7 +99,7 @@ class Health:
         """The name and detail of every failed check and warning, for the status report to other nodes."""
         return tuple(
             (check.name, check.detail[:DETAIL_CHARS_MAX])
-            for check in self.readiness()
+            for check in self._own_readiness()
             if check.is_warning or not check.is_ok
         )
 

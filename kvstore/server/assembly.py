@@ -23,6 +23,7 @@ PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
     view = NodeView(node)
     backend = Backend(config, node.runtime, node.router, view, node.access, node.watches)
+    node.siblings.own_metrics = backend.own_exposition
     api, protocols = build_api(backend, ClusterControl(node, view))
     for protocol in protocols:
         protocol.attach(node)

@@ -202,7 +202,7 @@ def _enter(
             "feature_level": features.supported,
         }
         # The node announces its etcd and Redis ports later, when the cluster's feature level allows it.
-        del request["resp"], request["etcd"], request["bind"]
+        del request["resp"], request["etcd"], request["bind"], request["cores"], request["core_ports"]
         answer, _ = _wait_for(contact, "POST", "/v1/nodes", request)
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)
     finally:

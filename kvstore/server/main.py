@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvstore import __version__
-from kvstore.base.config import Config, ConfigError, parse_config
+from kvstore.base.config import AUTO, Config, ConfigError, parse_config
 from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
+from kvstore.base.config.settings import CORES_MAX
 from kvstore.base.runtime.log_lines import LogLines
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
@@ -36,8 +37,9 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("the following arguments are required: --node")
     if options.check and options.config is None:
         parser.error("--check goes with --config")
-    if options.node is None and options.data is not None:
-        parser.error("--data goes with --node")
+    for name in ("data", "cores"):
+        if options.node is None and getattr(options, name) is not None:
+            parser.error(f"--{name} goes with --node")
     logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
     if not __debug__:
         print("kvstored: refuses to run without assertions (python -O)", file=sys.stderr)  # noqa: T201
@@ -49,7 +51,7 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--join: expected HOST:PORT, found nothing")
     about_itself = {
         name: getattr(options, name)
-        for name in ("client", "peer", "resp", "etcd", "bind", "host", "zone", "weight")
+        for name in ("client", "peer", "resp", "etcd", "bind", "host", "zone", "weight", "core_ports")
     }
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
@@ -57,7 +59,9 @@ def run(arguments: Sequence[str]) -> int:
     if options.token is not None and not options.join:
         parser.error("--token goes with --join")
     if given and not options.join:
-        parser.error(f"--{min(given)} goes with --join; with --config, set it in the file")
+        parser.error(f"--{min(given).replace('_', '-')} goes with --join; with --config, set it in the file")
+    if options.cores is not None:
+        given["cores"] = options.cores
     me = NodeId(options.node or "")
     data = options.data or join("data", me)
     if options.data == "":
@@ -74,6 +78,10 @@ def run(arguments: Sequence[str]) -> int:
             config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
         if options.node is not None and config.node(me).etcd is not None:
             _require_etcd_extra(config.file)
+        if options.node is not None and not options.probe:
+            from kvstore.server import machine
+
+            core_count = machine.core_count(config, me, options.cores)
         warnings = config.warnings()
         if options.check and options.node is not None:
             from kvstore.server.check import warnings_for
@@ -104,9 +112,7 @@ def run(arguments: Sequence[str]) -> int:
 
         print(summary(config, me or None, data))  # noqa: T201
         return 0
-    from kvstore.server import process
-
-    return process.run(config, me, data)
+    return machine.run(config, me, data, core_count)
 
 
 def command_line() -> argparse.ArgumentParser:
@@ -117,6 +123,8 @@ def command_line() -> argparse.ArgumentParser:
     where.add_argument(
         "--config", metavar="FILE", help="the cluster.yaml that lists this node; give this or --join"
     )
+    # This abbreviation is released, and --cores would make it ambiguous.
+    where.add_argument("--co", dest="config", help=argparse.SUPPRESS)
     where.add_argument(
         "--join",
         metavar="HOST:PORT",
@@ -124,6 +132,12 @@ def command_line() -> argparse.ArgumentParser:
     )
     parser.add_argument("--node", metavar="ID", help="which node this is; optional only with --check")
     parser.add_argument("--data", metavar="DIR", help="data directory (default: data/ID)")
+    parser.add_argument(
+        "--cores",
+        type=_cores,
+        metavar="N",
+        help="how many cores to use, each for one node, or auto (default: `cores` in the file, or 1)",
+    )
     joining = parser.add_argument_group("with --join")
     joining.add_argument(
         "--client", metavar="HOST:PORT", help="address for clients (default: a free port from 7401)"
@@ -142,6 +156,12 @@ def command_line() -> argparse.ArgumentParser:
     )
     joining.add_argument(
         "--weight", type=float, metavar="N", help="the node's share of the data (default: 1)"
+    )
+    joining.add_argument(
+        "--core-ports",
+        type=int,
+        metavar="PORT",
+        help="where the cores' own ports begin (default: by --client)",
     )
     joining.add_argument("--tls", metavar="DIR", help="directory with ID.crt, ID.key and ca.crt")
     joining.add_argument(
@@ -175,6 +195,12 @@ class _Last(argparse.Action):
     ) -> None:
         namespace.written.setdefault(self.option_strings[0], []).append(values)
         setattr(namespace, self.dest, values)
+
+
+def _cores(text: str) -> int | str:
+    if text != AUTO and text not in map(str, range(1, CORES_MAX + 1)):
+        raise argparse.ArgumentTypeError(f"expected a number from 1 to {CORES_MAX}, or auto, found {text!r}")
+    return text if text == AUTO else int(text)
 
 
 def _require_etcd_extra(source: str) -> None:

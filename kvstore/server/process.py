@@ -45,7 +45,7 @@ from kvstore.server.scrape import scraper
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 log = logging.getLogger(__name__)
 
@@ -57,12 +57,20 @@ PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 """These paths are served without TLS too, for the probes of supervisors and load balancers."""
 HAND_OVER_S = 0.5
 """The time that a clean stop waits for peers to take over the leaderships."""
+HURRY = signal.SIGUSR1
+"""How a supervisor passes on a second stop signal. A repeated SIGTERM would not do, because systemd and
+terminals signal all of its children too."""
+SHOW_LIFE_S = 1.0
 
 
 class Server:
-    """One node with its sockets. It must be created on the running event loop."""
+    """One node with its sockets. It must be created on the running event loop. A supervisor passes
+    `show_life`, which is called regularly once the replicas are open."""
 
-    def __init__(self, config: Config, me: NodeId, data: str) -> None:
+    def __init__(
+        self, config: Config, me: NodeId, data: str, show_life: Callable[[], None] | None = None
+    ) -> None:
+        self._show_life = show_life
         self._config = config
         self._me = me
         self._data = data
@@ -74,7 +82,7 @@ class Server:
         self._pauses = GcPauses(self._runtime.now)
         self._addresses = Addresses()
         self._features = Features()
-        self._certificates = certificates.load(config, me, lambda: datetime.now(UTC).timestamp())
+        self._certificates = certificates.load(config, machine_of(me), lambda: datetime.now(UTC).timestamp())
         self._handshake = Handshake(
             config.cluster,
             me,
@@ -230,13 +238,20 @@ class Server:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_loop_error)
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stopping.set)
+            loop.add_signal_handler(number, self._on_stop_signal)
+        if self._show_life is not None:
+            loop.add_signal_handler(HURRY, self._stopping.set)
+            self._keep_showing_life(self._show_life)
         loop.add_signal_handler(signal.SIGHUP, self._certificates.reload, self._runtime)
         await self._listen()
         self._handshake.cluster_id = self._node.boot.identity.cluster_id
         self._dial_all()
         watch_log(self._log_busy_s, self._config.timeouts.disk_dead_s)
         self._node.start()
+        if self._config.own_client:
+            # Only now, because the other cores can take the connections while this one opens its replicas.
+            await self._listen_for_http("client", self._mine.client, is_shared=True)
+            await self._listen_for_protocols(is_shared=True)
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
@@ -254,6 +269,15 @@ class Server:
             dialling.cancel()
         return code
 
+    def _on_stop_signal(self) -> None:
+        if self._show_life is None or not self._node.health.is_leaving:
+            self._stopping.set()
+
+    def _keep_showing_life(self, show_life: Callable[[], None]) -> None:
+        if self._node.is_ready:
+            show_life()
+        self._runtime.call_later(SHOW_LIFE_S, self._keep_showing_life, show_life)
+
     def _log_busy_s(self) -> float:
         writer = self._node.host.log
         return 0.0 if writer.is_disk_full else writer.busy_s(self._runtime.now())
@@ -267,21 +291,33 @@ class Server:
         self._links.set_addresses(self._addresses.peers(but=self._me))
 
     async def _listen(self) -> None:
-        client = self._certificates.client
-        await self._bind("client", partial(self._http.start, tls=self._port_tls(client, PLAIN_PATHS)))
-        await self._bind("peer", self._links.listen)
+        own = self._config.own_client
+        await self._listen_for_http(
+            "core_ports" if own else "client", own or self._mine.client, is_shared=False
+        )
+        await self._bind("peer", self._mine.peer, self._links.listen)
+        if not own:
+            await self._listen_for_protocols(is_shared=False)
+
+    async def _listen_for_http(self, setting: str, address: str, *, is_shared: bool) -> None:
+        tls = self._port_tls(self._certificates.client, PLAIN_PATHS)
+        await self._bind(setting, address, partial(self._http.start, tls=tls, is_shared=is_shared))
+
+    async def _listen_for_protocols(self, *, is_shared: bool) -> None:
         for protocol, listener in self._ports.items():
-            certificate = self._certificates.by_port.get(protocol.setting, client)
+            certificate = self._certificates.by_port.get(protocol.setting, self._certificates.client)
             tls, level = self._port_tls(certificate, protocol.plain_paths), protocol.required_from_level
             try:
-                await self._bind(protocol.setting, partial(listener.start, tls=tls))
+                listen = partial(listener.start, tls=tls, is_shared=is_shared)
+                await self._bind(protocol.setting, getattr(self._mine, protocol.setting), listen)
             except Fatal as error:
                 if not self._node.boot.identity.cluster_id or self._features.level >= level:
                     raise
                 log.error("%s; from feature level %d on, this stops the start", error, level)
 
-    async def _bind(self, setting: str, listen: Callable[[str, int], Awaitable[object]]) -> None:
-        address = getattr(self._mine, setting)
+    async def _bind(
+        self, setting: str, address: str, listen: Callable[[str, int], Awaitable[object]]
+    ) -> None:
         host, port = split_address(address)
         try:
             await listen(self._mine.bind or host, port)
@@ -358,13 +394,13 @@ def _http_limits(config: Config, files: Shares | None = None) -> HttpLimits:
     )
 
 
-def run(config: Config, me: NodeId, data: str) -> int:
+def run(config: Config, me: NodeId, data: str, show_life: Callable[[], None] | None = None) -> int:
     """Run one node until a signal or a fatal error, and return the exit code."""
     keep_large_blocks()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
 
     async def main() -> int:
-        return await Server(config, me, data).run()
+        return await Server(config, me, data, show_life).run()
 
     try:
         return run_on_best_loop(main())

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvstore import __version__
 from kvstore.base.config import Config
+from kvstore.base.runtime.metrics import merged
 from kvstore.base.runtime.promises import then
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Turns
@@ -69,6 +70,20 @@ class Backend:
         """Begins the ids that this process gives to requests that have none."""
         self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
         self._fresh_count = 0
+
+    async def exposition(self) -> bytes:
+        """Return the metrics of all nodes that share this node's ports."""
+        if not self.config.own_client:
+            return self.metrics.exposition()
+        replies, core_up = await self.view.metrics_of_siblings(), self.metrics.core_up
+        for node, reply in {self.view.me: True, **replies}.items():
+            core_up.of(node).value = reply is not None
+        own = self.own_exposition()
+        core_up.cells.clear()
+        return merged([own, *(reply.text for reply in replies.values() if reply is not None)])
+
+    def own_exposition(self) -> bytes:
+        return self.metrics.exposition(node=self.view.me)
 
     def fresh_bytes(self, count: int) -> bytes:
         """Return up to 64 unique bytes that cannot be guessed."""

@@ -116,6 +116,8 @@ class ClusterControl:
 
     def _join_command(self, node: NodeId) -> str:
         tls, address = self._node.config.tls, self._view.client_address(self._view.me)
+        if self._node.config.own_client:
+            address = self._node.cluster_map.nodes[self._view.me].client
         scheme = "http://" if tls.peer and not tls.client else ""
         command = f"kvstored --join {scheme}{address} --node {node} --data data/{node}"
         return f"{command} --tls certs" if tls.peer or tls.client else command
@@ -173,7 +175,9 @@ class ClusterControl:
         def update(stored: bytes | None) -> bytes | None:
             nonlocal desired
             before = actual if stored is None else decode_placement(stored).nodes
-            desired = moved(shard, before, source, target, self._node.cluster_map.nodes)
+            cluster_map = self._node.cluster_map
+            records = {node: cluster_map.effective(node) for node in cluster_map.nodes}
+            desired = moved(shard, before, source, target, records)
             if desired == before:
                 return None
             self._check_majority(led)

@@ -109,10 +109,10 @@ class Monitoring:
         reasons = "; ".join(f"{check.name}: {check.detail or 'failed'}" for check in failed)
         raise NotReady(reasons, failed=[check.name for check in failed], **details)
 
-    def metrics(self, context: Context) -> bytes:
+    async def metrics(self, context: Context) -> bytes:
         """Return the node's metrics in the text format of Prometheus."""
         context.caller.use("metrics")
-        return self._backend.metrics.exposition()
+        return await self._backend.exposition()
 
     async def diagnostics(self, context: Context) -> Diagnostics:
         context.caller.use(ADMIN)

@@ -55,6 +55,7 @@ class NodeView:
         self.me = node.me
         self.activity = node.activity.own
         self.activity_of_all = node.activity.ask_all
+        self.metrics_of_siblings = node.siblings.metrics
         self.followers = node.followers
         self.usage = node.process.usage
         self._node = node

@@ -13,3 +13,7 @@ def split_address(address: str) -> tuple[str, int]:
     if not 1 <= port <= 65535:
         raise ValueError(f"expected a port from 1 to 65535, found {port}")
     return match[1], port
+
+
+def with_port(address: str, port: int) -> str:
+    return f"{address.rpartition(':')[0]}:{port}"

@@ -23,7 +23,19 @@ SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 MAY_BE_EMPTY = ("nodes.resp", "nodes.etcd", "nodes.bind", "tls.client", "tls.client.ca", "tls.peer")
 """Besides whole sections, the settings that count as left out if they have no value."""
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
-_OPTIONS = ("config", "join", "node", "data", "client", "peer", "bind", "zone", "weight", "log_level")
+_OPTIONS = (
+    "config",
+    "join",
+    "node",
+    "data",
+    "client",
+    "peer",
+    "bind",
+    "zone",
+    "weight",
+    "cores",
+    "log_level",
+)
 """Options of kvstored that may be mistaken for variables. `host` and `token` are left out, because client
 programs often use KVSTORE_HOST and KVSTORE_TOKEN for their own purposes."""
 

@@ -23,6 +23,11 @@ Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
 FilePath = Annotated[str, Meta(min_length=1, max_length=4096)]
 Address = Annotated[str, Meta(max_length=300)]
 
+CORES_MAX = 64
+AUTO_CORES_MAX = 16
+"""Every node has links to all others, so a cluster should stay at about a hundred nodes."""
+Cores = Annotated[int, Meta(ge=1, le=CORES_MAX)] | Literal["auto"]
+
 
 class NodeConfig(SettingsGroup, frozen=True):
     """One of the nodes that found the cluster. Others join it later."""
@@ -47,6 +52,11 @@ class NodeConfig(SettingsGroup, frozen=True):
     """The node's share of the replicas, relative to the other nodes."""
     bind: str | None = None
     """The IP address that all ports listen on, if it differs from their addresses."""
+    cores: Cores | None = None
+    """How many cores the machine uses, each with a node of its own: up to 64, or `auto`. By default 1."""
+    core_ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
+    """With several cores, core K also listens on this port plus K for clients, and plus 100 + K for peers. By
+    default 17400 with the client port 7401, 17600 with 7402, and so on."""
 
 
 class Limits(SettingsGroup, frozen=True):
@@ -290,7 +300,15 @@ class Tls(SettingsGroup, frozen=True):
 
 
 class Config(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("has_auto_shards", "has_script_ms_max", "has_lease_ms", "file", "variables", "unused")
+    NOT_IN_FILE = (
+        "has_auto_shards",
+        "has_script_ms_max",
+        "has_lease_ms",
+        "file",
+        "variables",
+        "unused",
+        "own_client",
+    )
 
     cluster: Name
     """The cluster's name: up to 64 letters, digits, `.`, `_` and `-`. It cannot change."""
@@ -326,6 +344,8 @@ class Config(SettingsGroup, frozen=True):
     """The environment variable that set a value, by the path of the value."""
     unused: tuple[str, ...] = ()
     """Warnings about environment variables that look like settings but have no effect."""
+    own_client: str = ""
+    """If this node shares its client ports with others on its machine: the address that only it has."""
 
     def single_values(self) -> dict[str, Any]:
         """The settings outside of any section, as a file states them."""

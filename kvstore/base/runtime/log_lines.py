@@ -12,6 +12,12 @@ import os
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
+def label_lines(label: str) -> None:
+    """Put `[label]` before each message, for processes that share one log."""
+    for handler in logging.getLogger().handlers:
+        handler.setFormatter(logging.Formatter(FORMAT.replace("%(message)s", f"[{label}] %(message)s")))
+
+
 class LogLines(logging.Handler):
     def __init__(self, descriptor: int) -> None:
         super().__init__()

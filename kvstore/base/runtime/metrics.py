@@ -121,9 +121,31 @@ class Metrics:
         process = (each for metric in ProcessCollector(registry=None).collect() for each in metric.samples)
         return [each for metric in own for each in metric.samples] + [s for s in process if s.name in names]
 
-    def exposition(self) -> bytes:
-        """All families and the standard process metrics, in the Prometheus text format."""
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(self)
-        ProcessCollector(registry=registry)
-        return generate_latest(registry)
+    def exposition(self, **labels: str) -> bytes:
+        """All families and the standard process metrics, with `labels` added to each series."""
+        metrics = [*self.collect(), *ProcessCollector(registry=None).collect()]
+        for metric in metrics if labels else ():
+            metric.samples = [each._replace(labels=labels | each.labels) for each in metric.samples]
+        return exposition_of(metrics)
+
+
+def exposition_of(metrics: Iterable[Metric]) -> bytes:
+    """The metrics in the Prometheus text format."""
+
+    class Collected:
+        def collect(self) -> Iterable[Metric]:
+            return metrics
+
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(Collected())
+    return generate_latest(registry)
+
+
+def merged(expositions: Iterable[bytes]) -> bytes:
+    """Join expositions whose series differ in a label. The format wants each family's lines together."""
+    families: dict[bytes, list[bytes]] = {}
+    for text in expositions:
+        for family in (b"\n" + text).split(b"\n# HELP ")[1:]:
+            help_line, type_line, *series = family.rstrip(b"\n").split(b"\n")
+            families.setdefault(type_line, [b"# HELP " + help_line, type_line]).extend(series)
+    return b"".join(line + b"\n" for lines in families.values() for line in lines)

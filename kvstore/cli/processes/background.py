@@ -74,8 +74,6 @@ def importable() -> dict[str, str]:
 
 def die_with_parent() -> None:
     """Has Linux send SIGTERM to the calling process when its parent dies, even by SIGKILL."""
-    import ctypes
+    from kvstore.base.runtime.linux import signal_at_parents_end
 
-    set_parent_death_signal = 1
-    library = ctypes.CDLL(None, use_errno=True)
-    library.prctl(set_parent_death_signal, signal.SIGTERM)
+    signal_at_parents_end(signal.SIGTERM)

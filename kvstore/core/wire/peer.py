@@ -517,6 +517,24 @@ class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
     """Each has the kind of subscription, the channel or pattern, and its number of subscribers."""
 
 
+class SiblingReadiness(msgspec.Struct, frozen=True, array_like=True, tag=100):
+    """Tells another node of the sender's machine why the sender is not ready. Empty if it is."""
+
+    problem: Text
+
+
+class MetricsRequest(msgspec.Struct, frozen=True, array_like=True, tag=101):
+    """Asks another node of the sender's machine for its metrics."""
+
+    id: RequestId
+
+
+class MetricsReply(msgspec.Struct, frozen=True, array_like=True, tag=102):
+    id: RequestId
+    text: bytes
+    """In the text format of Prometheus, with the label `node`."""
+
+
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """Rejects a Hello and gives the reason. The sender then closes the link."""
 
@@ -569,6 +587,9 @@ PeerMessage = (
     | SubscribersChanged
     | SubscribersRequest
     | SubscribersReply
+    | SiblingReadiness
+    | MetricsRequest
+    | MetricsReply
 )
 
 _encode = msgspec.msgpack.Encoder().encode

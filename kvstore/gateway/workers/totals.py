@@ -6,9 +6,9 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.metrics_core import Metric
 
+from kvstore.base.runtime.metrics import exposition_of
 from kvstore.gateway.workers.messages import Series
 
 Samples = Iterable[tuple[Series, float]]
@@ -49,17 +49,7 @@ class Totals:
             if series.family not in metrics:
                 metrics[series.family] = Metric(series.family, series.help, series.kind)
             metrics[series.family].add_sample(series.name, dict(series.labels), value)
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(_Collected(metrics.values()))
-        return generate_latest(registry)
-
-
-class _Collected:
-    def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._metrics = metrics
-
-    def collect(self) -> Iterable[Metric]:
-        return self._metrics
+        return exposition_of(metrics.values())
 
 
 def _add(values: dict[Series, float], samples: Samples) -> None:

@@ -14,17 +14,20 @@ from msgspec.structs import replace
 from kvstore.base.config import AUTO, Config, NodeConfig, config_hash
 from kvstore.core.wire.boot_messages import Proposal
 from kvstore.node.boot.identity import DirectoryIdentity, DirectoryRefused
-from kvstore.types import META_SHARD, NodeId
+from kvstore.types import META_SHARD, NodeId, is_extra
 
 
 def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[str]]:
     """Return the effective configuration, and a warning for each setting in the file that is overridden.
 
     Raises:
-        DirectoryRefused: the file lacks a founder whose address is unknown.
+        DirectoryRefused: the file lacks a founder whose address is unknown, or an extra node has lost its
+            directory.
     """
     proposal = identity.accepted
     if not identity.is_member or proposal is None:
+        if is_extra(identity.node):
+            raise DirectoryRefused(f"node {identity.node} is no member, and only its main node can add it")
         return config, []
     effective = replace(
         config,

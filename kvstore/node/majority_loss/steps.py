@@ -47,7 +47,7 @@ from kvstore.node.replication.router import Router
 from kvstore.store import commands
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.splits.ops import Seal
-from kvstore.types import META_SHARD, NodeId, ShardId, node_of
+from kvstore.types import META_SHARD, NodeId, ShardId, machine_of, node_of
 
 LOOK_S: Final = 0.1
 LINK_S: Final = 3.0
@@ -67,6 +67,8 @@ class RecoveryPlan(NamedTuple):
     """All shards that have keys."""
     removed: Collection[NodeId]
     """The nodes that any survivor knows as removed."""
+    dead: Collection[NodeId]
+    """The nodes that were named dead, with their extra nodes."""
 
 
 class Canvass(NamedTuple):
@@ -76,6 +78,9 @@ class Canvass(NamedTuple):
     known: set[NodeId]
     """The nodes that the survivors know of, except the removed ones."""
     removed: set[NodeId]
+
+    def with_extras(self, nodes: Collection[NodeId]) -> set[NodeId]:
+        return {*nodes, *(each for each in self.known if machine_of(each) in nodes)}
 
 
 class Recovery:
@@ -128,7 +133,9 @@ class Recovery:
         unsettled = settling.intersection(survey.shards).union(survey.childless) - {
             each.shard for each in found
         }
-        return RecoveryPlan(found, sorted(unsettled), survey.shards, canvass.removed)
+        return RecoveryPlan(
+            found, sorted(unsettled), survey.shards, canvass.removed, canvass.with_extras(dead)
+        )
 
     async def _hear_all(self, dead: Collection[NodeId], deadline: float) -> Canvass:
         """Returns once all nodes but the dead ones have replied. Raises: as `plan`."""
@@ -136,6 +143,7 @@ class Recovery:
         until = min(now() + LINK_S, (now() + deadline) / 2)
         while True:
             canvass = await self._canvass()
+            dead = canvass.with_extras(dead)
             if up := sorted({*dead} & canvass.replies.keys()):
                 raise NodeRefused(f"{', '.join(up)} answers: switch it off for good, or do not name it dead")
             unknown = sorted({*dead} - canvass.known - canvass.removed)
@@ -178,7 +186,7 @@ class Recovery:
         plan = first = await self.plan(dead, deadline)
         taken: list[Loss] = []
         while plan.losses:
-            taken += await self._take_some(plan, dead, revision, deadline)
+            taken += await self._take_some(plan, plan.dead, revision, deadline)
             # The recovered meta shard may know of more nodes and splits. And a copy's log may have ended with
             # a seal or a change of members, after which the dead nodes are voters again.
             plan = await self.plan(dead, deadline)

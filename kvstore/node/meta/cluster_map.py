@@ -43,7 +43,7 @@ from kvstore.node.features import (
     SETTINGS_KEY,
     SPLITS_KEY,
 )
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId, ShardId, machine_of
 
 log = logging.getLogger(__name__)
 
@@ -194,6 +194,24 @@ class ClusterMap:
         """Like `present`, but without nodes that were added and never started."""
         return [node for node in self.present() if not is_expected(self.nodes[node])]
 
+    def extras_of(self, node: NodeId) -> list[NodeId]:
+        """Return the present extra nodes of a main node. An extra node has none."""
+        return [each for each in self.present() if each != node and machine_of(each) == node]
+
+    def effective(self, node: NodeId) -> NodeRecord:
+        """Return the node's record, with what an extra node inherits from its main node: the place, and a
+        drain or a removal. So one write changes a whole machine, even nodes that are added meanwhile."""
+        record = self.nodes[node]
+        main = self.nodes.get(machine_of(node), record)
+        if main is record or record.state == REMOVED:
+            return record
+        record = replace(record, host=main.host, zone=main.zone)
+        if main.state in (JOINING, MEMBER) or record.is_leaving:
+            return record
+        if main.state == REMOVED:
+            return replace(record, state=DEAD, is_leaving=True)
+        return replace(record, state=main.state, is_leaving=main.is_leaving)
+
     def never_started(self) -> set[NodeId]:
         """Return the nodes that have not reported a first start, and are meant to hold no replica."""
         joining = {node for node, record in self.nodes.items() if record.state == JOINING}
@@ -220,7 +238,7 @@ class ClusterMap:
 
     def going(self) -> list[NodeId]:
         """Return the nodes whose removal is in progress."""
-        return [node for node in self.present() if self.nodes[node].is_leaving]
+        return [node for node in self.present() if self.effective(node).is_leaving]
 
     def desired_nodes(self, shard: ShardId, shard_map: ShardMap) -> tuple[NodeId, ...] | None:
         """Return the shard's desired placement. A shard without one has its parent's. None means that the

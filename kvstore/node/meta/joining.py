@@ -34,6 +34,7 @@ from kvstore.node.meta import follower
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.settings_of import wal_settings
+from kvstore.types import is_extra
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ def welcome(
     assert identity.accepted is not None, "a member knows its plan"
     settings = settings_for(config, supported)
     others = [node for node in cluster_map.running() if cluster_map.nodes[node].state != DEAD]
-    settings["nodes"] = [_seed(node, cluster_map, addresses) for node in others]
+    settings["nodes"] = [_seed(node, cluster_map, addresses) for node in others if not is_extra(node)]
     return _encode(
         Welcome(identity.accepted, identity.founded, addresses.all(), follower.packed(cluster_map), settings)
     )
@@ -124,10 +125,7 @@ def enter(
     `Welcome`, and `certificates` is the directory with this node's TLS files.
 
     Raises: ConfigError, if `mine` does not fit the cluster or certificates are required; Fatal, OSError."""
-    try:
-        known = _decode(answer)
-    except msgspec.MsgspecError as error:
-        raise Fatal(f"the cluster's answer cannot be read: {error}") from error
+    known = decode_welcome(answer)
     others = [each for each in known.settings["nodes"] if each["id"] != mine.id]
     entry = {key: value for key, value in msgspec.structs.asdict(mine).items() if value is not None}
     nodes = [*others, entry]
@@ -158,6 +156,18 @@ def enter(
     )
     config = parse_config(text, file=path)
     files.write_atomic(path, text.encode())
+    save_membership(files, directory, known, config)
+    return config
+
+
+def decode_welcome(answer: bytes) -> Welcome:
+    try:
+        return _decode(answer)
+    except msgspec.MsgspecError as error:
+        raise Fatal(f"the cluster's answer cannot be read: {error}") from error
+
+
+def save_membership(files: Files, directory: DataDirectory, known: Welcome, config: Config) -> None:
     files.write_atomic(join(directory.path, follower.FILE), known.members)
     # Create the log before the file `identity` says "member". After a crash in between, a member without a
     # log would refuse to start, assuming that its log was lost.
@@ -170,4 +180,3 @@ def enter(
         founded=known.founded,
         addresses=known.addresses,
     )
-    return config

@@ -1,7 +1,8 @@
 """Handles requests to add, drain or remove a node.
 
 Each request only changes the node's record. The balancer then moves the replicas, and `removals.py` marks the
-node as removed once no shard's configuration includes it.
+node as removed once no shard's configuration includes it. A main node's record also counts for the machine's
+extra nodes (`ClusterMap.effective`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from kvstore.node.meta.removals import lost_without
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.types import NodeId
+from kvstore.types import NodeId, is_extra, machine_of
 
 LOST_SHOWN: Final = 5
 ELECTION_POLL_S: Final = 0.1
@@ -99,10 +100,10 @@ class Membership:
         others = [
             each
             for each in self._map.running()
-            if self._map.nodes[each].state in (MEMBER, JOINING) and each != node
+            if self._map.nodes[each].state in (MEMBER, JOINING) and each != node and not is_extra(each)
         ]
         record = self._map.nodes.get(node)
-        if len(others) < needed and record is not None and not is_expected(record):
+        if len(others) < needed and record is not None and not is_expected(record) and not is_extra(node):
             raise NodeRefused(
                 f"{needed} replicas of each shard need {needed} nodes without {node}, and there are "
                 f"{len(others)} ({', '.join(others)}): add a node first"
@@ -120,7 +121,7 @@ class Membership:
 
         Raises: NodeRefused, if the node answers or a shard would be left without a majority; as `drain`."""
         statuses = await self._after_elections(deadline)
-        if node in statuses:
+        if any(node in (each, machine_of(each)) for each in statuses):
             raise NodeRefused(f"{node} answers, so it can be drained: remove it without declaring it dead")
         if lost := lost_without(node, living_shards(self._router), statuses):
             more = f"; {len(lost) - LOST_SHOWN} more" if len(lost) > LOST_SHOWN else ""
@@ -161,8 +162,8 @@ class Membership:
     def _check_addresses(self, node: NodeId, reported: NodeRecord) -> None:
         for other in self._map.running():
             record = self._map.nodes[other]
-            if record.state == DEAD:
-                continue  # a new node may reuse the addresses of a dead node
+            if record.state == DEAD or is_extra(other) or is_extra(node):
+                continue  # a new node may reuse the addresses of a dead node, and extra nodes share theirs
             taken = {reported.peer, reported.client} & {record.peer, record.client}
             if other != node and taken:
                 raise InvalidArgument(f"{min(taken)} is an address of {other}: expected free ones for {node}")

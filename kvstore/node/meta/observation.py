@@ -29,8 +29,8 @@ def observe(
     leaving."""
     members = tuple(
         Member(node, record.host, record.zone, record.weight, record.state != MEMBER or node in to_replace)
-        for node, record in sorted(cluster_map.nodes.items())
-        if record.state in (MEMBER, DRAINING, DEAD)
+        for node in cluster_map.present()
+        if (record := cluster_map.effective(node)).state in (MEMBER, DRAINING, DEAD)
     )
     shards = living_shards(router)
     hosted = {node: frozenset(status.hosted or ()) for node, status in statuses.items()}

@@ -18,7 +18,7 @@ from kvstore.base.runtime.turns import detach
 from kvstore.core.raft import quorum
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
-from kvstore.node.meta.cluster_map import REMOVED, ClusterMap, decode_node, encode, node_key
+from kvstore.node.meta.cluster_map import DRAINING, REMOVED, ClusterMap, decode_node, encode, node_key
 from kvstore.node.meta.observation import living_shards
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
@@ -91,10 +91,23 @@ class Removals:
         """Mark the empty nodes among `going` as removed. Raises: KvError; the next check tries again."""
         statuses = await self._status.ask_all()
         for node in going:
-            if is_free(node, self._shards(), statuses):
-                deadline = self._host.runtime.now() + WRITE_S
+            # A main node goes last, because its removal stops the whole machine.
+            if self._map.extras_of(node) or not is_free(node, self._shards(), statuses):
+                continue
+            deadline = self._host.runtime.now() + WRITE_S
+            if self._map.nodes[node].is_leaving:
                 await self._records.replace(node_key(node), _removed, deadline)
                 log.info("node %s is removed", node)
+            elif self._map.effective(node).is_leaving:
+                # The machine's removal may be cancelled at any moment, and the node be given replicas again.
+                # Its own record must rule that out before the next check removes it.
+                await self._records.replace(node_key(node), _leaving, deadline)
+
+
+def _leaving(stored: bytes | None) -> bytes | None:
+    if stored is None or decode_node(stored).state == REMOVED:
+        return None
+    return encode(replace(decode_node(stored), state=DRAINING, is_leaving=True))
 
 
 def _removed(stored: bytes | None) -> bytes | None:

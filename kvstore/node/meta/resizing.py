@@ -25,7 +25,7 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId, ShardId, is_extra
 
 POLL_S: Final = 0.05
 REASONS_SHOWN: Final = 3
@@ -164,7 +164,11 @@ class Resizing:
             raise InvalidArgument(
                 "replication cannot change while placement.moves_max is 0, which turns automatic moves off"
             )
-        members = [node for node in self._map.present() if self._map.nodes[node].state == MEMBER]
+        members = [
+            node
+            for node in self._map.present()
+            if self._map.nodes[node].state == MEMBER and not is_extra(node)
+        ]
         if replication > len(members):
             raise NodeRefused(
                 f"replication {replication} needs {replication} members, and there are {len(members)} "

@@ -43,7 +43,7 @@ from kvstore.core.wire.peer import Hello, PeerProtocolError, Refusal
 from kvstore.errors import Fatal
 from kvstore.node.peers.handshake import Handshake
 from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 log = logging.getLogger(__name__)
 http_log = log.getChild("http")
@@ -410,12 +410,13 @@ class PeerLinks:
         return await connect(f"http://{address}{PATH}")
 
     def _problem_with_certificate(self, shown: ssl.SSLObject | None, node: NodeId) -> str | None:
-        """Why the link's certificate does not identify `node`. None if it does, or is not required."""
+        """Why the link's certificate does not identify the machine of `node`. None if it does, or is not
+        required."""
         if self._tls is None or (shown is None and self._tls.takes_plain):
             return None
         if shown is None:
             return f"node {node} speaks plain, and this node only TLS"
-        certificate, expected = shown.getpeercert(), node_uri(self._tls.cluster, node)
+        certificate, expected = shown.getpeercert(), node_uri(self._tls.cluster, machine_of(node))
         if expected in (uris := uris_of(certificate)):
             return None
         found = ", ".join(uris) or f"that of the client {common_name_of(certificate)!r}"

@@ -126,9 +126,9 @@ def readyz(exchange: Exchange) -> None:
 
 
 @routes.add("GET", "/metrics", grant="metrics", answers={200: ("Metrics.", {"text/plain": str})}, errors=())
-def metrics(exchange: Exchange) -> None:
+async def metrics(exchange: Exchange) -> None:
     """Export the node's metrics for Prometheus."""
-    body = exchange.service.monitoring.metrics(exchange)
+    body = await exchange.service.monitoring.metrics(exchange)
     exchange.respond(Response(200, CONTENT_TYPE + _NO_STORE + exchange.head(), body))
 
 

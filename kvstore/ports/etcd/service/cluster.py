@@ -46,7 +46,7 @@ class Cluster:
         if caller is not UNRESTRICTED:
             self._backend.guard.admit(caller)
         caller.use("metrics")
-        return self._backend.metrics.exposition()
+        return await self._backend.exposition()
 
     async def members(self, context: Context, *, is_linearizable: bool = False) -> list[Member]:
         """The nodes that have the etcd port. As in etcd this needs no credentials, because Patroni asks for

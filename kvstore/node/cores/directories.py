@@ -1,0 +1,72 @@
+"""The data directories of a machine's extra nodes: `cores/2`, `cores/3` and so on in that of the main node.
+
+The main node creates and deletes them, and the supervisor runs a process for each that belongs to a member.
+The two exchange nothing else. All functions block.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from kvstore.base.config.settings import CORES_MAX
+from kvstore.files import Files, Locked, join
+from kvstore.node.boot.identity import FILE, LOCK, DirectoryIdentity, DirectoryRefused, decode_identity
+from kvstore.types import NodeId, machine_of
+
+log = logging.getLogger(__name__)
+
+CORES: Final = "cores"
+REMOVED_PREFIX: Final = "removed-"
+
+
+def directory_of(data: str, core: int) -> str:
+    return data if core == 1 else join(data, CORES, str(core))
+
+
+def extra_cores(files: Files, data: str) -> list[int]:
+    """Return the cores that have a directory."""
+    names = _names_in(files, join(data, CORES))
+    return [core for core in range(2, CORES_MAX + 1) if str(core) in names]
+
+
+def identity_of(files: Files, data: str, core: int, machine: NodeId) -> DirectoryIdentity | None:
+    """Read a core's identity, if it has one, without locking. Raises: Corrupt, DirectoryRefused, OSError."""
+    path = join(directory_of(data, core), FILE)
+    if not files.exists(path):
+        return None
+    identity = decode_identity(files.read(path), path)
+    if machine_of(identity.node) != machine:
+        raise DirectoryRefused(f"{path} belongs to node {identity.node}, which is not a node of {machine}")
+    return identity
+
+
+def vacate(files: Files, data: str, core: int, node: NodeId) -> None:
+    """Move the directory of a removed node out of its core's place, unless its process still runs."""
+    path, moved = directory_of(data, core), join(data, CORES, REMOVED_PREFIX + node)
+    try:
+        lock = files.lock(join(path, LOCK))
+    except Locked:
+        return
+    try:
+        files.rename(path, moved)
+        files.sync_dir(join(data, CORES))
+    finally:
+        lock.release()
+    if _has_replicas(files, moved):
+        log.warning("%s is kept, because it has replicas of the removed node: you may delete it", moved)
+
+
+def delete_vacated(files: Files, data: str) -> None:
+    """Only drained nodes are deleted. After a recovery, others may have the last copy of some writes."""
+    for name in _names_in(files, join(data, CORES)):
+        if name.startswith(REMOVED_PREFIX) and not _has_replicas(files, join(data, CORES, name)):
+            files.remove_tree(join(data, CORES, name))
+
+
+def _has_replicas(files: Files, path: str) -> bool:
+    return any(_names_in(files, join(path, name)) for name in ("tablets", "aside"))
+
+
+def _names_in(files: Files, path: str) -> list[str]:
+    return files.list(path) if files.exists(path) else []

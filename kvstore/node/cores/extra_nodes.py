@@ -1,0 +1,149 @@
+"""On a main node: adds and removes the machine's extra nodes until it has one node for each core.
+
+An extra node joins as in `meta/joining.py`, except that the main node takes the steps for it. Each check
+starts from the directories and the cluster map, so after a crash at any point the next one continues.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from msgspec.structs import replace
+
+from kvstore.base.config import NodeConfig
+from kvstore.base.config.cores import own_addresses
+from kvstore.base.runtime.promises import Promise, in_thread, sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.core.wire import boot_messages
+from kvstore.errors import DiskFull, Fatal, KvError
+from kvstore.files import Files
+from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
+from kvstore.node.cores.directories import delete_vacated, directory_of, extra_cores, identity_of, vacate
+from kvstore.node.features import CORES_LEVEL
+from kvstore.node.meta.cluster_map import JOINING, MEMBER, REMOVED
+from kvstore.node.meta.joining import decode_welcome, save_membership
+from kvstore.types import NodeId, extra_node_id, is_extra, machine_of, number_of
+
+if TYPE_CHECKING:
+    from kvstore.node.node import Node
+
+log = logging.getLogger(__name__)
+
+CHECK_S: Final = 1.0
+WRITE_S: Final = 5.0
+
+T = TypeVar("T")
+
+
+class ExtraNodes:
+    def __init__(self, node: Node, files: Files, row: NodeConfig) -> None:
+        self._node = node
+        self._map = node.cluster_map
+        self._files = files
+        self._data = node.directory.path
+        self._row = row
+        assert row.cores != "auto", "kvstored has counted the cores"
+        self._core_count = row.cores or 1
+        self._is_checking = False
+        self.problem = ""
+        """Why the last check could not do its work."""
+
+    def start(self) -> None:
+        if not is_extra(self._node.me):
+            self._map.on_change.append(self._start_if_needed)
+            self._start_if_needed()
+
+    def _start_if_needed(self) -> None:
+        if not self._is_checking and (self._node.config.own_client or self._map.extras_of(self._node.me)):
+            self._is_checking = True
+            detach(self._check_periodically())
+
+    async def _check_periodically(self) -> None:
+        while not self._node.host.is_stopped:
+            problem = ""
+            try:
+                await self._check()
+            except (KvError, Fatal, OSError) as error:
+                problem = f"the change to {self._core_count} core(s) waits: {error}"
+                if problem != self.problem:
+                    log.warning("%s", problem)
+            self.problem = problem
+            await sleep(self._node.runtime, CHECK_S)
+
+    async def _check(self) -> None:
+        if self._node.features.level < CORES_LEVEL:
+            raise self._node.features.too_early("more than one core")
+        found = await self._on_disk(self._read_identities)
+        for core, identity in found.items():
+            is_abandoned = identity.is_unused and core > self._core_count
+            if is_abandoned or identity.stage == boot_messages.REMOVED or self._is_removed(identity):
+                await self._on_disk(partial(vacate, self._files, self._data, core, identity.node))
+        await self._on_disk(partial(delete_vacated, self._files, self._data))
+        await self._drain_unwanted(found)
+        for core in range(2, self._core_count + 1):
+            is_vacant = core not in found or found[core].is_unused
+            if is_vacant and self._map.nodes[self._node.me].state == MEMBER:
+                found[core] = await self._add(core, self._id_for(core, found))
+
+    def _read_identities(self) -> dict[int, DirectoryIdentity]:
+        read = partial(identity_of, self._files, self._data, machine=self._node.me)
+        return {core: each for core in extra_cores(self._files, self._data) if (each := read(core))}
+
+    def _is_removed(self, identity: DirectoryIdentity) -> bool:
+        """A node that cannot start never records its removal itself."""
+        return identity.is_member and self._map.has_removed(identity.node)
+
+    async def _drain_unwanted(self, found: Mapping[int, DirectoryIdentity]) -> None:
+        """Remove the nodes of surplus cores, and those whose directory is lost."""
+        wanted = {each.node for core, each in found.items() if core <= self._core_count}
+        for node in self._map.extras_of(self._node.me):
+            if node not in wanted and not self._map.nodes[node].is_leaving:
+                await self._node.membership.drain(node, self._deadline(), is_leaving=True)
+                log.info(
+                    "node %s is drained and removed: it has none of the %d core(s)", node, self._core_count
+                )
+
+    def _id_for(self, core: int, found: Mapping[int, DirectoryIdentity]) -> NodeId:
+        """Return the id of an interrupted attempt, or else one that was never used. If the cluster map is
+        outdated and the id is taken, the admission fails, and a later check chooses again."""
+        if earlier := found.get(core):
+            record = self._map.nodes.get(earlier.node)
+            if record is None or (record.directory == earlier.directory.hex() and record.state != REMOVED):
+                return earlier.node
+        me = self._node.me
+        used = [each for each in self._map.nodes if machine_of(each) == me]
+        return extra_node_id(me, 1 + max(map(number_of, [*used, *(each.node for each in found.values())])))
+
+    async def _add(self, core: int, extra: NodeId) -> DirectoryIdentity:
+        node, config = self._node, self._node.config
+        free_bytes = await self._on_disk(partial(self._files.free_bytes, self._data))
+        needed = config.storage.free_bytes_min + 2 * config.storage.wal_segment_bytes
+        if free_bytes < needed:
+            raise DiskFull(f"the disk has {free_bytes >> 20} MiB free, expected {needed >> 20}")
+        path = directory_of(self._data, core)
+        directory = await self._on_disk(partial(DataDirectory.open, self._files, path, config.cluster, extra))
+        try:
+            record = replace(
+                self._map.nodes[node.me],
+                directory=directory.identity.directory.hex(),
+                peer=own_addresses(self._row, core)[1],
+                feature_level=node.features.supported,
+                state=JOINING,
+                is_leaving=False,
+            )
+            await node.membership.admit(extra, record, self._deadline())
+            welcome = decode_welcome(node.welcome(node.features.supported))
+            await self._on_disk(partial(save_membership, self._files, directory, welcome, config))
+        finally:
+            directory.release()
+        log.info("node %s is added for core %d", extra, core)
+        return directory.identity
+
+    def _on_disk(self, work: Callable[[], T]) -> Promise[T]:
+        return in_thread(self._node.runtime, work, lane="cores")
+
+    def _deadline(self) -> float:
+        return self._node.runtime.now() + WRITE_S

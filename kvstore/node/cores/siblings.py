@@ -1,0 +1,103 @@
+"""The readiness and the metrics of this node's *siblings*, the other nodes of its machine.
+
+The kernel gives a connection to any node of the machine, so each must answer probes and scrapes for all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import MetricsReply, MetricsRequest, SiblingReadiness
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
+from kvstore.node.replication.router import Router
+from kvstore.types import NodeId, machine_of
+
+CHECK_S: Final = 0.1
+REPEAT_S: Final = 1.0
+"""A node reports its readiness when it changes, and at this interval."""
+SILENT_S: Final = 3.0
+"""The age from which a report no longer counts."""
+SCRAPE_S: Final = 2.0
+
+Expositions = dict[NodeId, MetricsReply | None]
+
+
+class Siblings:
+    def __init__(self, host: Host, router: Router, own_problem: Callable[[], str]) -> None:
+        self._host = host
+        self._router = router
+        self._own_problem = own_problem
+        self._heard: dict[NodeId, tuple[str, float]] = {}
+        self._told: dict[NodeId, tuple[str, float]] = {}
+        """The last report from and to each sibling, with its time."""
+        self._questions = Questions[MetricsReply]()
+        self._scrape: Promise[Expositions] | None = None
+        self.own_metrics: Callable[[], bytes] = bytes
+        """Replaced by the service, which has the metrics."""
+        host.register(
+            {
+                SiblingReadiness: self._on_readiness,
+                MetricsRequest: self._on_metrics_request,
+                MetricsReply: self._questions.on_reply,
+            }
+        )
+
+    def _all(self) -> list[NodeId]:
+        if SiblingReadiness in self._host.features.messages:
+            return []
+        return [node for node in self._host.peers if machine_of(node) == machine_of(self._host.me)]
+
+    # ---- readiness -------------------------------------------------------------------------------
+
+    def report_periodically(self) -> None:
+        host = self._host
+        if host.is_stopped:
+            return
+        problem, now = self._own_problem(), host.runtime.now()
+        for node in filter(host.transport.is_connected, self._all()):
+            told = self._told.get(node)
+            if told is None or bool(told[0]) != bool(problem) or now - told[1] >= REPEAT_S:
+                self._told[node] = problem, now
+                host.post(node, Lane.CONTROL, SiblingReadiness(problem))
+        host.runtime.call_later(CHECK_S, self.report_periodically)
+
+    def greet(self, node: NodeId) -> None:
+        """Call this when the link to a node has come up, since its process may be a new one."""
+        self._told.pop(node, None)
+
+    def _on_readiness(self, node: NodeId, report: SiblingReadiness) -> None:
+        self._heard[node] = report.problem, self._host.runtime.now()
+
+    def problems(self) -> Iterator[str]:
+        """Say which siblings are not ready. Those without replicas do not count, so that a node that is being
+        added or removed does not take its machine out of a load balancer."""
+        holders = {node for nodes in self._router.desired_nodes.values() for node in nodes}
+        for node in filter(holders.__contains__, self._all()):
+            heard = self._heard.get(node)
+            is_connected = self._host.transport.is_connected(node)
+            if heard is None or not is_connected or self._host.runtime.now() - heard[1] > SILENT_S:
+                yield f"{node} does not answer"
+            elif heard[0]:
+                yield f"{node}: {heard[0]}"
+
+    # ---- metrics ---------------------------------------------------------------------------------
+
+    def metrics(self) -> Promise[Expositions]:
+        """Ask all siblings. One that does not answer in time has None. Concurrent calls share a round."""
+        if self._scrape is None or self._scrape.is_done:
+            host = self._host
+            replies: Expositions = dict.fromkeys(self._all())
+            asked = [*filter(host.transport.is_connected, replies)]
+            number, self._scrape = self._questions.collect(asked, replies)
+            timer = host.runtime.call_later(SCRAPE_S if asked else 0, self._scrape.resolve, replies)
+            self._scrape.on_done(lambda _: timer.cancel())
+            for node in asked:
+                host.post(node, Lane.CONTROL, MetricsRequest(number))
+        return self._scrape
+
+    def _on_metrics_request(self, node: NodeId, request: MetricsRequest) -> None:
+        self._host.post(node, Lane.APPEND, MetricsReply(request.id, self.own_metrics()))

@@ -1,0 +1,207 @@
+"""`kvstored --cores N`: runs a process for each node of this machine, and restarts those that end or hang.
+
+The main node decides which nodes there are (`node/cores`). No request passes through this process. It has no
+threads and no event loop, so it can fork: a child starts without importing anything, and with the
+configuration of its siblings even if the file has changed since.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import math
+import mmap
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NoReturn
+
+from kvstore.base.config import Config
+from kvstore.base.config.cores import config_of_core
+from kvstore.base.runtime.linux import set_process_name, signal_at_parents_end
+from kvstore.base.runtime.log_lines import label_lines
+from kvstore.core.wire.boot_messages import REMOVED
+from kvstore.errors import Fatal
+from kvstore.files import OsFiles
+from kvstore.node.boot.identity import DirectoryIdentity
+from kvstore.node.cores.directories import directory_of, extra_cores, identity_of
+from kvstore.server.process import HURRY
+from kvstore.types import NodeId
+
+log = logging.getLogger(__name__)
+
+CHECK_S: Final = 0.25
+RESTART_S_MIN: Final = 0.1
+RESTART_S_MAX: Final = 10.0
+"""The longest pause before a restart. The pause doubles whenever a process lived for less than this."""
+HUNG_S_MAX: Final = 60.0
+"""A process whose event loop stands still for this long is killed, because it still gets connections."""
+FAILED_S: Final = 30.0
+"""If every node has exited with an error within this time, the supervisor does so too."""
+
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_SIGNALS: Final = {*_STOP_SIGNALS, signal.SIGHUP, signal.SIGCHLD}
+
+RunNode = Callable[[Config, NodeId, str, Callable[[], None]], int]
+
+
+@dataclass
+class Child:
+    node: NodeId
+    pid: int | None = None
+    start_at: float = 0.0
+    """When the process was started, or may be started again."""
+    pause_s: float = 0.0
+    failed_at: float = -math.inf
+    silent_s: float | None = None
+    """The time since the last sign of life. None before the first, because a start can take long."""
+    sign: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 1))
+    """A byte of shared memory, which the process sets and the supervisor clears."""
+
+    def show_life(self) -> None:
+        self.sign[0] = 1
+
+
+class Supervisor:
+    def __init__(self, config: Config, machine: NodeId, data: str, run_node: RunNode) -> None:
+        self._config = config
+        self._machine = machine
+        self._data = data
+        self._run_node = run_node
+        self._files = OsFiles()
+        self._children = {1: Child(machine)}
+        """By their cores."""
+        self._is_stopping = False
+        self._exit_code = 0
+
+    def run(self) -> int:
+        """Supervise until a stop signal, the machine's removal, or the failure of all its nodes."""
+        # If SIGCHLD is ignored, as it may be by inheritance, the kernel discards the exit codes.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        gc.freeze()  # or else each child's collector would write to the memory that they share
+        while not self._is_stopping or any(child.pid for child in self._children.values()):
+            if not self._is_stopping:
+                with suppress(OSError):  # the main node reports it
+                    self._follow_directories()
+                self._start_due()
+            received = signal.sigtimedwait(_SIGNALS, CHECK_S)
+            if received is None:
+                self._kill_hung()
+            elif received.si_signo == signal.SIGHUP:
+                self._signal_all(signal.SIGHUP)
+            elif received.si_signo in _STOP_SIGNALS:
+                self._stop()
+            self._reap()
+        return self._exit_code
+
+    def _stop(self) -> None:
+        self._signal_all(HURRY if self._is_stopping else signal.SIGTERM)
+        self._is_stopping = True
+
+    def _signal_all(self, number: int) -> None:
+        for child in self._children.values():
+            if child.pid:
+                os.kill(child.pid, number)
+
+    # ---- starting --------------------------------------------------------------------------------
+
+    def _follow_directories(self) -> None:
+        for core in {*extra_cores(self._files, self._data), *self._children} - {1}:
+            child = self._children.get(core)
+            if child is not None and child.pid:
+                continue
+            identity = self._identity_of(core)
+            if identity is None or not identity.is_member:
+                self._children.pop(core, None)
+            elif child is None or child.node != identity.node:
+                self._children[core] = Child(identity.node)
+
+    def _identity_of(self, core: int) -> DirectoryIdentity | None:
+        try:
+            return identity_of(self._files, self._data, core, self._machine)
+        except (Fatal, OSError):
+            return None  # the main node reports it
+
+    def _start_due(self) -> None:
+        parent = os.getpid()
+        for core, child in self._children.items():
+            if child.pid or time.monotonic() < child.start_at:
+                continue
+            child.start_at, child.silent_s, child.sign[0] = time.monotonic(), None, 0
+            try:
+                child.pid = os.fork() or self._become(core, child, parent)
+            except OSError as error:
+                self._restart_later(child, f"could not be started: {error}")
+            else:
+                log.info("node %s runs as process %d", child.node, child.pid)
+
+    def _become(self, core: int, child: Child, parent: int) -> NoReturn:
+        code = 1
+        try:
+            signal_at_parents_end(signal.SIGKILL)
+            if os.getppid() == parent:
+                set_process_name(child.node)
+                label_lines(child.node)
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+                config = config_of_core(self._config, child.node, core)
+                code = self._run_node(config, child.node, directory_of(self._data, core), child.show_life)
+        except Exception:
+            log.exception("node %s has failed", child.node)
+        finally:
+            os._exit(code)
+
+    # ---- ending ----------------------------------------------------------------------------------
+
+    def _kill_hung(self) -> None:
+        """Counts checks instead of reading the clock, so that suspending the whole machine kills no node."""
+        for child in self._children.values():
+            if child.sign[0]:
+                child.sign[0], child.silent_s = 0, 0.0
+            elif child.pid and child.silent_s is not None:
+                child.silent_s += CHECK_S
+                if child.silent_s >= HUNG_S_MAX:
+                    log.error("node %s has hung for %g s, and is killed", child.node, HUNG_S_MAX)
+                    os.kill(child.pid, signal.SIGKILL)
+                    child.silent_s = None
+
+    def _reap(self) -> None:
+        """Waits for any process, because as a container's first process this one also inherits orphans."""
+        while any(child.pid for child in self._children.values()):
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return
+            for core, child in self._children.items():
+                if child.pid == pid:
+                    child.pid = None
+                    self._on_exit(core, child, os.waitstatus_to_exitcode(status))
+
+    def _on_exit(self, core: int, child: Child, code: int) -> None:
+        ending = f"was ended by signal {-code}" if code < 0 else f"exited with {code}"
+        identity, now = self._identity_of(core), time.monotonic()
+        if code > 0:
+            child.failed_at = now
+        if self._is_stopping:
+            # A process that is still starting has no handlers, and the signal itself ends it.
+            if -code not in (0, *_STOP_SIGNALS, HURRY):
+                log.error("node %s %s", child.node, ending)
+                self._exit_code = 1
+        elif all(now - each.failed_at < FAILED_S for each in self._children.values()):
+            log.critical("%s stops, because all of its nodes have failed: see above", self._machine)
+            self._exit_code = 1
+            self._stop()
+        elif core == 1 and identity is not None and identity.stage == REMOVED:
+            self._stop()
+        elif core == 1 or (identity is not None and identity.is_member):
+            self._restart_later(child, ending)
+
+    def _restart_later(self, child: Child, ending: str) -> None:
+        now = time.monotonic()
+        doubled_s = 2 * child.pause_s if now - child.start_at < RESTART_S_MAX else 0.0
+        child.pause_s = min(max(doubled_s, RESTART_S_MIN), RESTART_S_MAX)
+        child.start_at = now + child.pause_s
+        log.error("node %s %s, and is restarted in %g s", child.node, ending, child.pause_s)
