@@ -8,10 +8,13 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore import __version__
 from kvstore.base.config import AUTO, Config, ConfigError, parse_config
+from kvstore.base.config.conversion import convert_scalar
 from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
-from kvstore.base.config.settings import CORES_MAX
+from kvstore.base.config.settings import CORES_MAX, Label
 from kvstore.base.runtime.log_lines import LogLines
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
@@ -37,7 +40,7 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("the following arguments are required: --node")
     if options.check and options.config is None:
         parser.error("--check goes with --config")
-    for name in ("data", "cores"):
+    for name in ("data", "cores", "host"):
         if options.node is None and getattr(options, name) is not None:
             parser.error(f"--{name} goes with --node")
     logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
@@ -58,8 +61,10 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--tls goes with --join; with --config, set it in the file")
     if options.token is not None and not options.join:
         parser.error("--token goes with --join")
-    if given and not options.join:
-        parser.error(f"--{min(given).replace('_', '-')} goes with --join; with --config, set it in the file")
+    if not options.join and (misplaced := given.keys() - {"host"}):
+        parser.error(
+            f"--{min(misplaced).replace('_', '-')} goes with --join; with --config, set it in the file"
+        )
     if options.cores is not None:
         given["cores"] = options.cores
     me = NodeId(options.node or "")
@@ -76,6 +81,7 @@ def run(arguments: Sequence[str]) -> int:
                 content = file.read()
             is_founded = options.probe or (options.node is not None and _is_founded(data))
             config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
+            config = replace(config, own_host=convert_scalar(options.host or "", Label, "--host", ""))
         if options.node is not None and config.node(me).etcd is not None:
             _require_etcd_extra(config.file)
         if options.node is not None and not options.probe:
@@ -138,6 +144,11 @@ def command_line() -> argparse.ArgumentParser:
         metavar="N",
         help="how many cores to use, each for one node, or auto (default: `cores` in the file, or 1)",
     )
+    parser.add_argument(
+        "--host",
+        metavar="LABEL",
+        help="the node's machine (default: `host` in the file; with --join, the machine's name)",
+    )
     joining = parser.add_argument_group("with --join")
     joining.add_argument(
         "--client", metavar="HOST:PORT", help="address for clients (default: a free port from 7401)"
@@ -150,7 +161,6 @@ def command_line() -> argparse.ArgumentParser:
     joining.add_argument(
         "--bind", metavar="IP", help="IP address to listen on (default: those of --client and --peer)"
     )
-    joining.add_argument("--host", metavar="LABEL", help="the node's machine (default: the machine's name)")
     joining.add_argument(
         "--zone", metavar="LABEL", help="a group of machines that can fail together, such as a rack"
     )

@@ -1,8 +1,8 @@
 """`kvstored --cores N`: runs a process for each node of this machine, and restarts those that end or hang.
 
 The main node decides which nodes there are (`node/cores`). No request passes through this process. It has no
-threads and no event loop, so it can fork: a child starts without importing anything, and with the
-configuration of its siblings even if the file has changed since.
+threads and no event loop, so it can fork: a child starts quickly, and with the configuration of its siblings
+even if the file has changed since.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ FAILED_S: Final = 30.0
 """If every node has exited with an error within this time, the supervisor does so too."""
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-_SIGNALS: Final = {*_STOP_SIGNALS, signal.SIGHUP, signal.SIGCHLD}
+_SIGNALS: Final = {*_STOP_SIGNALS, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM}
 
 RunNode = Callable[[Config, NodeId, str, Callable[[], None]], int]
 
@@ -82,18 +82,19 @@ class Supervisor:
         # If SIGCHLD is ignored, as it may be by inheritance, the kernel discards the exit codes.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        signal.setitimer(signal.ITIMER_REAL, CHECK_S, CHECK_S)
         gc.freeze()  # or else each child's collector would write to the memory that they share
         while not self._is_stopping or any(child.pid for child in self._children.values()):
             if not self._is_stopping:
                 with suppress(OSError):  # the main node reports it
                     self._follow_directories()
                 self._start_due()
-            received = signal.sigtimedwait(_SIGNALS, CHECK_S)
-            if received is None:
+            received = signal.sigwait(_SIGNALS)
+            if received == signal.SIGALRM:
                 self._kill_hung()
-            elif received.si_signo == signal.SIGHUP:
+            elif received == signal.SIGHUP:
                 self._signal_all(signal.SIGHUP)
-            elif received.si_signo in _STOP_SIGNALS:
+            elif received in _STOP_SIGNALS:
                 self._stop()
             self._reap()
         return self._exit_code

@@ -140,6 +140,9 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.SubscribersChanged(),
     peer.SubscribersRequest(7, 99, 2, 5),
     peer.SubscribersReply(7, 99, 2, 5, 8, True, ((0, b"news", 2), (1, b"n*", 0))),
+    peer.SiblingReadiness("member: opening tablets"),
+    peer.MetricsRequest(7),
+    peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]
 
 _by_kind = {type(sample): sample for sample in SAMPLES}

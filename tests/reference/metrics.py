@@ -9,7 +9,8 @@ from tests.support.api_node import ApiNode
 
 INTRODUCTION = """A node exports these metrics for Prometheus at `/metrics` of its client port, and
 the gateway at `/metrics` of its admin address. Both add the standard `process_…` metrics. Each node counts
-only its own work. A histogram has the series `_bucket`, `_sum` and `_count`.
+only its own work; [with several cores](../operations/cores.md), every series has the label `node`.
+A histogram has the series `_bucket`, `_sum` and `_count`.
 [Monitor a cluster](../operations/monitor.md) says what to alert on."""
 GROUPS = {
     "Requests": "kv_http_ kv_requests_ kv_lock_ kv_waiting_",
@@ -20,7 +21,7 @@ GROUPS = {
     "Raft and peers": "kv_raft_ kv_commit_ kv_apply_ kv_peer_",
     "Disk": "kv_wal_ kv_storage_ kv_disk_",
     "Quotas": "kv_quota_",
-    "The node's process": "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_",
+    "The node's process": "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_",
     "Rate limits and shared caches": "kv_limit_ kv_cache_",
     "The etcd port": "kv_etcd_",
     "The Redis port": "kv_redis_",

@@ -166,7 +166,7 @@ def options(parser):
     rows = []
     for group in parser._action_groups:
         for action in group._group_actions:
-            if isinstance(action, argparse._HelpAction):
+            if isinstance(action, argparse._HelpAction) or action.help == argparse.SUPPRESS:
                 continue
             assert action.help, f"{action.option_strings} has no help"
             value = "|".join(action.choices or ()) or action.metavar

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from types import UnionType
-from typing import Any, ClassVar, Final, get_args, get_origin
+from typing import Any, ClassVar, Final, Literal, get_args, get_origin
 
 import msgspec
 
@@ -113,6 +113,8 @@ def _group(given: dict[str, Any], group: type[SettingsGroup], file: str, path: s
 
 def _expectation(message: str, wanted: Any) -> str:
     """Reword msgspec's error message for operators."""
+    if Literal["auto"] in get_args(wanted) and not message.startswith("Expected `int` "):
+        return "expected an integer or auto"
     if message.startswith("Invalid enum value"):
         while not isinstance(get_args(wanted)[0], str):  # find the Literal in a union or an Annotated
             wanted = get_args(wanted)[0]

@@ -21,6 +21,7 @@ Millis = Annotated[int, Meta(ge=1, le=3_600_000)]
 Seconds = Annotated[float, Meta(gt=0, le=86_400 * 30)]
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
 FilePath = Annotated[str, Meta(min_length=1, max_length=4096)]
+Label = Annotated[str, Meta(max_length=255)]
 Address = Annotated[str, Meta(max_length=300)]
 
 CORES_MAX = 64
@@ -42,10 +43,10 @@ class NodeConfig(SettingsGroup, frozen=True):
     """Where Redis' clients reach the node. Without it, the node has no Redis port."""
     etcd: Address | None = None
     """Where etcd's clients reach the node. Without it, the node has no etcd port."""
-    host: Annotated[str, Meta(max_length=255)] = ""
+    host: Label = ""
     """The machine that the node runs on; by default the host of `peer`. Replicas of a shard are placed on
     different machines if possible."""
-    zone: Annotated[str, Meta(max_length=255)] = ""
+    zone: Label = ""
     """A group of machines that can fail together, such as a rack. A shard's replicas are placed in different
     zones if possible."""
     weight: Annotated[float, Meta(gt=0, le=1000)] = 1.0
@@ -53,7 +54,7 @@ class NodeConfig(SettingsGroup, frozen=True):
     bind: str | None = None
     """The IP address that all ports listen on, if it differs from their addresses."""
     cores: Cores | None = None
-    """How many cores the machine uses, each with a node of its own: up to 64, or `auto`. By default 1."""
+    """How many cores the machine uses, each with a node of its own. By default 1."""
     core_ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
     """With several cores, core K also listens on this port plus K for clients, and plus 100 + K for peers. By
     default 17400 with the client port 7401, 17600 with 7402, and so on."""
@@ -308,6 +309,7 @@ class Config(SettingsGroup, frozen=True):
         "variables",
         "unused",
         "own_client",
+        "own_host",
     )
 
     cluster: Name
@@ -346,6 +348,8 @@ class Config(SettingsGroup, frozen=True):
     """Warnings about environment variables that look like settings but have no effect."""
     own_client: str = ""
     """If this node shares its client ports with others on its machine: the address that only it has."""
+    own_host: str = ""
+    """The label of `--host`. The node announces it instead of its row's, on which the seeds must agree."""
 
     def single_values(self) -> dict[str, Any]:
         """The settings outside of any section, as a file states them."""
