@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from kvstore.client import arguments
 from kvstore.client.codec import Garbled
 from kvstore.errors import InvalidArgument
+from kvstore.types import NodeId, machine_of
 
 ROUTES_AGE_S_MAX = 60.0
 """Routes are fetched again after this time even if nothing has failed."""
@@ -39,6 +40,8 @@ class Shard(NamedTuple):
     """The first hash token that the shard owns."""
     leader: str | None
     """The id of the leader's node, if known."""
+    candidates: tuple[str, ...] = ()
+    """The nodes with a replica, if the answering node has none and so may not have heard of the leader."""
 
 
 class _Suspect(NamedTuple):
@@ -176,6 +179,11 @@ class Routes:
         self._turn += 1
         at = self._turn % len(self._addresses)
         ranked = [*self._addresses[at:], *self._addresses[:at]]
+        if self._suspects:
+            # If a machine is down, trying its other cores would cost a timeout each.
+            machines = {address: machine_of(NodeId(node)) for node, address in self._nodes.items()}
+            failed = {machine for address, machine in machines.items() if address in self._suspects}
+            ranked.sort(key=lambda address: machines.get(address) in failed and address not in self._suspects)
         if leader is not None:
             ranked.sort(key=lambda address: address != leader)
         if self._suspects:
@@ -247,7 +255,7 @@ class Routes:
         self._shards, self._starts = shards, [shard.start for shard in shards]
         self._ids = {shard.id for shard in shards}
         self._nodes = nodes
-        self._leaders = {shard.id: shard.leader for shard in shards if shard.leader is not None}
+        self._leaders = {shard.id: node for shard in shards if (node := shard.leader or self._guess(shard))}
         self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))
         self.epoch = str(epoch)
         self._fetched_at, self._is_stale = now, False
@@ -255,7 +263,15 @@ class Routes:
             if isinstance(clock_ms := each.get("clock_ms"), int):
                 self.learn_clock(int(each["id"]), clock_ms, now)
 
+    def _guess(self, shard: Shard) -> str | None:
+        """Any replica will do as the leader, because it corrects the route with a 421."""
+        nodes = [node for node in shard.candidates if self._nodes.get(node) not in self._suspects]
+        return nodes[self._turn % len(nodes)] if nodes else None
+
 
 def _shard(fields: Mapping[str, Any]) -> Shard:
     leader = fields.get("leader")
-    return Shard(int(fields["id"]), int(str(fields["start"]), 16), None if leader is None else str(leader))
+    candidates = tuple(map(str, fields.get("replicas", ()))) if fields.get("clock_ms") is None else ()
+    return Shard(
+        int(fields["id"]), int(str(fields["start"]), 16), None if leader is None else str(leader), candidates
+    )

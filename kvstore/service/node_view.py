@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 from msgspec import UNSET
 
@@ -62,6 +63,8 @@ class NodeView:
         self._host = node.host
         self._config = node.config
         self._map = node.cluster_map
+        self._first_epoch = crc32(node.me.encode()) if node.config.own_client else 0
+        """Cores know the leaders of different shards, so their epochs must not be equal by chance."""
         self._terms: dict[ShardId, int] = {}
         self._terms_stale_s = 0.0
         self._terms_leader: NodeId | None = None
@@ -73,7 +76,7 @@ class NodeView:
         """The version of the routing table. It grows with every split and election that this node learns of,
         and with every change in the meta shard, such as a new node or a new desired placement."""
         terms = sum(replica.core.term for replica in self._host.replicas.values())
-        return epoch_of(self._node.shard_map, self._map.revision + terms)
+        return epoch_of(self._node.shard_map, self._first_epoch + self._map.revision + terms)
 
     def feature_level(self) -> int:
         return self._node.features.level

@@ -165,3 +165,28 @@ def test_a_forgotten_leader_is_not_asked_first() -> None:
     routes.forget_leader(0)
     assert routes.leader_of(0) is None
     assert routes.is_fetch_due(1.0)
+
+
+def of_cores() -> Routes:
+    """Routes from a node that has no replica of shard 0, and sees an election in shard 1."""
+    document = routes_document([None, None, "a", "a"])
+    names = [machine + core for machine in "abc" for core in ("", "+2", "+3")]
+    document["nodes"] = [{"id": name, "client": f"{name[0]}:{name[2:] or 1}"} for name in names]
+    document["shards"][0] |= {"replicas": ["a+2", "b+3", "c"], "clock_ms": None}
+    document["shards"][1] |= {"replicas": ["a", "b", "c"]}
+    routes = Routes(["b:1"])
+    routes.learn(document, 0.0)
+    return routes
+
+
+def test_a_replica_stands_in_for_a_leader_of_which_the_answering_node_cannot_know() -> None:
+    assert of_cores().leader_of(0) in ("a:2", "b:3", "c:1")
+    assert of_cores().leader_of(1) is None
+
+
+def test_after_a_failure_other_machines_are_tried_before_other_cores() -> None:
+    routes = of_cores()
+    routes.note_failure("a:2", 0.0)
+    for _ in routes.addresses:
+        assert [address[0] for address in routes.order(None, 0.1)[-3:]] == ["a"] * 3
+    assert routes.order(2, 0.1)[0] == "a:1", "a leader is still tried, because only one core may have failed"
