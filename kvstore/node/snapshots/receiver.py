@@ -70,8 +70,9 @@ class Fetch:
         """The manifest of the snapshot `meta`, once it has arrived."""
         self.leftovers: tuple[SnapshotManifest, set[ChunkId]] | None = None
         """The manifest and the written chunks of an earlier snapshot that was fetched into this directory."""
-        self.owns_directory = False
-        """This transfer created the directory. A directory that existed before must never be removed."""
+        self.created: set[str] = set()
+        """Has the directory once this fetch, or one that it continues, has created it. They share the set,
+        because that disk work may still be queued. A directory that existed before must never be removed."""
         self.is_prepared = False
         """The directory exists and holds only the files in the manifest."""
         self.is_gone = False
@@ -120,7 +121,7 @@ class Fetch:
 class SnapshotReceiver:
     """Fetches snapshots. `on_complete(shard, meta, directory)` hands over a finished directory.
     `on_failed(shard, reason)` reports an abandoned fetch, whose directory is removed. The leader repeats its
-    offer, which starts a new fetch."""
+    offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false."""
 
     def __init__(
         self,
@@ -131,7 +132,9 @@ class SnapshotReceiver:
         on_complete: Callable[[ShardId, SnapshotMeta, str], None],
         on_failed: Callable[[ShardId, str], None] = lambda shard, reason: None,
         yielding: Yielding | None = None,
+        is_needed: Callable[[ShardId, SnapshotMeta], bool] = lambda shard, meta: True,
     ) -> None:
+        self._is_needed = is_needed
         self._runtime = runtime
         self._transport = transport
         self._files = files
@@ -370,7 +373,7 @@ class SnapshotReceiver:
         directory = fetch.directory
 
         def remove() -> None:
-            if fetch.owns_directory:
+            if directory in fetch.created:
                 self._files.remove_tree(directory)
 
         removed = warn_on_error(log, f"debris {directory} could not be removed")
@@ -381,7 +384,7 @@ class SnapshotReceiver:
         fetch.is_over = True
         successor = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
         successor.leftovers = fetch.on_disk()
-        successor.owns_directory = fetch.owns_directory
+        successor.created = fetch.created
         successor.is_urgent = True
         return successor
 
@@ -397,7 +400,9 @@ class SnapshotReceiver:
         for fetch in list(self._fetches.values()):
             if fetch.is_finishing:
                 continue
-            if now - fetch.progress_at > self._settings.stall_s:
+            if not self._is_needed(fetch.shard, fetch.meta):
+                self.cancel(fetch.shard)
+            elif now - fetch.progress_at > self._settings.stall_s:
                 self._fail(fetch, f"no progress for {self._settings.stall_s:g} s")
             elif not fetch.is_gone:
                 self._retry(fetch, now)
@@ -467,10 +472,10 @@ def _reusable_chunks(fetch: Fetch, manifest: SnapshotManifest) -> set[ChunkId]:
 def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[str], needed: int) -> None:
     """Create the directory with an empty file for each manifest entry, leaving the files in `keep` alone."""
     directory = fetch.directory
-    if not fetch.owns_directory:
+    if directory not in fetch.created:
         if files.exists(directory):
             raise FileExistsError(f"{directory} exists: a snapshot is only ever fetched into a new directory")
-        fetch.owns_directory = True
+        fetch.created.add(directory)
     files.mkdirs(directory)
     if files.free_bytes(directory) < needed + FREE_BYTES_MIN:
         raise OSError(f"{needed} bytes of snapshot do not fit on the disk of {directory}")

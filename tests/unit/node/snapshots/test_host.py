@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.core.raft.messages import Configuration, SnapshotMeta, SnapshotOffer
 from kvstore.core.wire import peer
-from kvstore.core.wire.snapshot_messages import SnapshotManifestRequest
+from kvstore.core.wire.snapshot_messages import SnapshotChunk, SnapshotManifestRequest
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.store.machine import Machine
@@ -328,3 +328,18 @@ def test_machines_of_tablets_that_go_are_closed(script: Script, monkeypatch: pyt
     wait_for_install(script)
     script.run(0.5)
     assert closed == [old]
+
+
+def test_a_fetch_ends_when_a_later_leader_sends_the_log_instead(script: Script) -> None:
+    """Found by seed 6035."""
+    script.part(N3)
+    script.fill(N1, 3, prefix="late")
+    script.run(0.2)
+    cut_log(script, N1)
+    script.mend()
+    script.network.sift = lambda _, __, message: None if isinstance(message, SnapshotChunk) else message
+    script.run_until(lambda: len(tablets(script, N3)) == 2, 5.0, "a fetch has begun")
+    script.lead(N2)
+    script.run(3.0)
+    assert script.replica(N3).machine.applied == script.replica(N2).machine.applied
+    assert tablets(script, N3) == [script.replica(N3).directory]

@@ -618,3 +618,20 @@ def test_a_checkpoint_that_cannot_be_read_is_withdrawn(transfer: Transfer) -> No
     transfer.runtime.run(1)
     assert transfer.sender.checkpoint(SHARD) is None
     assert not transfer.completed
+
+
+def test_a_fetch_is_superseded_while_its_directory_is_being_created(transfer: Transfer) -> None:
+    contents, receive = contents_of(2, 3000), transfer.wire.nodes[FOLLOWER]
+    transfer.offer(40, contents_of(1, 3000))
+    transfer.offer(50, contents, OTHER)
+
+    def supersede(source: NodeId, message: PeerMessage) -> None:
+        receive(source, message)
+        if source == LEADER:
+            transfer.fetch(50, OTHER)
+
+    transfer.wire.nodes[FOLLOWER] = supersede
+    transfer.fetch(40)
+    transfer.runtime.run(5)
+    assert transfer.failed == []
+    assert transfer.held() == contents
