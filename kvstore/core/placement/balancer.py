@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.core.placement.planner import Placement
 from kvstore.core.placement.ring import Member
-from kvstore.types import META_SHARD, NodeId, ShardId, machine_of
+from kvstore.types import META_SHARD, NodeId, ShardId, is_extra, machine_of
 
 LEADERS_FACTOR_MAX = Fraction(6, 5)
 """A node gives up leaderships when it leads more than this multiple of its share of the shards."""
@@ -164,8 +164,11 @@ def next_transfer(
     if len(plan.keys() - {META_SHARD}) == 1:
         # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
-    led = Counter(group.leader for group in observed.groups.values())
-    share = Counter(nodes[0] for nodes in plan.values())
+    # A core leads so few shards that the idle meta shard would distort the counts.
+    idle = {META_SHARD} if any(is_extra(member.node) for member in observed.members) else set()
+    pinned = {*pinned, *idle}
+    led = Counter(group.leader for shard, group in observed.groups.items() if shard not in idle)
+    share = Counter(nodes[0] for shard, nodes in plan.items() if shard not in idle)
     if any(shard in pinned and group.leader != plan[shard][0] for shard, group in observed.groups.items()):
         # Do not transfer the meta shard either. The balancer runs on its leader, and a new leader would not
         # know which shards are pinned and would transfer them.

@@ -2,8 +2,8 @@
 
 The rules, strongest first:
 
-1. A node holds at most one replica of a shard, together with the extra nodes on its other cores.
-2. So do all nodes with the same `Member.host`, if there are at least `replication` hosts.
+1. A node holds at most one replica of a shard.
+2. So does a machine (`Member.host`), if there are at least `replication` machines.
 3. A node holds at most 1.25 times its fair share (by weight, rounded up) and at least its fair share rounded
    down. When an existing placement is changed, a node is filled up only if it is empty, or short by more than
    a quarter of its share and more than one replica. So manual moves and small imbalances are left alone.
@@ -18,6 +18,9 @@ are equally wide again when a round of splits ends.
 
 A move required by rules 1 to 3 also improves the spread over zones if it can, but a bad spread alone causes
 no move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
+
+A node and the extra nodes on its other cores count as one node in all these rules. `cores.py` then chooses
+among them.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -27,13 +30,14 @@ from math import ceil, floor
 
 from sortedcontainers import SortedList
 
+from kvstore.core.placement.cores import Machines
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.placement.leaders import spread_leaders
 from kvstore.core.placement.paths import Move, shortest_chain
 from kvstore.core.placement.ring import Member, Ring
 from kvstore.core.placement.shares import fair_shares, host_rule_binds
 from kvstore.core.placement.vacancies import FULL, Cost, Crowding, Site, Vacancies
-from kvstore.types import META_SHARD, NodeId, ShardId, machine_of
+from kvstore.types import META_SHARD, NodeId, ShardId, is_extra
 
 LOAD_FACTOR_MAX = Fraction(5, 4)
 Placement = dict[ShardId, tuple[NodeId, ...]]
@@ -57,6 +61,10 @@ def plan_placement(
     leaving = {member.node for member in members if member.is_leaving}
     if not staying:
         return {shard: tuple(present.get(shard, ())) for shard in (*shard_map.shards, META_SHARD)}
+    if any(is_extra(member.node) for member in members):
+        machines = Machines(members, present)
+        plan = partial(plan_placement, shard_map, replication=replication, virtual_nodes=virtual_nodes)
+        return machines.on_cores(plan(machines.members(), current=machines.current()))
     draft = _Draft(shard_map, staying, replication, virtual_nodes, is_change=bool(present))
     draft.keep(present)
     draft.fill()
@@ -67,11 +75,7 @@ def plan_placement(
     leaders = spread_leaders(draft.holders, firsts)
     placement = {}
     for shard, nodes in draft.holders.items():
-        machines = {*map(machine_of, nodes)}
-        kept = [
-            node for node in present.get(shard, ()) if node in leaving and machine_of(node) not in machines
-        ]
-        del kept[replication - len(nodes) :]
+        kept = [node for node in present.get(shard, ()) if node in leaving][: replication - len(nodes)]
         placement[shard] = leaders[shard], *(node for node in nodes if node != leaders[shard]), *kept
     return placement
 
@@ -89,12 +93,12 @@ class _Draft:
         is_change: bool,
     ) -> None:
         members = sorted(members, key=lambda each: each.node)
-        self.count = min(replication, len({machine_of(each.node) for each in members}))
+        self.count = min(replication, len(members))
         is_host_bound = host_rule_binds(members, replication)
         self.sites = {
             each.node: Site(each.host, "", each.zone)
             if is_host_bound
-            else Site(machine_of(each.node), each.host, each.zone)
+            else Site(each.node, each.host, each.zone)
             for each in members
         }
         assert len(self.sites) == len(members), "node ids are unique"

@@ -33,7 +33,7 @@ class Site(NamedTuple):
     """The failure domains of a node."""
 
     apart: str
-    """The unit that may hold only one replica of a shard: the host or, with too few hosts, the main node."""
+    """The unit that may hold only one replica of a shard: the machine or, with too few machines, the node."""
     host: str
     """The machine, if there are so few that replicas of a shard may have to share one. Otherwise empty."""
     zone: str
