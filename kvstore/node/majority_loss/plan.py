@@ -19,7 +19,16 @@ from kvstore.core.placement import ShardMap
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import ReplicaCopy
 from kvstore.node.repair.lineage import UNKNOWN_MAX, supersedes, with_ancestors
-from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
+from kvstore.types import (
+    Incarnation,
+    NodeId,
+    ReplicaId,
+    ShardId,
+    incarnation_of,
+    machine_of,
+    node_of,
+    replica_id,
+)
 
 EMPTY_TABLET_BYTES: Final = 128 << 10
 
@@ -164,9 +173,10 @@ def desired_nodes_without(
     homes: Sequence[NodeId], dead: Collection[NodeId], loss: Loss | None
 ) -> tuple[NodeId, ...]:
     """The shard's desired nodes without the dead ones, and with the node whose copy the shard continues
-    from."""
+    from. That node replaces any other core of its machine."""
     left = tuple(node for node in homes if node not in dead)
     if loss is None or loss.copy is None:
         return left
     successor = node_of(loss.copy.replica)
-    return left if successor in left else (successor, *left)
+    elsewhere = (node for node in left if machine_of(node) != machine_of(successor))
+    return left if successor in left else (successor, *elsewhere)
