@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from kvstore.rules.access.directory import ON
+from kvstore.types import NodeId
 
 if TYPE_CHECKING:
     from kvstore.node.node import Node
@@ -39,6 +40,7 @@ class Check(msgspec.Struct, frozen=True):
 class Health:
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._has_known_leaders = False
         self._host = node.host
         self.is_leaving = False
         """A clean stop has begun. The node still serves, but reports that it is not ready."""
@@ -61,10 +63,12 @@ class Health:
         return checks
 
     def own_problem(self) -> str:
-        """Say why this node itself is not ready, or return ""."""
-        failed = (
-            f"{each.name}: {each.detail or 'failed'}" for each in self._own_readiness() if not each.is_ok
-        )
+        """Say why this node itself is not ready, or return "". A node without replicas reports
+        nothing, so that its machine stays ready while it is being added."""
+        checks = self._own_readiness()
+        if self._node.is_ready and not self._host.replicas:
+            return ""
+        failed = (f"{each.name}: {each.detail or 'failed'}" for each in checks if not each.is_ok)
         return "; ".join(failed)[:DETAIL_CHARS_MAX]
 
     def _own_readiness(self) -> list[Check]:
@@ -117,11 +121,15 @@ class Health:
         without a majority is unavailable through every node."""
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if self._lacks_leader(replica)]
+        self._has_known_leaders |= not leaderless
         if isolation := self._isolation():
             return Check("leaders_known", False, isolation)
         if not leaderless:
             return Check("leaders_known", True)
         is_ok = any(each.core.leader is not None for each in replicas.values()) and not self._is_joining()
+        if self._node.config.own_client and (self._has_known_leaders or not self._is_joining()):
+            # A core may have a single replica, and that shard's election must not make its machine unready.
+            is_ok = is_ok or self._is_majority_of_a_shard({self._node.me, *self._node.status.reached()})
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
     def _lacks_leader(self, replica: Replica) -> bool:
@@ -144,15 +152,18 @@ class Health:
             # If no replica knows a leader, `_leaders_known` reports that itself.
             is_ok = bool(reached) or not led or any(each.led_term is not None for each in led)
         else:
-            is_ok = any(
-                2 * len(reached & {*nodes}) > len(nodes) for nodes in self._node.router.desired_nodes.values()
-            )
+            is_ok = self._is_majority_of_a_shard(reached)
         if is_ok:
             return ""
         silent = ", ".join(node for node in self._host.peers if node not in reached)
         if not silent:
             return "this node has no replica in service, and no other node has any"
         return f"no answer from {silent}: check that they run and can reach this node's peer address"
+
+    def _is_majority_of_a_shard(self, reached: set[NodeId]) -> bool:
+        return any(
+            2 * len(reached & {*nodes}) > len(nodes) for nodes in self._node.router.desired_nodes.values()
+        )
 
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]

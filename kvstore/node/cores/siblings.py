@@ -68,6 +68,7 @@ class Siblings:
     def greet(self, node: NodeId) -> None:
         """Call this when the link to a node has come up, since its process may be a new one."""
         self._told.pop(node, None)
+        self._heard.pop(node, None)
 
     def _on_readiness(self, node: NodeId, report: SiblingReadiness) -> None:
         self._heard[node] = report.problem, self._host.runtime.now()
