@@ -10,6 +10,7 @@ import logging
 from typing import Final
 
 from kvstore.base.config.settings import CORES_MAX
+from kvstore.errors import Corrupt
 from kvstore.files import Files, Locked, join
 from kvstore.node.boot.identity import FILE, LOCK, DirectoryIdentity, DirectoryRefused, decode_identity
 from kvstore.types import NodeId, machine_of
@@ -34,6 +35,8 @@ def identity_of(files: Files, data: str, core: int, machine: NodeId) -> Director
     """Read a core's identity, if it has one, without locking. Raises: Corrupt, DirectoryRefused, OSError."""
     path = join(directory_of(data, core), FILE)
     if not files.exists(path):
+        if files.exists(join(directory_of(data, core), "wal")):
+            raise Corrupt(f"{path} is missing")
         return None
     identity = decode_identity(files.read(path), path)
     if machine_of(identity.node) != machine:
@@ -41,9 +44,11 @@ def identity_of(files: Files, data: str, core: int, machine: NodeId) -> Director
     return identity
 
 
-def vacate(files: Files, data: str, core: int, node: NodeId) -> None:
-    """Move the directory of a removed node out of its core's place, unless its process still runs."""
-    path, moved = directory_of(data, core), join(data, CORES, REMOVED_PREFIX + node)
+def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
+    """Move the directory of a removed node out of its core's place, unless its process still runs. `node`
+    is None if the directory has no readable identity."""
+    name = node or f"core-{core}-{files.entropy(4).hex()}"
+    path, moved = directory_of(data, core), join(data, CORES, REMOVED_PREFIX + name)
     try:
         lock = files.lock(join(path, LOCK))
     except Locked:

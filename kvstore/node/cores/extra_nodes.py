@@ -7,7 +7,7 @@ starts from the directories and the cluster map, so after a crash at any point t
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -18,7 +18,7 @@ from kvstore.base.config.cores import own_addresses
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.core.wire import boot_messages
-from kvstore.errors import DiskFull, Fatal, KvError
+from kvstore.errors import Corrupt, DiskFull, Fatal, KvError
 from kvstore.files import Files
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.node.cores.directories import delete_vacated, directory_of, extra_cores, identity_of, vacate
@@ -57,7 +57,9 @@ class ExtraNodes:
             self._start_if_needed()
 
     def _start_if_needed(self) -> None:
-        if not self._is_checking and (self._node.config.own_client or self._map.extras_of(self._node.me)):
+        # Removed nodes count too, because a crash may have interrupted the deletion of their files.
+        had_extras = any(is_extra(each) and machine_of(each) == self._node.me for each in self._map.nodes)
+        if not self._is_checking and (self._node.config.own_client or had_extras):
             self._is_checking = True
             detach(self._check_periodically())
 
@@ -76,31 +78,48 @@ class ExtraNodes:
     async def _check(self) -> None:
         if self._node.features.level < CORES_LEVEL:
             raise self._node.features.too_early("more than one core")
-        found = await self._on_disk(self._read_identities)
-        for core, identity in found.items():
-            is_abandoned = identity.is_unused and core > self._core_count
-            if is_abandoned or identity.stage == boot_messages.REMOVED or self._is_removed(identity):
-                await self._on_disk(partial(vacate, self._files, self._data, core, identity.node))
+        found, damaged, empty = await self._on_disk(self._read_directories)
+        missing = {*self._map.extras_of(self._node.me)} - {each.node for each in found.values()}
+        surplus = {each.node for core, each in found.items() if core > self._core_count}
+        # A damaged directory may be that of any missing node, and the operator may still repair it.
+        await self._drain(surplus if damaged else surplus | missing)
+        vacated: dict[int, NodeId | None] = dict.fromkeys(empty if missing else empty + damaged)
+        vacated |= {core: each.node for core, each in found.items() if self._is_obsolete(core, each)}
+        for core, node in vacated.items():
+            await self._on_disk(partial(vacate, self._files, self._data, core, node))
         await self._on_disk(partial(delete_vacated, self._files, self._data))
-        await self._drain_unwanted(found)
         for core in range(2, self._core_count + 1):
-            is_vacant = core not in found or found[core].is_unused
+            is_vacant = found[core].is_unused if core in found else core not in damaged
             if is_vacant and self._map.nodes[self._node.me].state == MEMBER:
                 found[core] = await self._add(core, self._id_for(core, found))
+        if damaged and missing:
+            raise Corrupt(
+                f"the file `identity` in {directory_of(self._data, damaged[0])} is damaged or missing: "
+                f"restore it, or run `kvctl node rm --dead {min(missing)}`"
+            )
 
-    def _read_identities(self) -> dict[int, DirectoryIdentity]:
-        read = partial(identity_of, self._files, self._data, machine=self._node.me)
-        return {core: each for core in extra_cores(self._files, self._data) if (each := read(core))}
+    def _read_directories(self) -> tuple[dict[int, DirectoryIdentity], list[int], list[int]]:
+        """Return the identities by core, the cores with a damaged one, and the surplus cores without any."""
+        found, damaged, empty = {}, [], []
+        for core in extra_cores(self._files, self._data):
+            try:
+                if identity := identity_of(self._files, self._data, core, self._node.me):
+                    found[core] = identity
+                elif core > self._core_count:
+                    empty.append(core)
+            except Corrupt:
+                damaged.append(core)
+        return found, damaged, empty
 
-    def _is_removed(self, identity: DirectoryIdentity) -> bool:
-        """A node that cannot start never records its removal itself."""
-        return identity.is_member and self._map.has_removed(identity.node)
+    def _is_obsolete(self, core: int, identity: DirectoryIdentity) -> bool:
+        if identity.is_unused:
+            return core > self._core_count
+        # A node that cannot start never records its removal itself.
+        return identity.stage == boot_messages.REMOVED or self._map.has_removed(identity.node)
 
-    async def _drain_unwanted(self, found: Mapping[int, DirectoryIdentity]) -> None:
-        """Remove the nodes of surplus cores, and those whose directory is lost."""
-        wanted = {each.node for core, each in found.items() if core <= self._core_count}
+    async def _drain(self, unwanted: Collection[NodeId]) -> None:
         for node in self._map.extras_of(self._node.me):
-            if node not in wanted and not self._map.nodes[node].is_leaving:
+            if node in unwanted and not self._map.nodes[node].is_leaving:
                 await self._node.membership.drain(node, self._deadline(), is_leaving=True)
                 log.info(
                     "node %s is drained and removed: it has none of the %d core(s)", node, self._core_count
