@@ -24,6 +24,7 @@ from tests.sim.runs.from_one_node import FromOneNode
 from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.runs.through_etcd import ThroughEtcd
 from tests.sim.runs.through_redis import ThroughRedis
+from tests.sim.runs.with_cores import WithCores
 from tests.sim.world.world import World
 
 KINDS: dict[str, type[Scenario]] = {
@@ -31,6 +32,7 @@ KINDS: dict[str, type[Scenario]] = {
     "etcd": ThroughEtcd,
     "redis": ThroughRedis,
     "bad-day": BadDay,
+    "cores": WithCores,
 }
 """By the flag that chooses them."""
 
@@ -58,6 +60,7 @@ def main() -> int:
     kinds.add_argument("--etcd", action="store_true", help="clients of the etcd port, see through_etcd.py")
     kinds.add_argument("--redis", action="store_true", help="clients of the Redis port, see through_redis.py")
     kinds.add_argument("--bad-day", action="store_true", help="a majority is lost, see bad_day/scenario.py")
+    kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -65,8 +68,8 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
-    if options.bad_day and options.rocksdb:
-        parser.error("--bad-day reads and damages simulated disks, so it cannot use --rocksdb")
+    if (options.bad_day or options.cores) and options.rocksdb:
+        parser.error("--bad-day and --cores read and damage simulated disks, so they cannot use --rocksdb")
     chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
     kind = KINDS[chosen[0]] if chosen else Scenario
     flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)

@@ -23,6 +23,11 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world.world (time, random numbers, threads)": ("kvstore.base.runtime.aio",),
     "tests.sim.world.network (transport)": ("kvstore.node.peers.in_links", "kvstore.node.peers.links"),
     "tests.sim.world.cluster (join)": ("kvstore.server.join",),
+    "tests.sim.world.supervisor (the processes of a machine)": (
+        "kvstore.base.runtime.linux",
+        "kvstore.server.machine",
+        "kvstore.server.supervisor",
+    ),
     "tests.sim.world.cluster.Sink (sockets, HTTP)": (
         "kvstore.base.http.body",
         "kvstore.base.http.connection",

@@ -9,7 +9,7 @@ from kvstore.core.raft.quorum import majority
 from kvstore.core.wal import Key, Record, ShardCreated
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.replication.replica import Replica
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of, replica_id
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, machine_of, node_of, replica_id
 from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:
@@ -72,8 +72,13 @@ class Membership:
         for member in {*before.members()} - {*configuration.members()}:
             self._left[shard, member] = _index_of_change(replica), configuration
         self._check_newcomers(shard, before_index, before, configuration)
+        # Only a sole voter may share its machine with its successor.
+        may_double = len(before.voters) == 1 or {*configuration.voters} == {*before.voters}
+        if _doubled_count(configuration) and not may_double:
+            raise InvariantViolated(f"a machine has two votes in shard {shard}: {configuration.voters}")
         gone = {*before.voters} - {*configuration.members()}
-        wanted = min(len(before.voters), *(factor for factor, at in self._believed_at.items() if at >= since))
+        had = len(before.voters) - _doubled_count(before)
+        wanted = min(had, *(factor for factor, at in self._believed_at.items() if at >= since))
         if gone and len(configuration.voters) < wanted:
             raise InvariantViolated(f"{min(gone)} has left shard {shard}, and nobody votes in its place")
 
@@ -165,6 +170,12 @@ class Membership:
         if len(knowing) >= majority(len(configuration.voters)):
             return None
         return f"{replica.me} ends, but of shard {replica.shard} only {knowing} know for good that it is out"
+
+
+def _doubled_count(configuration: Configuration) -> int:
+    """Count the voting nodes beyond the first of each machine."""
+    nodes = {*map(node_of, configuration.voters)}
+    return len(nodes) - len({*map(machine_of, nodes)})
 
 
 def _index_of_change(replica: Replica) -> int:

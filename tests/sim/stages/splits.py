@@ -7,9 +7,8 @@ from collections.abc import Callable
 import msgspec
 
 from kvstore.base.http.messages import Response
-from kvstore.files import join
 from kvstore.types import NodeId, ShardId
-from tests.sim.world.cluster import DATA, Process, SimCluster
+from tests.sim.world.cluster import Process, SimCluster
 
 ANSWER_S = 3.0
 
@@ -44,4 +43,4 @@ def _tablets_of_parents(process: Process) -> list[str]:
 
 def tablet_directories(process: Process) -> list[str]:
     """The names of the tablets on a node's disk. Each begins with the id of its shard."""
-    return sorted(process.cluster.machines[process.name].files.list(join(DATA, "tablets")))
+    return sorted(process.cluster.machines[process.name].files.list(process.node.tablets.tablets))

@@ -82,7 +82,7 @@ class Process:
             self.runtime,
             self.transport,
             machine.files,
-            DATA,
+            machine.data,
             machine.engines(),
             addresses,
             hooks,
@@ -109,7 +109,7 @@ class Process:
             machine.lives,
             Lane.CONTROL,
             config_hash(config),
-            addresses.announce(name, self.place, config.node(name).client),
+            addresses.announce(name, self.place, config.own_client or config.node(name).client),
         )
         # Only nodes can reach the simulated network, so peers need no authentication.
         self.node.access.check_peers = lambda: None  # type: ignore[method-assign]
@@ -224,6 +224,7 @@ class Machine:
 
     def __init__(self, files: SimFiles) -> None:
         self.files = files
+        self.data = DATA
         self.config: Config | None = None
         """The configuration of a node that joined; founders use the cluster's."""
         self.engines: Callable[[], Engines] = lambda: MemoryEngines(self.files)
