@@ -62,6 +62,9 @@ class Health:
             checks.append(Check("other_cores", not problems, problems))
         return checks
 
+    def is_ready_itself(self) -> bool:
+        return all(each.is_ok for each in self._own_readiness())
+
     def own_problem(self) -> str:
         """Say why this node itself is not ready, or return "". A node without replicas reports
         nothing, so that its machine stays ready while it is being added."""

@@ -45,7 +45,7 @@ from kvstore.server.scrape import scraper
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
-from kvstore.types import NodeId, machine_of
+from kvstore.types import NodeId, is_extra, machine_of
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +61,8 @@ HURRY = signal.SIGUSR1
 """How a supervisor passes on a second stop signal. A repeated SIGTERM would not do, because systemd and
 terminals signal all of its children too."""
 SHOW_LIFE_S = 1.0
+SHARE_WAIT_S = 10.0
+SHARE_POLL_S = 0.05
 
 
 class Server:
@@ -248,26 +250,41 @@ class Server:
         self._dial_all()
         watch_log(self._log_busy_s, self._config.timeouts.disk_dead_s)
         self._node.start()
-        if self._config.own_client:
-            # Only now, because the other cores can take the connections while this one opens its replicas.
-            await self._listen_for_http("client", self._mine.client, is_shared=True)
-            await self._listen_for_protocols(is_shared=True)
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         self._pauses.start()
         self._certificates.keep_fresh(self._runtime)
+        async with asyncio.TaskGroup() as group:
+            dialling = group.create_task(self._links.run())
+            if self._config.own_client:
+                await self._share_ports()
+            if self._failure is None:
+                self._log_addresses()
+            await self._stopping.wait()
+            code = await self._shut_down()
+            dialling.cancel()
+        return code
+
+    async def _share_ports(self) -> None:
+        """An extra node takes no connections until it is ready, or `SHARE_WAIT_S` is over."""
+        until = self._runtime.now() + (SHARE_WAIT_S if is_extra(self._me) else 0)
+        while not (
+            self._node.health.is_ready_itself() or self._stopping.is_set() or self._runtime.now() >= until
+        ):
+            await wait_at_most(self._stopping, SHARE_POLL_S)
+        try:
+            await self._listen_for_http("client", self._mine.client, is_shared=True)
+            await self._listen_for_protocols(is_shared=True)
+        except Fatal as error:
+            self._on_fatal(error)
+
+    def _log_addresses(self) -> None:
         log.info("node %s serves clients on %s, peers on %s", self._me, self._mine.client, self._mine.peer)
         for protocol, listener in self._ports.items():
             if listener.addresses:
                 address = getattr(self._mine, protocol.setting)
                 log.info("node %s serves %s on %s", self._me, protocol.clients, address)
-        async with asyncio.TaskGroup() as group:
-            dialling = group.create_task(self._links.run())
-            await self._stopping.wait()
-            code = await self._shut_down()
-            dialling.cancel()
-        return code
 
     def _on_stop_signal(self) -> None:
         if self._show_life is None or not self._node.health.is_leaving:
