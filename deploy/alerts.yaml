@@ -2,6 +2,7 @@
 # Checked by `promtool check rules alerts.yaml` and `promtool test rules alerts_test.yaml`.
 # Targets may have more labels, as in Kubernetes. In a job that is not named kvstore, nodes are recognized by
 # their kv_disk_full metric. Clusters are distinguished by job and namespace.
+# A machine with several cores has each series once per core, with the label `node`. What they share alerts once.
 groups:
   - name: kvstore
     rules:
@@ -13,6 +14,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
 
+      - alert: KvstoreCoreDown
+        expr: kv_core_up == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "core {{ $labels.node }} of {{ $labels.instance }} does not answer: see the machine's log"
+
       - alert: KvstoreShardWithoutLeader
         expr: max by (job, namespace, shard) (kv_raft_has_leader) == 0
         for: 15s
@@ -21,13 +29,16 @@ groups:
           summary: "shard {{ $labels.shard }} has no leader: its nodes are down or do not reach each other"
 
       - alert: KvstoreDiskFull
-        expr: kv_disk_full == 1
+        expr: max without (node) (kv_disk_full) == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has a nearly full disk"
 
       - alert: KvstoreDiskFillsUp
-        expr: predict_linear(kv_disk_free_bytes[6h], 24 * 3600) < 256 * 1024 * 1024 and kv_disk_full == 0
+        expr: |
+          min without (node) (
+            predict_linear(kv_disk_free_bytes[6h], 24 * 3600) < 256 * 1024 * 1024 and kv_disk_full == 0
+          )
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -126,13 +137,17 @@ groups:
           summary: "{{ $labels.instance }} has nearly as many files open as it may: raise `ulimit -n`"
 
       - alert: KvstoreCertificateExpires
-        expr: kv_certificate_expires_seconds < 14 * 86400 or kvgateway_certificate_expires_seconds < 14 * 86400
+        expr: |
+          min without (node) (kv_certificate_expires_seconds) < 14 * 86400
+            or kvgateway_certificate_expires_seconds < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "a certificate or authority of {{ $labels.instance }} expires within 14 days: its log says which"
 
       - alert: KvstoreCertificateExpiresToday
-        expr: kv_certificate_expires_seconds < 86400 or kvgateway_certificate_expires_seconds < 86400
+        expr: |
+          min without (node) (kv_certificate_expires_seconds) < 86400
+            or kvgateway_certificate_expires_seconds < 86400
         labels: {severity: critical}
         annotations:
           summary: "a certificate or authority of {{ $labels.instance }} expires within a day, or has expired: renew it"

@@ -20,6 +20,27 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 4h, exp_samples: [{labels: "{}", value: 0}]}
 
+  - name: a core that is down is named, and the disk that the cores share alerts once
+    interval: 1m
+    input_series:
+      - {series: 'kv_core_up{job="kvstore", instance="n1", node="n1"}', values: "1x5"}
+      - {series: 'kv_core_up{job="kvstore", instance="n1", node="n1+2"}', values: "0x5"}
+      - {series: 'kv_disk_full{job="kvstore", instance="n1", node="n1"}', values: "1x5"}
+      - {series: 'kv_disk_full{job="kvstore", instance="n1", node="n1+3"}', values: "1x5"}
+    alert_rule_test:
+      - alertname: KvstoreCoreDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore, instance: n1, node: n1+2}
+            exp_annotations:
+              summary: "core n1+2 of n1 does not answer: see the machine's log"
+      - alertname: KvstoreDiskFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvstore, instance: n1}
+            exp_annotations:
+              summary: "n1 has a nearly full disk"
+
   - name: a shard is without a leader only if no node knows one
     interval: 1m
     input_series:

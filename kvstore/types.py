@@ -1,5 +1,6 @@
 """The basic terms of `docs/reference/glossary.md` as types, and how replica ids are built and parsed."""
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import NewType
 
@@ -54,6 +55,14 @@ def is_extra(node: NodeId) -> bool:
 
 def number_of(node: NodeId) -> int:
     return int(node.partition("+")[2] or 1)
+
+
+def by_machine(nodes: Iterable[str]) -> dict[NodeId, list[NodeId]]:
+    """Groups node ids by their machine, with the main node first. The machines keep their order."""
+    machines: dict[NodeId, list[NodeId]] = {}
+    for node in map(NodeId, nodes):
+        machines.setdefault(machine_of(node), []).append(node)
+    return {machine: sorted(each, key=number_of) for machine, each in machines.items()}
 
 
 def shard_name(shard: int) -> int | str:

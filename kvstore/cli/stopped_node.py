@@ -1,13 +1,15 @@
-"""Access to the data directory of a stopped node, for `quarantine` and `auth reset`."""
+"""Access to the data directory of a stopped node, for the commands that work offline."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from glob import glob
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvstore.cli import output
 from kvstore.cli.failures import Failure
 from kvstore.errors import DiskFull, Fatal
 from kvstore.files import OsFiles, explained
@@ -37,6 +39,20 @@ def open_data_directory(directory: str) -> Iterator[tuple[OsFiles, DataDirectory
         raise Failure(explained(error)) from error
     except (Fatal, DiskFull) as error:
         raise Failure(str(error)) from error
+
+
+def warn_of_other_cores(directory: str) -> None:
+    """Names the data directories of a machine's extra nodes, which a command on `directory` does not read."""
+    from kvstore.node.boot.identity import FILE, decode_identity
+    from kvstore.node.cores.directories import CORES
+
+    for name in sorted(glob(f"{CORES}/*", root_dir=directory)):
+        path = Path(directory, name, FILE)
+        try:
+            owner = f"node {decode_identity(path.read_bytes(), str(path)).node}"
+        except (Fatal, OSError):
+            owner = "another core"
+        output.warn(f"this leaves out {owner}: run the command on {path.parent} too")
 
 
 def engines_of(files: OsFiles, tablets: Iterable[Path]) -> Engines:

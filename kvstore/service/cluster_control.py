@@ -41,8 +41,9 @@ from kvstore.service.cluster_state import (
     RecoveryRow,
     TornRow,
 )
+from kvstore.service.machines import reclaimed_row
 from kvstore.service.node_view import NodeView, replica_count
-from kvstore.types import NodeId, ReplicaId, ShardId, incarnation_of, node_of
+from kvstore.types import NodeId, ReplicaId, ShardId, by_machine, incarnation_of, node_of
 
 TRANSFER_POLL_S: Final = 0.02
 REBUILD_POLL_S: Final = 0.1
@@ -80,7 +81,8 @@ class ClusterControl:
                 node, freed, now.used_bytes, now.free_bytes, now.is_full, now.error or None
             )
 
-        rows = [row(node) for node in sorted({self._node.me, *self._node.host.peers})]
+        machines = by_machine(sorted({self._node.me, *self._node.host.peers}))
+        rows = [reclaimed_row([*map(row, nodes)]) for nodes in machines.values()]
         freed_bytes = sum(each.freed_bytes or 0 for each in rows)
         return ReclaimRow(freed_bytes, rows, [KeptHistoryRow(*each) for each in sorted(kept.items())])
 
@@ -139,7 +141,8 @@ class ClusterControl:
         return await self._replica_count(node)
 
     async def _replica_count(self, node: NodeId) -> int:
-        return replica_count(node, newest_leaders(await self._node.status.ask_all()).values())
+        led = newest_leaders(await self._node.status.ask_all()).values()
+        return sum(replica_count(each, led) for each in (node, *self._node.cluster_map.extras_of(node)))
 
     # ---- transfer --------------------------------------------------------------------------------
 

@@ -83,10 +83,14 @@ class NodeRow(msgspec.Struct, frozen=True):
     troubles: list[Trouble] = []
     """The checks that fail or warn on the node. Empty if it does not answer."""
     state: str = "member"
-    """joining, member, draining, dead, or down for a member that does not answer."""
+    """joining, member, draining, dead, down for a member that does not answer, or degraded for one of
+    which only some cores do."""
     replicas: int = 0
     leaders: int = 0
     """How many shards the node leads. Like `replicas`, this is counted from the reports of the leaders."""
+    cores: list[NodeRow] | msgspec.UnsetType = msgspec.UNSET
+    """The single nodes of a machine that runs several, with the main node first. The other fields then
+    describe the whole machine, which is up while any of them is."""
 
 
 class AddedNodeRow(msgspec.Struct, frozen=True):
@@ -158,6 +162,7 @@ class ClusterRow(msgspec.Struct, frozen=True):
     shards: int
     nodes: int
     nodes_down: list[NodeId]
+    """Like `nodes`, this counts a machine with several cores once. A single core is among the `troubles`."""
     replication: int
     node: NodeId
     """The answering node."""

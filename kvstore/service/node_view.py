@@ -32,11 +32,10 @@ from kvstore.service.cluster_state import (
     StandbyRow,
     Trouble,
 )
+from kvstore.service.machines import DOWN, core_down, machine_row
 from kvstore.service.route_epoch import epoch_of
-from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, by_machine, machine_of, node_of
 
-DOWN: Final = "down"
-"""The state that is shown for a member that does not answer."""
 BIRTH_POLL_S: Final = 0.05
 TERMS_S: Final = 5.0
 """For how long the terms of other nodes' shards are trusted while the leader stays the same."""
@@ -88,6 +87,16 @@ class NodeView:
         """Whether a node that answers this one says that it leads the shard. A leader that has lost its
         majority still says so until it steps down."""
         return shard in newest_leaders(await self._node.status.ask_all())
+
+    async def ask_for_leader(self, shard: ShardId) -> NodeId | None:
+        """Like `leader_of`, but current also without a replica of the shard. So is `term_of` afterwards."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and not replica.is_left_out:
+            return self.leader_of(shard)
+        if (led := newest_leaders(await self._node.status.ask_all()).get(shard)) is None:
+            return None
+        self._terms[shard] = led.term
+        return node_of(led.leader)
 
     def term_of(self, shard: ShardId) -> int:
         """The shard's newest term that this node knows of, or 0. Without a replica of the shard, this asks
@@ -200,12 +209,17 @@ class NodeView:
 
     def _nodes(self, statuses: dict[NodeId, StatusReply]) -> list[NodeRow]:
         led = newest_leaders(statuses).values()
-        return [self._node_row(node, statuses, led) for node in self._map.present()]
+        return [
+            machine_row(
+                [self._node_row(node, statuses, led) for node in nodes], self._map.nodes[nodes[0]].client
+            )
+            for nodes in by_machine(self._map.present()).values()
+        ]
 
     def _node_row(
         self, node: NodeId, statuses: dict[NodeId, StatusReply], led: Collection[LedShard]
     ) -> NodeRow:
-        record, address, status = self._map.nodes[node], self._node.address_of(node), statuses.get(node)
+        record, address, status = self._map.effective(node), self._node.address_of(node), statuses.get(node)
         is_up = self.is_up(node)
         release = record.release or None
         if status is not None:
@@ -238,6 +252,8 @@ class NodeView:
         down = [node for node in names if self._map.nodes[node].state != JOINING and not self.is_up(node)]
         damaged = any(status.damaged for status in statuses.values())
         troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
+        machines_up = by_machine(filter(self.is_up, names))
+        troubles += [core_down(node) for node in down if machine_of(node) in machines_up]
         meta = led.get(META_SHARD)
         is_closed = any(each.name == "restored" for each in troubles)
         is_degraded = down or damaged or any(each.name != PUT_ASIDE for each in troubles) or meta is None
@@ -251,8 +267,8 @@ class NodeView:
             health,
             leaderless,
             self._node.shard_map.count,
-            len(names),
-            down,
+            len(by_machine(names)),
+            [machine for machine in by_machine(down) if machine not in machines_up],
             self._map.settings.replication,
             self.me,
             troubles,
@@ -324,6 +340,12 @@ class NodeView:
 
     def readiness(self) -> list[Check]:
         return self._node.health.readiness()
+
+    async def machine_troubles(self) -> list[Trouble]:
+        """The troubles of all nodes of this machine that answer."""
+        statuses = await self._node.status.ask_all()
+        nodes = by_machine(statuses).get(machine_of(self.me), [])
+        return [each for node in nodes for each in _troubles_of(node, statuses)]
 
     def stacks(self) -> Promise[dict[str, int]]:
         """How often each stack of this process is seen in the next second. Concurrent callers share it."""

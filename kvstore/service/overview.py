@@ -13,7 +13,7 @@ from kvstore.service.cluster_state import ClusterRow, NodeRow, ShardRow
 from kvstore.service.context import Context
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
 from kvstore.service.node_view import Survey
 
 FRESH_S: Final = 1.0
@@ -81,7 +81,7 @@ class Overviews:
 
 def _sample_of(survey: Survey, at_s: float) -> ClusterSample:
     cluster, nodes, (*shards, meta) = msgspec.to_builtins([survey.cluster, survey.nodes, survey.shards])
-    scrapes: dict[str, NodeScrape] = {node.id: _UNMEASURED for node in survey.nodes}
+    scrapes: dict[str, NodeScrape] = {node["id"]: _UNMEASURED for node in single_nodes(nodes)}
     for node, measures in survey.measures.items():
         scrapes[node] = NodeScrape(Metrics(measures.series), clock_s=measures.wall_s)
     return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)

@@ -105,7 +105,7 @@ def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports()
         for name, matchers in selectors:
             used = legend.union(re.findall(r'(\w+)(?:=|!=|=~|!~)"', matchers), *groups)
             assert "job" in used, expression
-            assert used <= {"job", "instance", *series[name]}, expression
+            assert used <= {"job", "instance", "node", *series[name]}, expression
             is_cumulative = name.endswith(("_total", "_bucket", "_count"))
             assert is_cumulative == (f"rate({name}{{" in expression), expression
 

@@ -19,7 +19,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys import item_lines
 from kvstore.cli.keys.kv import key_of
-from kvstore.cli.stopped_node import engines_of
+from kvstore.cli.stopped_node import engines_of, warn_of_other_cores
 from kvstore.client.item import Item
 from kvstore.errors import DiskFull, Fatal
 from kvstore.files import OsFiles, explained
@@ -48,6 +48,7 @@ def ls(settings: Settings, directory: str) -> None:
     Examples:
       kvctl aside ls /var/lib/kvstore/n1
     """
+    warn_of_other_cores(directory)
     with _explaining_errors():
         rows = [_row(path) for path in _copies(directory).values()]
     settings.show_rows("replicas", rows, ("name", "shard", "keys", "revision", "bytes", "problem"))

@@ -8,11 +8,12 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import output
-from kvstore.cli.cluster.responses import as_object, rows_of, troubles_of
+from kvstore.cli.cluster.responses import as_object, cores_up, rows_of, troubles_of
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
 from kvstore.rules.access import tokens
+from kvstore.service.diagnosis.samples import single_nodes
 
 POLL_S = 0.5
 REQUEST_S = 15.0
@@ -29,7 +30,8 @@ def node() -> None:
 
 
 @node.command("ls", short_help="List the nodes.")
-def ls(settings: Settings) -> None:
+@click.option("--cores", "by_core", is_flag=True, help="Show a row for each core of a machine.")
+def ls(settings: Settings, by_core: bool) -> None:
     """List the nodes with their addresses, hosts and zones, whether they are up, how many replicas they hold
     and shards they lead, and their failing health checks. `kvctl cluster status` has details of those checks.
 
@@ -38,11 +40,16 @@ def ls(settings: Settings) -> None:
       kvctl node ls
     """
     found = rows_of(settings.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
+    if by_core:
+        found = [dict(each) for each in single_nodes(found)]
+    columns = list(_COLUMNS)
     if settings.form() == "table":
-        found = [
-            {**each, "troubles": [trouble.get("name") for trouble in troubles_of(each)]} for each in found
-        ]
-    settings.show_rows("nodes", found, _COLUMNS)
+        if any("cores" in each for each in found):
+            columns.insert(columns.index("state"), "cores")
+        for each in found:
+            names = dict.fromkeys(str(trouble.get("name")) for trouble in troubles_of(each))
+            each.update(cores=cores_up(each), troubles=list(names))
+    settings.show_rows("nodes", found, columns)
 
 
 @node.command("add", short_help="Print the command that starts a new node.")
@@ -120,7 +127,8 @@ def _drain_or_remove(settings: Settings, method: str, path: str, node_id: str, *
         reported = None
         while not no_wait:
             rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
-            row = next((each for each in rows if each.get("id") == node_id), None)
+            # A main node's id means its machine, so the machines come first.
+            row = next((each for each in (*rows, *single_nodes(rows)) if each.get("id") == node_id), None)
             left = 0 if row is None else row.get("replicas")
             if row is None or (is_drained and not left):
                 break

@@ -15,7 +15,7 @@ from kvstore.cli import exit_codes
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.stopped_node import engines_of, open_data_directory
+from kvstore.cli.stopped_node import engines_of, open_data_directory, warn_of_other_cores
 from kvstore.types import shard_name
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ def lift(settings: Settings, directory: str, is_sure: bool) -> None:
     """
     from kvstore.node.repair import offline
 
+    warn_of_other_cores(directory)
     with open_data_directory(directory) as (files, held):
         findings = offline.examine(files, _engines(files, directory), held)
         intact = [finding for finding in findings if finding.objection is None]
@@ -84,6 +85,7 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
     """
     from kvstore.node.repair import offline
 
+    warn_of_other_cores(directory)
     with open_data_directory(directory) as (files, held):
         found = offline.missing(files, _engines(files, directory), held)
         lacks_log = offline.lacks_log(files, held)

@@ -21,6 +21,12 @@ def rows_of(found: Any, name: str, what: str) -> list[dict[str, Any]]:
     raise Failure(f"{what}: expected a list {name!r}")
 
 
+def cores_up(machine: Mapping[str, Any]) -> str:
+    """Says how many cores of a row of `/v1/nodes` are up, like `3/4`."""
+    cores = machine.get("cores") or [machine]
+    return f"{sum(bool(each.get('up')) for each in cores)}/{len(cores)}"
+
+
 def troubles_of(fields: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Returns the failing health checks of a node or cluster. Older releases do not send the field."""
     return [each for each in fields.get("troubles") or [] if isinstance(each, Mapping)]

@@ -11,6 +11,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
+from kvstore.cli.stopped_node import warn_of_other_cores
 from kvstore.errors import Fatal
 
 
@@ -34,6 +35,7 @@ def dump(settings: Settings, directory: str, shard: int | None) -> None:
     """
     from kvstore.core.wal.dump import dump as read
 
+    warn_of_other_cores(directory)
     inside = Path(directory) / "wal"
     segment_count = damaged_count = 0
     try:

@@ -29,6 +29,7 @@ from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
 from kvstore.client.routes import address_of
 from kvstore.errors import Denied, KvError, Unauthenticated
+from kvstore.service.diagnosis.samples import single_nodes
 
 _OF_CLUSTER = {
     "cluster.json": "/v1/cluster",
@@ -95,6 +96,8 @@ class _Collector:
     def __init__(self, settings: Settings) -> None:
         self.files: dict[str, bytes] = {}
         self.problems: list[str] = []
+        self._unscraped: set[str] = set()
+        """The cores whose metrics come with those of the first core of their machine that is up."""
         self._settings = settings
         self._tls = settings.tls(settings.endpoint_list())
 
@@ -112,7 +115,10 @@ class _Collector:
         if found["nodes.json"] is None:
             addresses = {address_of(each): address_of(each) for each in self._settings.endpoint_list()}
         else:
-            addresses = {node["id"]: node["client"] for node in found["nodes.json"]["nodes"]}
+            machines = found["nodes.json"]["nodes"]
+            for cores in (each["cores"] for each in machines if "cores" in each):
+                self._unscraped |= {each["id"] for each in sorted(cores, key=lambda core: not core["up"])[1:]}
+            addresses = {node["id"]: node["client"] for node in single_nodes(machines)}
         with ThreadPoolExecutor(THREADS_MAX) as threads:
             list(threads.map(self._take_node, addresses, addresses.values()))
         # A node with TLS tells anyone whether it is ready, but that alone is not worth an archive.
@@ -135,8 +141,10 @@ class _Collector:
 
     def _take_node(self, node: str, address: str) -> None:
         # A node names itself, so its name must not be able to leave the archive's folder.
-        folder = "node-" + re.sub(r"[^\w.-]", "_", node)
+        folder = "node-" + re.sub(r"[^\w.+-]", "_", node)
         for name, path in _OF_NODE.items():
+            if path == "/metrics" and node in self._unscraped:
+                continue
             timeout_s = self._settings.timeout() + (STACKS_S if name == "debug.json" else 0)
             try:
                 response = request_once(

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvstore.base.config.addresses import split_address
 from kvstore.base.http.single_request import request_once
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
 
 if TYPE_CHECKING:
     import ssl
@@ -21,7 +22,7 @@ THREADS_MAX = 16
 
 
 def take(client: Client, settings: Settings) -> ClusterSample:
-    """Fetches the cluster's status and scrapes every node. Raises KvError if no node answers."""
+    """Fetches the cluster's status and scrapes every machine. Raises KvError if no node answers."""
     timeout_s = settings.timeout()
     tls, token = settings.tls(settings.endpoint_list()), settings.token()
     cluster = client.fetch("GET", "/v1/cluster")
@@ -30,9 +31,27 @@ def take(client: Client, settings: Settings) -> ClusterSample:
     meta = client.fetch("GET", "/v1/shards/meta")
     at_s = time.monotonic()
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
-        found = threads.map(lambda each: scrape(each["client"], timeout_s, tls, token), nodes)
-        scrapes = {node["id"]: each for node, each in zip(nodes, found, strict=True)}
+        found = threads.map(lambda each: scrape(_address_of(each), timeout_s, tls, token), nodes)
+        scrapes = dict(part for pair in zip(nodes, found, strict=True) for part in by_node(*pair))
     return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)
+
+
+def _address_of(machine: Mapping[str, Any]) -> str:
+    """A core that hangs still gets connections to the shared address, so another core is then asked."""
+    cores = machine.get("cores", ())
+    up = [each for each in cores if each["up"]]
+    return str((up[0] if 0 < len(up) < len(cores) else machine)["client"])
+
+
+def by_node(machine: Mapping[str, Any], found: NodeScrape) -> Iterator[tuple[str, NodeScrape]]:
+    """Divides the scrape of a machine among its nodes."""
+    for node in (each["id"] for each in single_nodes([machine])):
+        if found.metrics is None or (node == machine["id"] and not found.metrics.of("kv_core_up")):
+            yield node, found
+        elif metrics := found.metrics.of_core(node):
+            yield node, found._replace(metrics=metrics)
+        else:
+            yield node, NodeScrape(None, "it is missing from its machine's metrics")
 
 
 def scrape(

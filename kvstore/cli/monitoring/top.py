@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import click
 
 from kvstore.cli import output
+from kvstore.cli.cluster.responses import cores_up
 from kvstore.cli.command import Command
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.errors import KvError, NotFound
-from kvstore.service.diagnosis.load import node_load
-from kvstore.service.diagnosis.samples import ClusterSample
+from kvstore.service.diagnosis.load import machine_load, node_load
+from kvstore.service.diagnosis.samples import ClusterSample, single_nodes
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
@@ -39,7 +40,8 @@ _KEY_WIDTH = 60
 @click.option(
     "--keys", "only_keys", is_flag=True, help="Show only hot keys and slow requests. Needs no admin."
 )
-def top(settings: Settings, every_s: float, count: int | None, only_keys: bool) -> None:
+@click.option("--cores", "by_core", is_flag=True, help="Show a row for each core of a machine.")
+def top(settings: Settings, every_s: float, count: int | None, only_keys: bool, by_core: bool) -> None:
     """Show all nodes and shards until interrupted. Shards without a leader come first, then the busiest.
     Rates cover the time since the previous update. On a terminal, only the shards that fit are shown.
 
@@ -70,7 +72,9 @@ def top(settings: Settings, every_s: float, count: int | None, only_keys: bool) 
             if before is None or now is None:
                 _show_keys(settings, activity)
             else:
-                _show(settings, now, node_rows(before, now), shard_rows(before, now), activity)
+                _show(
+                    settings, now, node_rows(before, now, by_core=by_core), shard_rows(before, now), activity
+                )
             before = now
             count = None if count is None else count - 1
 
@@ -84,16 +88,19 @@ def _activity(client: Client) -> Row:
     return found
 
 
-def node_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
-    """Returns one row per node, sorted by id. The row of an unreachable node has no metrics."""
+def node_rows(before: ClusterSample, now: ClusterSample, *, by_core: bool = False) -> list[Row]:
+    """Returns one row per machine or core, sorted by id. The row of an unreachable one has no metrics."""
     earlier, passed_s = dict(before.metrics()), now.at_s - before.at_s
+    loads = {name: node_load(earlier.get(name, each), each, passed_s) for name, each in now.metrics()}
+    machines = sorted(now.nodes, key=lambda each: str(each["id"]))
+    has_cores = not by_core and any("cores" in each for each in machines)
     rows = []
-    for node in sorted(now.nodes, key=lambda each: str(each["id"])):
-        name = node["id"]
-        row = {"node": name, "up": node.get("up"), "leads": sum(s["leader"] == name for s in now.shards)}
-        metrics = now.scrapes[name].metrics
-        if metrics is not None:
-            row |= node_load(earlier.get(name, metrics), metrics, passed_s)
+    for node in single_nodes(machines) if by_core else machines:
+        names = [each["id"] for each in single_nodes([node])]
+        row = {"node": node["id"], "up": node.get("up")} | ({"cores": cores_up(node)} if has_cores else {})
+        row["leads"] = sum(shard["leader"] in names for shard in now.shards)
+        if measured := [loads[name] for name in names if name in loads]:
+            row |= machine_load(measured)
         rows.append(row)
     return rows
 

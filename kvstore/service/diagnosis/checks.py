@@ -11,8 +11,8 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
-from kvstore.service.diagnosis.samples import ClusterSample, quantile
-from kvstore.types import shard_name
+from kvstore.service.diagnosis.samples import ClusterSample, quantile, single_nodes
+from kvstore.types import NodeId, by_machine, is_extra, machine_of, shard_name
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
 
@@ -53,7 +53,7 @@ class Finding(NamedTuple):
 
 def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
     """Runs all checks. A check that finds no problem but lacks data from a node gives a warning."""
-    started = [str(each["id"]) for each in now.nodes if not _is_reserved(each)]
+    started = [str(each["id"]) for each in single_nodes(now.nodes) if not _is_reserved(each)]
     measured = dict(before.metrics()).keys() & dict(now.metrics()).keys()
     # A node reports its feature level and its troubles together. So if the level is unknown, a lack of
     # troubles does not mean that the node is healthy.
@@ -92,12 +92,15 @@ def _quotas(now: ClusterSample) -> list[Finding]:
 
 
 def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
-    reserved = [each["id"] for each in now.nodes if _is_reserved(each)]
-    down = [node for node in _down(now) if node not in reserved]
+    reserved = [each["id"] for each in single_nodes(now.nodes) if _is_reserved(each)]
+    down = [each["id"] for each in now.nodes if not each.get("up", True) and not _is_reserved(each)]
     if down:
         return Finding(
             "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they stopped"
         )
+    if cores := [node for node in _down(now) if node not in reserved]:
+        step = "kvstored restarts them; if they stay down, see their machine's log"
+        return Finding("nodes", FAILED, f"single cores are down: {_first_few(cores)}", step)
     unseen = [
         f"{node} ({each.error})"
         for node, each in now.scrapes.items()
@@ -110,6 +113,8 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
         )
     if reserved:
         step = f"start them, or release the id: kvctl node rm {reserved[0]}"
+        if is_extra(reserved[0]):
+            step = "kvstored starts them; if it does not, see their machine's log"
         return Finding("nodes", WARNING, f"added, but not started yet: {_first_few(reserved)}", step)
     return Finding("nodes", OK, f"all {len(now.nodes)} are up")
 
@@ -126,7 +131,7 @@ def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding(
             "leaders", WARNING, _first_few(cut_off), "if this persists, check the network of these nodes"
         )
-    counts = Counter(str(each["leader"]) for each in now.shards)
+    counts = Counter(machine_of(NodeId(str(each["leader"]))) for each in now.shards)
     shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
     return Finding("leaders", OK, f"every shard has a leader: {shares}")
 
@@ -199,7 +204,7 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
     wanted = now.cluster.get("replication")
-    member_count = sum(each.get("state", "member") in ("member", "down") for each in now.nodes)
+    member_count = sum(each.get("state", "member") in ("member", "down", "degraded") for each in now.nodes)
     if wanted == 1:
         found = "replication is 1: each shard has one copy, so losing a disk loses data"
         step = "kvctl cluster set --replication 3"
@@ -303,7 +308,7 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
         is_refusing = any("only deletes" in each for each in full)
         outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
         return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)
-    free = {node: metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
+    free = {machine_of(NodeId(node)): metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
     little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]
     if little:
         return Finding(
@@ -402,7 +407,7 @@ def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
         groups.setdefault((name, labels.get("optimised", "unknown")), []).append(node)
     remarks = {"yes": ", optimised", "no": ", built without optimisation"}
     found = "; ".join(
-        f"{name}{remarks.get(optimised, '')}: {_first_few(nodes)}"
+        f"{name}{remarks.get(optimised, '')}: {_first_few([*by_machine(nodes)])}"
         for (name, optimised), nodes in sorted(groups.items())
     )
     if any(optimised == "no" for _, optimised in groups):
@@ -432,6 +437,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "state_hash",
         "put_aside",
         "certificates",
+        "core_down",
     }
     found = [
         f"{each.get('name')}: {_describe(each)}"
@@ -487,7 +493,7 @@ def _is_reserved(node: Mapping[str, Any]) -> bool:
 
 
 def _down(now: ClusterSample) -> list[str]:
-    return [each["id"] for each in now.nodes if not each.get("up", True)]
+    return [each["id"] for each in single_nodes(now.nodes) if not each.get("up", True)]
 
 
 def _all_shards(now: ClusterSample) -> list[Mapping[str, Any]]:

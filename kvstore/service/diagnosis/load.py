@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, TypedDict
 
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, quantile
+from kvstore.types import by_machine
 
 OPERATIONS: Final = "kv_requests_total"
 LATENCY: Final = "kv_http_request_duration_seconds"
@@ -36,7 +37,7 @@ class NodeLoad(TypedDict):
 
 
 class ClusterLoad(TypedDict):
-    """The load on the nodes that are in both samples: on all together, and on each."""
+    """The load on the nodes that are in both samples: on all together, and on each machine."""
 
     operations_per_s: float
     request_p50_ms: float | None
@@ -59,6 +60,18 @@ def node_load(before: Metrics, now: Metrics, passed_s: float) -> NodeLoad:
     )
 
 
+def machine_load(cores: list[NodeLoad]) -> NodeLoad:
+    """The quantiles are those of the slowest core. The cores share a disk."""
+    return NodeLoad(
+        operations_per_s=round(sum(each["operations_per_s"] for each in cores), 1),
+        request_p99_ms=max(filter(None, (each["request_p99_ms"] for each in cores)), default=None),
+        sync_p99_ms=max(filter(None, (each["sync_p99_ms"] for each in cores)), default=None),
+        processor_percent=sum(each["processor_percent"] for each in cores),
+        memory_bytes=sum(each["memory_bytes"] for each in cores),
+        disk_free_bytes=min(each["disk_free_bytes"] for each in cores),
+    )
+
+
 def cluster_load(before: ClusterSample, now: ClusterSample) -> ClusterLoad:
     earlier = dict(before.metrics())
     pairs = {node: (earlier[node], metrics) for node, metrics in now.metrics() if node in earlier}
@@ -71,7 +84,10 @@ def cluster_load(before: ClusterSample, now: ClusterSample) -> ClusterLoad:
         operations_per_s=round(sum(each["operations_per_s"] for each in nodes.values()), 1),
         request_p50_ms=_milliseconds(quantile(0.5, LATENCY, first, last)),
         request_p99_ms=_milliseconds(quantile(0.99, LATENCY, first, last)),
-        nodes=nodes,
+        nodes={
+            machine: machine_load([nodes[each] for each in cores])
+            for machine, cores in by_machine(nodes).items()
+        },
     )
 
 

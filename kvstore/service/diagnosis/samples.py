@@ -27,6 +27,16 @@ class Metrics:
         """Returns (labels, value) of each series of a metric; empty if the node lacks the metric."""
         return self._samples.get(name, [])
 
+    def of_core(self, node: str) -> Metrics | None:
+        """Picks one node's part from the metrics of its machine. Returns None if it did not answer."""
+        series = [
+            (name, labels, value)
+            for name, samples in self._samples.items()
+            for labels, value in samples
+            if labels.get("node") == node and name != "kv_core_up"
+        ]
+        return Metrics(series) if series else None
+
     def total(self, name: str) -> float:
         return sum(value for _, value in self.of(name))
 
@@ -47,6 +57,11 @@ def quantile(share: float, name: str, before: Metrics, now: Metrics) -> float | 
     return next(bound for bound in sorted(counts) if counts[bound] >= share * total)
 
 
+def single_nodes(machines: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Returns the rows of `/v1/nodes`, with each machine that has several cores replaced by its nodes."""
+    return [node for machine in machines for node in machine.get("cores") or [machine]]
+
+
 class NodeScrape(NamedTuple):
     """The result of scraping one node."""
 
@@ -65,7 +80,7 @@ class ClusterSample(NamedTuple):
     nodes: list[Mapping[str, Any]]
     shards: list[Mapping[str, Any]]
     scrapes: Mapping[str, NodeScrape]
-    """The result of scraping each node, by node id."""
+    """The result of scraping each of the `single_nodes`, by its id."""
     meta: Mapping[str, Any] | None = None
     """The status of the meta shard, which stores the cluster's own state and is not among `shards`."""
 

@@ -7,7 +7,7 @@ from hashlib import blake2b
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 
 class Headers:
@@ -29,7 +29,8 @@ class Headers:
         header.revision, header.raft_term = revision, self.raft_term()
 
     def member_id(self, node: NodeId) -> int:
-        return self._id_of(node.encode())
+        """The cores of a machine share a port, so they are one member."""
+        return self._id_of(machine_of(node).encode())
 
     def raft_term(self) -> int:
         """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""

@@ -28,7 +28,7 @@ async def status(call: EtcdCall, request: Message) -> Message:
     cluster, headers = call.service.cluster, call.port.headers
     shard = await cluster.shard_state(call)
     me = headers.member_id(call.service.backend.view.me)
-    errors = [f"memberID:{me} alarm:{alarm} " for alarm in cluster.alarms(call)]
+    errors = [f"memberID:{me} alarm:{alarm} " for alarm in await cluster.alarms(call)]
     size = max(shard.byte_count, 1)  # etcdctl divides by it.
     return pb.StatusResponse(
         header=call.header(shard.revision),
@@ -44,17 +44,17 @@ async def status(call: EtcdCall, request: Message) -> Message:
 
 
 @handlers.add("Alarm")
-def alarm(call: EtcdCall, request: Message) -> None:
+async def alarm(call: EtcdCall, request: Message) -> Message:
     if request.action != AlarmAction.GET:
         raise Status(
             UNIMPLEMENTED, "kvstore: alarms can only be listed: they end with their cause; see `kvctl doctor`"
         )
     me = call.port.headers.member_id(call.service.backend.view.me)
-    alarms = [AlarmType[name] for name in call.service.cluster.alarms(call)]
+    alarms = [AlarmType[name] for name in await call.service.cluster.alarms(call)]
     members = [
         pb.AlarmMember(memberID=me, alarm=each) for each in alarms if request.alarm in (AlarmType.NONE, each)
     ]
-    call.reply(pb.AlarmResponse(header=call.header(0), alarms=members))
+    return pb.AlarmResponse(header=call.header(0), alarms=members)
 
 
 @handlers.add("Defragment")

@@ -14,7 +14,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.kv.queries import Row, Scan
-from kvstore.types import META_SHARD, NodeId
+from kvstore.types import META_SHARD, NodeId, is_extra, machine_of
 
 _ALARMS: Final = {"disk_space": "NOSPACE", "state_hash": "CORRUPT"}
 """The health checks whose warnings are alarms in etcd."""
@@ -49,9 +49,9 @@ class Cluster:
         return await self._backend.exposition()
 
     async def members(self, context: Context, *, is_linearizable: bool = False) -> list[Member]:
-        """The nodes that have the etcd port. As in etcd this needs no credentials, because Patroni asks for
-        the members before it authenticates."""
-        config, me = self._backend.config, self._view.me
+        """The machines that have the etcd port. As in etcd this needs no credentials, because Patroni asks
+        for the members before it authenticates."""
+        config, me = self._backend.config, machine_of(self._view.me)
         records = await self._read_records(context) if is_linearizable else self._view.node_records()
         # A node announces its port a moment after it has opened it.
         own = next((node.etcd for node in config.nodes if node.id == me), None)
@@ -60,6 +60,7 @@ class Cluster:
         return [
             Member(node, f"{scheme}://{address}", record.peer)
             for node, record in sorted(records.items())
+            if not is_extra(node)
             if record.state not in (DEAD, REMOVED) and (address := (node == me and own) or record.etcd)
         ]
 
@@ -68,11 +69,17 @@ class Cluster:
         self._backend.guard.require_user(context)
         state = await self._space.state(context.deadline, "stale")
         shard = self._space.shard
-        return ShardState(state.revision, self._view.leader_of(shard), *await self._view.extent_of(shard))
+        # The cores of a machine must name the same leader, although at most one has a replica.
+        has_cores = self._backend.config.own_client
+        leader = await self._view.ask_for_leader(shard) if has_cores else self._view.leader_of(shard)
+        return ShardState(state.revision, leader, *await self._view.extent_of(shard))
 
-    def alarms(self, context: Context) -> list[str]:
-        """Returns this node's alarms by etcd's names. An alarm clears itself when its cause is gone."""
+    async def alarms(self, context: Context) -> list[str]:
+        """Returns this machine's alarms by etcd's names. An alarm clears itself when its cause is gone."""
         self._backend.guard.require_user(context)
+        if self._backend.config.own_client:
+            names = {each.name for each in await self._view.machine_troubles()}
+            return [alarm for name, alarm in _ALARMS.items() if name in names]
         checks = self._view.readiness()
         return [_ALARMS[check.name] for check in checks if check.is_warning and check.name in _ALARMS]
 

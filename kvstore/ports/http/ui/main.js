@@ -152,7 +152,8 @@ node.addEventListener("up", () => connection.replaceChildren());
 node.addEventListener("down", () => {
   if (connection.hasChildNodes()) return;
   const since = `${info ? `Node ${info.node}` : "The node"} has not answered since ${clock(new Date())}.`;
-  const others = (routes?.nodes ?? []).filter((each) => each.id !== info.node && each.client);
+  const isOtherMachine = ({ id }) => !id.includes("+") && id !== info.node.split("+")[0];
+  const others = (routes?.nodes ?? []).filter((each) => isOtherMachine(each) && each.client);
   const link = ({ id, client, tls }) => [" ", h("a", { href: `${tls ? "https" : "http"}://${client}/ui/` }, id)];
   patch(
     connection,

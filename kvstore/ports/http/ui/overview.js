@@ -10,7 +10,15 @@ import { shardMap, shardTable } from "./shard_map.js";
 
 const EVERY_MS = 2000;
 const HEALTH = { ok: ["good", "Healthy"], degraded: ["warning", "Degraded"], unavailable: ["bad", "Unavailable"] };
-const TONES = { ok: "good", warning: "warning", FAILED: "bad", member: "good", down: "bad", dead: "bad" };
+const TONES = {
+  ok: "good",
+  warning: "warning",
+  FAILED: "bad",
+  member: "good",
+  degraded: "warning",
+  down: "bad",
+  dead: "bad",
+};
 
 /** The load at each answer. It outlives the page, so the plots are still there after a look at another. */
 let points = [];
@@ -103,9 +111,10 @@ function plots() {
 function nodeTable({ nodes, load }) {
   const rows = nodes.map((node) => {
     const own = load.nodes[node.id] ?? {};
+    const cores = node.cores && muted(` ${node.cores.filter((each) => each.up).length}/${node.cores.length} cores`);
     return [
       [h("b", node.id), " ", muted(node.client, node.zone && ` · ${node.zone}`)],
-      badge(TONES[node.state] ?? "accent", node.state === "member" ? "up" : node.state),
+      [badge(TONES[node.state] ?? "accent", node.state === "member" ? "up" : node.state), cores],
       node.replicas ? `${node.leaders} of ${node.replicas}` : "–",
       count(own.operations_per_s),
       milliseconds(own.request_p99_ms),

@@ -30,7 +30,13 @@ function kindOf(shard, node) {
   return lagOf(shard, replica) >= LAG_ENTRIES_MIN ? "behind" : "follower";
 }
 
-/** One row for each node and one column for each shard. `shardTable` has the same in words. */
+/** The machine's node that has the shard. While it moves between two cores, that is the one with the vote. */
+function holderOf(shard, machine) {
+  const holders = (machine.cores ?? []).filter((core) => kindOf(shard, core) !== "none");
+  return holders.find((core) => kindOf(shard, core) !== "learner") ?? holders[0] ?? machine;
+}
+
+/** One row for each machine and one column for each shard. `shardTable` has the same in words. */
 export function shardMap({ cluster, nodes, shards }, widthPx) {
   const column = (shard) => {
     const isLeaderless = !shard.replicas.some((each) => each.role === "leader");
@@ -40,7 +46,7 @@ export function shardMap({ cluster, nodes, shards }, widthPx) {
     return h(
       `div.column.${state}`,
       h("span", nameOf(shard)),
-      nodes.map((node) => cell(node)),
+      nodes.map((node) => cell(holderOf(shard, node))),
     );
   };
   const names = () =>
