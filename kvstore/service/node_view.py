@@ -252,7 +252,7 @@ class NodeView:
         down = [node for node in names if self._map.nodes[node].state != JOINING and not self.is_up(node)]
         damaged = any(status.damaged for status in statuses.values())
         troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
-        machines_up = by_machine(filter(self.is_up, names))
+        machines_up = {machine_of(node) for node in names if self.is_up(node)}
         troubles += [core_down(node) for node in down if machine_of(node) in machines_up]
         meta = led.get(META_SHARD)
         is_closed = any(each.name == "restored" for each in troubles)
