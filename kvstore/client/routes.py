@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from kvstore.client import arguments
 from kvstore.client.codec import Garbled
 from kvstore.errors import InvalidArgument
-from kvstore.types import NodeId, machine_of
 
 ROUTES_AGE_S_MAX = 60.0
 """Routes are fetched again after this time even if nothing has failed."""
@@ -180,8 +179,8 @@ class Routes:
         at = self._turn % len(self._addresses)
         ranked = [*self._addresses[at:], *self._addresses[:at]]
         if self._suspects:
-            # If a machine is down, trying its other cores would cost a timeout each.
-            machines = {address: machine_of(NodeId(node)) for node, address in self._nodes.items()}
+            # If a machine is down, trying its other cores (`n1+2`, `n1+3`) would cost a timeout each.
+            machines = {address: node.partition("+")[0] for node, address in self._nodes.items()}
             failed = {machine for address, machine in machines.items() if address in self._suspects}
             ranked.sort(key=lambda address: machines.get(address) in failed and address not in self._suspects)
         if leader is not None:
