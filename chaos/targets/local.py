@@ -16,15 +16,23 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any
 
 import yaml
 
-from chaos.targets.cluster import Cluster, TargetError
+from chaos.targets.cluster import Cluster, TargetError, machine_of
 
 PORTS = range(20_000, 32_000)
 """Below the kernel's ephemeral port range, so that a node's port is still free when the node restarts."""
+
+CORES_MAX = 9
+CORE_PORTS = [port for port in range(10_000, 17_000, CORES_MAX + 1) if port % 200 < 100]
+"""Values for `core_ports` whose ports overlap neither with each other nor with `PORTS`."""
+
+REST_S = 6.0
+"""Longer than an idle balancer waits between two checks."""
 
 PROJECT = Path(__file__).resolve().parent.parent.parent
 
@@ -38,7 +46,10 @@ class LocalCluster(Cluster):
 
     `settings` are sections of cluster.yaml (`{"timeouts": {...}}`), and `environment` holds variables for
     every node. `node_environment` and `prefix` (a command to run the node under) apply to single nodes.
-    With `etcd`, every node has an etcd port, and with `redis` a Redis port."""
+    With `etcd`, every node has an etcd port, and with `redis` a Redis port.
+
+    With `cores`, even 1, each name stands for a machine that is started with `--cores`. It is stopped, killed
+    and paused as a whole, and its `pid` is that of its supervisor, if it has one."""
 
     def __init__(
         self,
@@ -50,6 +61,7 @@ class LocalCluster(Cluster):
         hosts: Sequence[str] | None = None,
         etcd: bool = False,
         redis: bool = False,
+        cores: int | None = None,
     ) -> None:
         names = [f"n{number + 1}" for number in range(nodes)]
         addresses = list(hosts or ["127.0.0.1"] * nodes)
@@ -59,6 +71,11 @@ class LocalCluster(Cluster):
         self.peer = {name: f"{addresses[i]}:{ports[2 * i + 1]}" for i, name in enumerate(names)}
         self.etcd = {name: f"{addresses[i]}:{ports[2 * nodes + i]}" for i, name in enumerate(names) if etcd}
         self.redis = {name: f"{addresses[i]}:{ports[-1 - i]}" for i, name in enumerate(names) if redis}
+        self._first_cores = cores
+        self.cores = dict.fromkeys(names, cores) if cores else {}
+        """Each machine's `--cores`, up to `CORES_MAX`. A change takes effect at the machine's next start."""
+        self._reservations = ExitStack()
+        self.core_ports = {name: self._reserve_core_ports() for name in self.cores}
         self.environment = dict(environment or {})
         self.python_path = [PROJECT]
         self.node_environment: dict[str, dict[str, str]] = {name: {} for name in self.names}
@@ -83,6 +100,7 @@ class LocalCluster(Cluster):
             {"id": name, "client": self.client[name], "peer": self.peer[name], "host": f"host-{name}"}
             | ({"etcd": self.etcd[name]} if self.etcd else {})
             | ({"resp": self.redis[name]} if self.redis else {})
+            | ({"core_ports": self.core_ports[name]} if self.core_ports else {})
             for name in self.names
         ]
         return {
@@ -98,6 +116,7 @@ class LocalCluster(Cluster):
             self.kill(name)
         for log in self._logs.values():
             log.close()
+        self._reservations.close()
 
     # ---- processes -------------------------------------------------------------------------------
 
@@ -130,9 +149,70 @@ class LocalCluster(Cluster):
             own += ["--join", self._joined_at[name], *addresses]
             own += ["--etcd", self.etcd[name]] if self.etcd else []
             own += ["--resp", self.redis[name]] if self.redis else []
+            own += ["--core-ports", str(self.core_ports[name])] if self.core_ports else []
         else:
             own += ["--config", str(self.config)]
+        own += ["--cores", str(self.cores[name])] if name in self.cores else []
         return [*self.prefix[name], *self.enter_command[name], *own]
+
+    # ---- machines with several cores -------------------------------------------------------------
+
+    def _reserve_core_ports(self) -> int:
+        """No node listens on `core_ports` itself, so holding that port keeps other clusters from the rest."""
+        holder = self._reservations.enter_context(socket.socket())
+        for base in random.sample(CORE_PORTS, len(CORE_PORTS)):
+            if all(_is_free(base + offset + core) for offset in (0, 100) for core in range(1, CORES_MAX + 1)):
+                with suppress(OSError):
+                    holder.bind(("127.0.0.1", base))
+                    return base
+        raise TargetError("no free ports")
+
+    def node_pids(self, *machines: str) -> dict[str, int]:
+        """The process of each living node of the named machines, or of all, by node id."""
+        found = {}
+        for name in filter(self.is_running, machines or self.names):
+            below = {_name_of(pid): pid for pid in _children(self._processes[name].pid) if _lives(pid)}
+            found |= {node: pid for node, pid in below.items() if machine_of(node) == name}
+            if not below and self.cores.get(name, 1) == 1:
+                found[name] = self.pid(name)
+        return found
+
+    def kill_supervisor(self, name: str) -> None:
+        """SIGKILL of the supervisor alone. Raises TargetError if one of its nodes outlives it."""
+        process = self._processes.pop(name)
+        below = _children(process.pid)
+        process.kill()
+        process.wait()
+        if survivors := _wait_for_end(below):
+            _send(signal.SIGKILL, survivors)
+            raise TargetError(f"the processes {survivors} outlived the supervisor of {name}")
+
+    def wait_for_cores(self, timeout_s: float = 120.0, rest_s: float = REST_S) -> None:
+        """Wait until each machine has exactly one member for each core, all are up, and no replica or leader
+        has moved for `rest_s`. The API does not tell whether the balancer plans further moves."""
+        last, since = None, 0.0
+
+        def is_at_rest() -> bool:
+            nonlocal last, since
+            placement = self._complete_placement()
+            if placement != last:
+                last, since = placement, time.monotonic()
+            return placement is not None and time.monotonic() - since >= rest_s
+
+        self.wait_until(is_at_rest, timeout_s, f"the cores {self.cores} have not come to rest", 0.25)
+
+    def _complete_placement(self) -> list[tuple[str, set[str]]] | None:
+        """Each shard's leader and nodes. None while a node is missing or surplus, or a replica is moving."""
+        asked = self.names[0]
+        members = {row["id"] for row in self.get(asked, "/v1/routes")["nodes"]}
+        wanted = [name for name in self.names for _ in range(self.cores.get(name, 1))]
+        if sorted(map(machine_of, members)) != sorted(wanted) or members != self.node_pids().keys():
+            return None
+        state = self.get(asked, "/v1/cluster")
+        if any(state[field] for field in ("nodes_down", "shards_without_leader", "moving", "resizing")):
+            return None
+        rows = [*self.get(asked, "/v1/shards")["shards"], self.get(asked, "/v1/shards/meta")]
+        return [(row["leader"], {each["node"] for each in row["replicas"]}) for row in rows]
 
     # ---- joining and removing nodes --------------------------------------------------------------
 
@@ -152,6 +232,8 @@ class LocalCluster(Cluster):
             self.etcd[name] = f"{host}:{etcd}"
         if self.redis:
             self.redis[name] = f"{host}:{redis}"
+        if self._first_cores:
+            self.cores[name], self.core_ports[name] = self._first_cores, self._reserve_core_ports()
         self.start(name)
         self.names.append(name)
         return name
@@ -209,12 +291,10 @@ class LocalCluster(Cluster):
 
     def _kill(self, name: str, process: subprocess.Popen[bytes]) -> None:
         self.paused.discard(name)
-        below = _children(process.pid) if self.prefix[name] else []
+        below = _children(process.pid) if self.prefix[name] or self.core_ports else []
         self._signal(name, process, signal.SIGKILL)
         process.wait()
-        deadline = time.monotonic() + 10
-        while any(map(_lives, below)) and time.monotonic() < deadline:
-            time.sleep(0.005)
+        _wait_for_end(below)
 
     def pause(self, name: str) -> None:
         """SIGSTOP: the process is frozen, and its connections stay open."""
@@ -240,12 +320,10 @@ class LocalCluster(Cluster):
         return code
 
     def _signal(self, name: str, process: subprocess.Popen[bytes], number: signal.Signals) -> None:
-        """Signal the node itself, also where it runs under a prefix such as strace."""
-        for pid in [*_children(process.pid), process.pid] if self.prefix[name] else [process.pid]:
-            try:
-                os.kill(pid, number)
-            except ProcessLookupError:
-                continue
+        """Signal the node itself, also where it runs under a prefix such as strace. A supervisor passes
+        on SIGTERM, but cannot pass on the other signals."""
+        is_for_all = self.prefix[name] or (self.core_ports and number != signal.SIGTERM)
+        _send(number, [*_children(process.pid), process.pid] if is_for_all else [process.pid])
 
     def is_running(self, name: str) -> bool:
         process = self._processes.get(name)
@@ -282,16 +360,41 @@ def plant(cluster: LocalCluster, mutant: str) -> None:
 def free_ports(count: int) -> list[int]:
     """Ports that are free now and that no outgoing connection will take."""
     found: list[int] = []
-    for port in random.sample(PORTS, len(PORTS)):
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
+    for port in filter(_is_free, random.sample(PORTS, len(PORTS))):
         found.append(port)
         if len(found) == count:
             return found
     raise TargetError("no free ports")
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True
+
+
+def _send(number: signal.Signals, pids: Sequence[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def _wait_for_end(pids: Sequence[int]) -> list[int]:
+    """Wait for the processes to end, and return those that do not."""
+    deadline = time.monotonic() + 10
+    while any(map(_lives, pids)) and time.monotonic() < deadline:
+        time.sleep(0.005)
+    return list(filter(_lives, pids))
+
+
+def _name_of(pid: int) -> str:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    except OSError:
+        return ""
 
 
 def _lives(pid: int) -> bool:
