@@ -27,6 +27,7 @@ from chaos.history import load
 from chaos.report import write_report
 from chaos.run import INCONCLUSIVE, OK, VIOLATION, Outcome, Plan, run
 from chaos.targets.cluster import TargetError
+from chaos.targets.local import CORES_MAX, LocalCluster
 from chaos.workloads import WORKLOADS
 
 USAGE = 2
@@ -60,6 +61,9 @@ def _parser() -> argparse.ArgumentParser:
     runs.add_argument("--minutes", type=float, default=1.0, help="of faults")
     runs.add_argument("--target", type=_targets, default=("local",), help="separated by commas, or all")
     runs.add_argument("--nodes", type=int, default=3)
+    runs.add_argument(
+        "--cores", type=int, choices=range(1, CORES_MAX + 1), metavar="N", help="of each of the --nodes"
+    )
     runs.add_argument("--shards", type=int, default=16)
     runs.add_argument("--clients", type=int, default=16)
     runs.add_argument(
@@ -92,9 +96,9 @@ def _targets(text: str) -> tuple[str, ...]:
     return targets
 
 
-def _names(nemesis: str, target: str) -> tuple[str, ...]:
+def _names(nemesis: str, target: str, cores: int | None) -> tuple[str, ...]:
     if nemesis == "all":
-        return all_faults_of(target)
+        return all_faults_of(target, cores)
     return tuple(name for name in nemesis.split(",") if name and name != "none")
 
 
@@ -105,8 +109,8 @@ def _span(text: str) -> tuple[float, float]:
 
 def _run(options: argparse.Namespace) -> int:
     (target_name,) = options.target
-    names = _names(options.nemesis, target_name)
-    if complaint := misuse(names, target_name) or _misuse_of_port(options):
+    names = _names(options.nemesis, target_name, options.cores)
+    if complaint := misuse(names, target_name, options.cores) or _misuse_of_port(options):
         print(complaint, file=sys.stderr)
         return USAGE
     if missing := missing_for(names, target_name):
@@ -178,10 +182,12 @@ def _carry_out(
     options: argparse.Namespace, target_name: str, names: tuple[str, ...], plan: Plan, directory: Path
 ) -> Outcome:
     with Target(
-        target_name, directory, names, options.nodes, options.shards, options.mutant, plan.port
+        target_name, directory, names, options.nodes, options.shards, options.mutant, plan.port, options.cores
     ) as target:
         target.cluster.start()
         target.cluster.wait_until_served(START_S)
+        if isinstance(target.cluster, LocalCluster) and options.cores:
+            target.cluster.wait_for_cores(START_S * options.cores)
         nemeses = target.nemeses(names, random.Random(plan.seed))
         return asyncio.run(run(target.cluster, plan, nemeses, directory / "history.jsonl", _say))
 
@@ -191,7 +197,7 @@ def _run_in_turn(options: argparse.Namespace, arguments: list[str]) -> int:
     directory = options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))
     codes = {}
     for target in options.target:
-        own = [name for name in _names(options.nemesis, target) if name in faults_of(target)]
+        own = [name for name in _names(options.nemesis, target, options.cores) if name in faults_of(target)]
         command = [sys.executable, "-m", "chaos", *arguments, "--target", target]
         command += ["--nemesis", ",".join(own) or "none", "--directory", str(directory / target)]
         print(f"== {target}", flush=True)

@@ -8,10 +8,11 @@ from typing import Any, Self
 
 from chaos.faults.clocks import FakedClocks, can_fake_clocks
 from chaos.faults.containers import COMPOSE_NEMESES, Isolate, can_isolate
+from chaos.faults.cores import CORE_NEMESES
 from chaos.faults.disks import can_mount
 from chaos.faults.growth import Grow, Split
 from chaos.faults.injection import can_inject
-from chaos.faults.machine import MACHINE_NEMESES, ClockJump, FullDisk, Power, PoweredCluster
+from chaos.faults.machine import MACHINE_NEMESES, Clock, ClockJump, FullDisk, Power, PoweredCluster
 from chaos.faults.members import Resize
 from chaos.faults.nemesis import Nemesis
 from chaos.faults.network import NETWORK_NEMESES
@@ -33,6 +34,8 @@ _ON_OWN_DISKS = (Power.kind, FullDisk.kind)
 _EVERYWHERE: dict[str, Callable[[Cluster, random.Random], Nemesis]] = {**NEMESES, Split.kind: Split}
 _NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.kind)
 """These change the same numbers, or prepare only the nodes that exist at the start."""
+_NOT_WITH_CORES = (*_BY_STRACE, Clock.kind, Grow.kind)
+"""These take a machine for one process, or for one node."""
 _JOINING: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {Resize.kind: Resize, Grow.kind: Grow}
 
 
@@ -48,6 +51,7 @@ class Target:
         shards: int,
         mutant: str = "",
         port: str = "http",
+        cores: int | None = None,
     ) -> None:
         self.cluster: Cluster
         options: dict[str, Any] = {"shards": shards, "etcd": port == "etcd", "redis": port == "redis"}
@@ -55,9 +59,9 @@ class Target:
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
         elif kind in NETWORKS:
             spare = max(0, Grow.NODES - nodes) if Grow.kind in names else 0
-            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, **options)
+            self.cluster = NetworkedCluster(directory, nodes, NETWORKS[kind], spare, cores=cores, **options)
         else:
-            self.cluster = LocalCluster(directory, nodes, **options)
+            self.cluster = LocalCluster(directory, nodes, cores=cores, **options)
         if mutant and isinstance(self.cluster, LocalCluster):
             plant(self.cluster, mutant)
         self._disks: PoweredCluster | None = None
@@ -82,9 +86,9 @@ class Target:
             elif name in _JOINING:
                 assert isinstance(self.cluster, LocalCluster), "containers are added by their own tools"
                 made.append(_JOINING[name](self.cluster, rng))
-            elif name in MACHINE_NEMESES:
+            elif name in MACHINE_NEMESES | CORE_NEMESES:
                 assert isinstance(self.cluster, LocalCluster), f"{name} needs processes of ours"
-                made.append(MACHINE_NEMESES[name](self.cluster, rng))
+                made.append((MACHINE_NEMESES | CORE_NEMESES)[name](self.cluster, rng))
             else:
                 made.append(_EVERYWHERE[name](self.cluster, rng))
             if isinstance(made[-1], Power | FullDisk):
@@ -112,21 +116,29 @@ def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
     """The nemeses that this target supports, by name."""
     if target == "compose":
         return {**_EVERYWHERE, **COMPOSE_NEMESES}
-    own = {**_EVERYWHERE, **MACHINE_NEMESES, Grow.kind: Grow}
+    own = {**_EVERYWHERE, **MACHINE_NEMESES, **CORE_NEMESES, Grow.kind: Grow}
     return {**own, **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize})}
 
 
-def all_faults_of(target: str) -> tuple[str, ...]:
+def all_faults_of(target: str, cores: int | None = None) -> tuple[str, ...]:
     """The nemeses of `--nemesis all`. `grow` is for a run of its own."""
-    return tuple(name for name in faults_of(target) if name != Grow.kind)
+    return tuple(name for name in faults_of(target) if name != Grow.kind and _suits(name, cores))
 
 
-def misuse(names: Sequence[str], target: str) -> str | None:
+def _suits(name: str, cores: int | None) -> bool:
+    return name not in (_NOT_WITH_CORES if cores else CORE_NEMESES)
+
+
+def misuse(names: Sequence[str], target: str, cores: int | None = None) -> str | None:
     """The reason why this target does not support these nemeses, or None if it does."""
     known = {**faults_of("local"), **faults_of("hosts"), **faults_of("compose")}
     unknown = [name for name in names if name not in known]
     if unknown:
         return f"unknown nemesis {', '.join(unknown)}; known: {', '.join(known)}"
+    if cores and target == "compose":
+        return "the target compose cannot have --cores; use --target local or hosts"
+    if unsuited := ", ".join(name for name in names if not _suits(name, cores)):
+        return f"--cores cannot be combined with {unsuited}" if cores else f"--cores is needed for {unsuited}"
     if Grow.kind in names and (clashing := [name for name in names if name in _NOT_WITH_GROW]):
         return f"grow cannot be combined with {', '.join(clashing)}"
     for name in names:
@@ -160,11 +172,12 @@ def describe() -> str:
     for title, kinds in (
         ("on every target", _EVERYWHERE),
         ("of the machine (root; strace, loop devices, time namespaces, libfaketime)", MACHINE_NEMESES),
+        ("of machines with several cores (--cores)", CORE_NEMESES),
         ("of the cluster's members (--target local)", {Resize.kind: Resize}),
         ("of the cluster's size (--target local, hosts or netns)", {Grow.kind: Grow}),
         ("of the network (--target hosts or netns)", NETWORK_NEMESES),
         ("of containers (--target compose)", COMPOSE_NEMESES),
     ):
         lines.append(f"{title}:")
-        lines += [f"  {name:<13} {(kind.__doc__ or '').splitlines()[0]}" for name, kind in kinds.items()]
+        lines += [f"  {name:<15} {(kind.__doc__ or '').splitlines()[0]}" for name, kind in kinds.items()]
     return "\n".join(lines)

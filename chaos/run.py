@@ -18,11 +18,14 @@ from chaos.callers import Caller
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import Verdict, Violation, check
 from chaos.etcd_caller import EtcdCaller
+from chaos.faults.cores import crashes_in
+from chaos.faults.machine import FullDisk, Power
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.faults.processes import heal
 from chaos.history import History, Operation
 from chaos.redis_caller import RedisCaller
 from chaos.targets.cluster import Cluster, TargetError
+from chaos.targets.local import LocalCluster
 from chaos.workloads import WORKLOADS
 
 OK, VIOLATION, INCONCLUSIVE = 0, 1, 7
@@ -173,6 +176,8 @@ class _Run:
             heal_s = await asyncio.to_thread(self._cluster.wait_until_served, self._plan.heal_s)
             for nemesis in self._nemeses:
                 await asyncio.to_thread(nemesis.settle, self._plan.heal_s)
+            if isinstance(self._cluster, LocalCluster) and self._cluster.cores:
+                await asyncio.to_thread(self._cluster.wait_for_cores, self._plan.heal_s, rest_s=0)
             self._say(f"healed: every shard is served after {heal_s:.1f} s")
         except TargetError as error:
             self._wrong.append(f"the cluster did not come back: {error}")
@@ -297,7 +302,7 @@ class _Run:
             successes_by_phase(self._history.operations, self._phases),
             unexpected,
             heal_s,
-            wrong=self._wrong + self._differing_replicas(),
+            wrong=self._wrong + self._differing_replicas() + self._crashes(),
             troubles=self._troubles,
         )
         outcome.reasons += [
@@ -307,6 +312,13 @@ class _Run:
         ]
         evaluate(outcome)
         return outcome
+
+    def _crashes(self) -> list[str]:
+        if {Power.kind, FullDisk.kind} & {*self._plan.nemeses}:
+            return []  # a node whose disk fails has to exit
+        return sorted(
+            {crash for name in self._cluster.names for crash in crashes_in(self._cluster.log(name))}
+        )
 
     def _differing_replicas(self) -> list[str]:
         """Find state hash mismatches in the logs, because a restarted node forgets its comparisons."""

@@ -7,7 +7,7 @@ for a kill, the kernel's process state for a pause, the count of dropped packets
 import random
 from dataclasses import dataclass, field
 
-from chaos.targets.cluster import Cluster
+from chaos.targets.cluster import Cluster, machine_of
 
 
 @dataclass
@@ -68,8 +68,7 @@ class Nemesis:
         return self.rng.choice(healthy) if healthy else None
 
     def _leader(self) -> str | None:
-        """The leader of some shard."""
-        leading = sorted(
-            {name for name in self.cluster.leaders().values() if name in self._healthy()} - {None}
-        )
-        return self.rng.choice([name for name in leading if name]) if leading else self._any()
+        """The machine that leads some shard."""
+        machines = {machine_of(node) for node in self.cluster.leaders().values() if node}
+        leading = sorted(machines.intersection(self._healthy()))
+        return self.rng.choice(leading) if leading else self._any()

@@ -23,8 +23,11 @@ class Kill(Nemesis):
         for name in victims:
             self._before[name] = self.cluster.pid(name)
         for name in victims:
-            self.cluster.kill(name)
+            self._kill(name)
         return self._fault(now_s, *victims)
+
+    def _kill(self, name: str) -> None:
+        self.cluster.kill(name)
 
     def _victims(self) -> list[str]:
         name = self._any()

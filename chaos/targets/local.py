@@ -202,7 +202,8 @@ class LocalCluster(Cluster):
         self.wait_until(is_at_rest, timeout_s, f"the cores {self.cores} have not come to rest", 0.25)
 
     def _complete_placement(self) -> list[tuple[str, set[str]]] | None:
-        """Each shard's leader and nodes. None while a node is missing or surplus, or a replica is moving."""
+        """Each shard's leader and nodes. None while a node is missing or surplus, a replica is moving, or
+        a machine has two replicas of a shard."""
         asked = self.names[0]
         members = {row["id"] for row in self.get(asked, "/v1/routes")["nodes"]}
         wanted = [name for name in self.names for _ in range(self.cores.get(name, 1))]
@@ -212,7 +213,9 @@ class LocalCluster(Cluster):
         if any(state[field] for field in ("nodes_down", "shards_without_leader", "moving", "resizing")):
             return None
         rows = [*self.get(asked, "/v1/shards")["shards"], self.get(asked, "/v1/shards/meta")]
-        return [(row["leader"], {each["node"] for each in row["replicas"]}) for row in rows]
+        placement = [(row["leader"], {each["node"] for each in row["replicas"]}) for row in rows]
+        is_apart = all(len({*map(machine_of, nodes)}) == len(nodes) for _, nodes in placement)
+        return placement if is_apart else None
 
     # ---- joining and removing nodes --------------------------------------------------------------
 

@@ -174,8 +174,9 @@ class Bank(Workload):
         own = [shard for shard, leader in self._leaders.items() if leader == most]
         for shard in own[: (led[most] - led[least]) // 2]:
             body = json.dumps({"to": least}).encode()
-            await self._ask(caller, f"/v1/shards/{shard}/transfer", "POST", body)
-            self._leaders[shard] = least
+            # The transfer is refused if that node has no replica of the shard.
+            if "to" in await self._ask(caller, f"/v1/shards/{shard}/transfer", "POST", body):
+                self._leaders[shard] = least
 
     @staticmethod
     async def _ask(caller: Caller, target: str, method: str = "GET", body: bytes = b"") -> dict[str, Any]:

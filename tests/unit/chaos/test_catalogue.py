@@ -7,6 +7,7 @@ import pytest
 
 from chaos import catalogue
 from chaos.__main__ import USAGE, _parser, main
+from chaos.faults.cores import crashes_in
 from chaos.run import INCONCLUSIVE
 
 SCENARIOS = Path(catalogue.__file__).parent / "scenarios"
@@ -85,3 +86,24 @@ def test_a_run_that_its_port_cannot_have_is_refused(flags, complaint, capsys) ->
 def test_all_faults_of_a_target_are_faults_that_it_can_have() -> None:
     for target in catalogue.TARGETS:
         assert catalogue.misuse(catalogue.all_faults_of(target), target) is None
+    assert catalogue.misuse(catalogue.all_faults_of("hosts", cores=2), "hosts", cores=2) is None
+
+
+@pytest.mark.parametrize(
+    ("flags", "complaint"),
+    [
+        ("--nemesis kill,kill-extra", "--cores is needed for kill-extra"),
+        ("--cores 2 --nemesis kill,fail-disk", "--cores cannot be combined with fail-disk"),
+        ("--cores 2 --target compose", "compose cannot have --cores"),
+    ],
+)
+def test_a_run_that_does_not_suit_its_cores_is_refused(flags, complaint, capsys) -> None:
+    assert main(["run", *flags.split()]) == USAGE
+    assert complaint in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("ending", "count"), [("exited with 1", 1), ("was ended by signal 11", 1), ("was ended by signal 9", 0)]
+)
+def test_a_restarted_node_has_crashed_unless_it_was_killed(ending, count) -> None:
+    assert len(crashes_in(f"node n1+2 {ending}, and is restarted in 0.1 s")) == count
