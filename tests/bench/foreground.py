@@ -41,12 +41,16 @@ async def compare(
 class Foreground:
     """Sends calls at a steady rate, regardless of latency. Latency counts from the time a call was due."""
 
-    def __init__(self, client: AsyncClient, clients: int, rate: float, keys: Sequence[str] = ()) -> None:
+    def __init__(
+        self, client: AsyncClient, clients: int, rate: float, keys: Sequence[str] = (), seed: int = 0
+    ) -> None:
         self._client = client
         self._keys = keys or [f"small-{number}" for number in range(SMALL_KEYS)]
         self._gap_s = clients / rate
         self._is_over = False
-        self._tasks = [asyncio.create_task(self._call(random.Random(number))) for number in range(clients)]
+        self._tasks = [
+            asyncio.create_task(self._call(random.Random(seed + number))) for number in range(clients)
+        ]
         self.waits: list[float] = []
 
     async def _call(self, rng: random.Random) -> None:

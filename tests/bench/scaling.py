@@ -28,6 +28,8 @@ from tests.bench.foreground import Foreground
 from tests.bench.processes import cpu_s
 
 CALLERS_PER_NODE = 4
+CALLERS_AT_QUOTA = 16
+"""For each node: enough to keep it busy."""
 QUOTA_US, PERIOD_US = 1_000, 14_000
 """The smallest quota that Linux allows, in a period short enough to cause no election. Twelve nodes together
 get less than one core."""
@@ -76,7 +78,7 @@ def quotas(cluster: LocalCluster) -> Iterator[None]:
     root = Path("/sys/fs/cgroup/cpu" if is_v1 else "/sys/fs/cgroup")
     v1 = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": QUOTA_US}
     limits = v1 if is_v1 else {"cpu.max": f"{QUOTA_US} {PERIOD_US}"}
-    groups = {root / f"kvstore-bench-{os.getpid()}-{name}": cluster.pid(name) for name in cluster.names}
+    groups = {root / f"kvstore-bench-{os.getpid()}-{name}": pid for name, pid in cluster.node_pids().items()}
     try:
         for group, pid in groups.items():
             group.mkdir()
@@ -91,12 +93,17 @@ def quotas(cluster: LocalCluster) -> Iterator[None]:
 
 
 async def rate_at_most(cluster: LocalCluster, client: AsyncClient, seconds: float) -> float:
-    load = Foreground(client, 4 * CALLERS_PER_NODE * len(cluster.names), float("inf"))
+    load = Foreground(client, CALLERS_AT_QUOTA * len(cluster.node_pids()), float("inf"))
+    return await rate_of([load], seconds)
+
+
+async def rate_of(loads: list[Foreground], seconds: float) -> float:
     await asyncio.sleep(2.0)
-    load.take()
+    for load in loads:
+        load.take()
     await asyncio.sleep(seconds)
-    rate = len(load.take()) / seconds
-    await load.end()
+    rate = sum(len(load.take()) for load in loads) / seconds
+    await asyncio.gather(*(load.end() for load in loads))
     return rate
 
 
