@@ -1,5 +1,6 @@
 # Three nodes on one machine. `docker compose up -d` (older installations: `docker-compose`), then http://127.0.0.1:7401/v1/cluster
 # The data is in volumes: `down` keeps it, `down --volumes` deletes it. Never delete the volumes of only some nodes.
+# Each container uses one core. For more, set KVSTORED_OPTIONS="--cores 2" (docs/operations/containers.md).
 x-node: &node
   image: ${KVSTORE_IMAGE:-kvstore:latest}
   restart: unless-stopped
@@ -12,20 +13,20 @@ services:
     # Only this service builds the shared image, because parallel builds of one tag collide.
     build: .
     hostname: n1
-    command: ["--node", "n1"]
+    command: --node n1 ${KVSTORED_OPTIONS:-}
     # Published to this machine only: TLS and authentication are off until you turn them on (docs/operations/security.md).
     ports: ["127.0.0.1:${KVSTORE_N1_PORT:-7401}:7401"]
     volumes: ["n1:/data"]
   n2:
     <<: *node
     hostname: n2
-    command: ["--node", "n2"]
+    command: --node n2 ${KVSTORED_OPTIONS:-}
     ports: ["127.0.0.1:${KVSTORE_N2_PORT:-7402}:7401"]
     volumes: ["n2:/data"]
   n3:
     <<: *node
     hostname: n3
-    command: ["--node", "n3"]
+    command: --node n3 ${KVSTORED_OPTIONS:-}
     ports: ["127.0.0.1:${KVSTORE_N3_PORT:-7403}:7401"]
     volumes: ["n3:/data"]
 

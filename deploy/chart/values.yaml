@@ -13,19 +13,20 @@ store:
   founders: 3                # pods that found the cluster together; never changes
   replication: 3             # copies of each shard at the founding; odd, at most `founders`
   shards: auto               # or a power of two. Later, `kvctl cluster set` changes shards and replication
+  cores: 1                   # for each pod, up to 16; raise `resources` with it (docs/operations/cores.md)
   etcd: false                # open port 2379 for etcd's clients (docs/guides/etcd.md)
   redis: false               # open port 6379 for Redis' clients (docs/reference/redis.md)
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
   environment: []            # such as KVCTL_TOKEN from a Secret, which joining pods need if authentication is on
-  antiAffinity: required     # one node per machine: required, preferred or none
+  antiAffinity: required     # one pod per machine: required, preferred or none
   tls:
     secret: ""               # a Secret with ca.crt, and NODE.crt and NODE.key for each pod
     allowPlain: false        # also accept plain connections, while switching a running cluster to TLS
   storage:
     size: 10Gi
     className: ""            # default: the default storage class. Fast local disks are best
-  resources:
+  resources:                 # of a whole pod. These are for one core
     requests: {cpu: 500m, memory: 1Gi}
   pod: {}                    # merged into the pod's specification: nodeSelector, tolerations, affinity, ...
 

@@ -19,7 +19,8 @@ import yaml
 
 from chaos.targets.network import can_make_networks
 from kvstore import __version__
-from kvstore.base.config import parse_config
+from kvstore.base.config import parse_config, split_address
+from kvstore.base.config.cores import own_addresses
 from kvstore.cli.backup.archive_commands import follow
 from kvstore.gateway.reading import parse
 from tests.support.certificates import Certificates
@@ -132,6 +133,51 @@ def test_a_port_is_open_everywhere_or_nowhere(
     ) == is_open
 
 
+@pytest.mark.parametrize(
+    ("pod", "variables", "usage", "saved", "options"),
+    [
+        ("kvstore-0", {"MACHINE": "m", "CORES": "4"}, "--cores", "", {"--host": "m", "--cores": "4"}),
+        ("kvstore-3", {"MACHINE": "m", "CORES": "4"}, "--cores", "", {"--host": "m", "--cores": "4"}),
+        ("kvstore-3", {"MACHINE": "m", "CORES": "1"}, "--cores", "cores: 4", {"--host": "m", "--cores": "1"}),
+        ("kvstore-0", {"MACHINE": "m", "CORES": "1"}, "", "", {}),
+        ("kvstore-3", {}, "", "", {"--host": "kvstore-3"}),
+    ],
+    ids=["a founder", "a later pod", "back to one core", "an older image", "an older pod"],
+)
+def test_a_node_is_told_its_machine_and_its_cores(
+    tmp_path: Path, pod: str, variables: dict[str, str], usage: str, saved: str, options: dict[str, str]
+) -> None:
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore" / "cluster.yaml").write_text("- id: kvstore-0\n")
+    (tmp_path / "data" / pod / "wal").mkdir(parents=True)
+    (tmp_path / "data" / pod / "cluster.yaml").write_text(saved)
+    script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
+    script = f"kvstored() {{ echo {usage}; }}\n" + script.replace("/etc/", "./").replace("/data/", "./data/")
+    command = ["sh", "-c", script, "start", pod, "nodes", "all", "::1"]
+    words = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True).split()
+    assert {flag: words[words.index(flag) + 1] for flag in ("--host", "--cores") if flag in words} == options
+
+
+@pytest.mark.parametrize(("cores", "variable"), [(None, "1"), (16, "16")])
+def test_the_ports_of_all_cores_are_open_with_any_number(cores: int | None, variable: str) -> None:
+    made = rendered(store__cores=cores)
+    [container] = made["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "CORES", "value": variable} in container["env"]
+    row = parse_config(made["ConfigMap", "kvstore-nodes"]["data"]["cluster.yaml"]).nodes[0]
+    ports = [[split_address(each)[1] for each in own_addresses(row, core)] for core in range(1, 17)]
+    for_all, for_nodes = made["NetworkPolicy", "kvstore"]["spec"]["ingress"]
+    assert [each["port"] for each in for_all["ports"]] == ["client", *(client for client, _ in ports)]
+    assert [each["port"] for each in for_nodes["ports"]] == ["peer", *(peer for _, peer in ports[1:])]
+    assert for_nodes["from"]
+
+
+@pytest.mark.parametrize("requests", [{}, {"cpu": 4, "memory": "4Gi"}])
+def test_more_cores_with_the_resources_of_one_get_a_warning(requests: dict[str, object]) -> None:
+    store = json.dumps({"cores": 4, "resources": {"requests": requests}})
+    done = helm("install", "kvstore", str(CHART), "--dry-run=client", f"--set-json=store={store}")
+    assert (done.returncode, "sized for one core" in done.stdout) == (0, not requests), done.stderr
+
+
 def test_affinity_of_the_values_adds_to_the_anti_affinity() -> None:
     required = "requiredDuringSchedulingIgnoredDuringExecution"
     nodes = {required: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}]}}
@@ -180,6 +226,7 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("store.replication=5", "expected at most the 3 founders, found 5"),
         ("gateway.enabled=true", "gateway.config: expected routes or pages"),
         ("store.shards=many", "shards"),
+        ("store.cores=17", "cores"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
     ],
@@ -297,7 +344,8 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     pods.start("StatefulSet", "kvstore", "kvstore-1")
     pods.update_dns()
     pods.wait()
-    nodes = [each["id"] for each in json.loads(kvctl(pods, "node", "ls", "-o", "json"))["nodes"]]
+    nodes = {each["id"]: each for each in json.loads(kvctl(pods, "node", "ls", "-o", "json"))["nodes"]}
+    assert nodes["kvstore-2"]["host"] == f"machine-{pods.running['kvstore-2'].address}"
     assert [each for each in nodes if each.startswith("kvstore-1-")]
     assert kvctl(pods, "get", "greeting") == "hello"
 

@@ -65,7 +65,7 @@ class Pod:
         return re.sub("|".join(longest_first), lambda found: str(self._places[found[0]]), text)
 
     def _start(self) -> subprocess.Popen[bytes]:
-        fields = {"metadata.name": self.name}
+        fields = {"metadata.name": self.name, "spec.nodeName": f"machine-{self.address}"}
         variables = {
             each["name"]: self._here(each.get("value", ""))
             or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]

@@ -30,6 +30,11 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CORES
+              {{- /* `helm upgrade --reuse-values` leaves out the values that an older chart did not have. */}}
+              value: {{ .cores | default 1 | quote }}
             {{- range $section, $values := .settings }}
             {{- range $key, $value := $values }}
             - name: KVSTORE_{{ upper $section }}_{{ upper $key }}

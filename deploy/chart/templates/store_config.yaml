@@ -30,6 +30,7 @@ data:
         resp: {{ $address }}:6379
         {{- end }}
         bind: {{ $.Values.bind | quote }}
+        {{- /* All founders must read the same here. Each announces its real machine later: see files/start. */}}
         host: {{ $pod }}
         id: {{ $pod }}
     {{- end }}

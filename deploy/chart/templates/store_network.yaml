@@ -32,7 +32,8 @@ spec:
     - {name: redis, port: 6379, targetPort: redis}
     {{- end }}
 ---
-# Only nodes may connect to the peer port.
+# Only nodes may connect to the peer ports. The ports of all 16 possible cores are open, because surplus cores run on
+# for a while after store.cores is lowered. They are listed singly, because some network plugins ignore endPort.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -44,14 +45,14 @@ spec:
       app.kubernetes.io/component: store
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: client}]
+    - ports: [{port: client}{{ range untilStep 17401 17417 1 }}, {port: {{ . }}}{{ end }}]
     {{- if .Values.store.etcd }}
     - ports: [{port: etcd}]
     {{- end }}
     {{- if .Values.store.redis }}
     - ports: [{port: redis}]
     {{- end }}
-    - ports: [{port: peer}]
+    - ports: [{port: peer}{{ range untilStep 17502 17517 1 }}, {port: {{ . }}}{{ end }}]
       from:
         - podSelector:
             matchLabels: {{- include "kvstore.selector" . | nindent 14 }}
