@@ -169,7 +169,7 @@ class LocalCluster(Cluster):
 
     def node_pids(self, *machines: str) -> dict[str, int]:
         """The process of each living node of the named machines, or of all, by node id."""
-        found = {}
+        found: dict[str, int] = {}
         for name in filter(self.is_running, machines or self.names):
             below = {_name_of(pid): pid for pid in _children(self._processes[name].pid) if _lives(pid)}
             found |= {node: pid for node, pid in below.items() if machine_of(node) == name}
