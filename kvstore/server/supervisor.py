@@ -25,8 +25,8 @@ from kvstore.base.runtime.linux import set_process_name, signal_at_parents_end
 from kvstore.base.runtime.log_lines import label_lines
 from kvstore.core.wire.boot_messages import REMOVED
 from kvstore.errors import Fatal
-from kvstore.files import OsFiles
-from kvstore.node.boot.identity import DirectoryIdentity
+from kvstore.files import Locked, OsFiles, join
+from kvstore.node.boot.identity import LOCK, DirectoryIdentity
 from kvstore.node.cores.directories import directory_of, extra_cores, identity_of
 from kvstore.server.process import HURRY
 from kvstore.types import NodeId
@@ -116,10 +116,18 @@ class Supervisor:
             if child is not None and child.pid:
                 continue
             identity = self._identity_of(core)
-            if identity is None or not identity.is_member:
+            if identity is None or not identity.is_member or self._is_locked(core):
                 self._children.pop(core, None)
             elif child is None or child.node != identity.node:
                 self._children[core] = Child(identity.node)
+
+    def _is_locked(self, core: int) -> bool:
+        """The main node holds the lock until it has finished adding the node."""
+        try:
+            self._files.lock(join(directory_of(self._data, core), LOCK)).release()
+        except OSError as error:
+            return isinstance(error, Locked)
+        return False
 
     def _identity_of(self, core: int) -> DirectoryIdentity | None:
         try:

@@ -82,10 +82,13 @@ def test_processes_follow_the_directories_and_are_restarted(machine):
         machine.starts(node)
     machine.write(2, "n1+2", REMOVED)
     machine.tell("n1+2", signal.SIGUSR1)
+    lock = OsFiles().lock(f"{directory_of(machine.data, 3)}/lock")
     machine.write(3, "n1+3", MEMBER)
-    machine.starts("n1+3")
     machine.write(2, "n1+4", MEMBER)
     machine.starts("n1+4")
+    machine.tell("n1", signal.SIGHUP)
+    lock.release()
+    machine.starts("n1+3")
 
     for sent, got in ((signal.SIGHUP, "SIGHUP"), (signal.SIGINT, "SIGTERM"), (signal.SIGTERM, "SIGUSR1")):
         machine.process.send_signal(sent)
