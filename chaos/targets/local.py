@@ -212,6 +212,8 @@ class LocalCluster(Cluster):
         state = self.get(asked, "/v1/cluster")
         if any(state[field] for field in ("nodes_down", "shards_without_leader", "moving", "resizing")):
             return None
+        if any(each["name"] == "core_down" for each in state["troubles"]):
+            return None
         rows = [*self.get(asked, "/v1/shards")["shards"], self.get(asked, "/v1/shards/meta")]
         placement = [(row["leader"], {each["node"] for each in row["replicas"]}) for row in rows]
         is_apart = all(len({*map(machine_of, nodes)}) == len(nodes) for _, nodes in placement)
