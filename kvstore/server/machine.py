@@ -33,12 +33,20 @@ def core_count(config: Config, me: NodeId, option: int | Literal["auto"] | None)
         return 1
     if not is_linux:
         raise ConfigError("cores", "", "expected 1: only Linux spreads a port's connections over processes")
-    taken = {address: each.id for each in config.nodes for _, address in _addresses_of(each)}
-    for _, address in _addresses_of_cores(row, range(1, count + 1)):
-        if address in taken:
-            problem = f"a core of {me} needs {address}, an address of {taken[address]}: set other core_ports"
-            raise ConfigError(config.file, "nodes", problem)
+    check_ports(with_cores(config, me, count))
     return count
+
+
+def check_ports(config: Config) -> None:
+    """Raise `ConfigError` if a core's own address is also another address of the file."""
+    taken = {address: each.id for each in config.nodes for _, address in _addresses_of(each)}
+    for row in config.nodes:
+        cores = range(1, row.cores + 1) if isinstance(row.cores, int) and row.cores > 1 else ()
+        for _, address in _addresses_of_cores(row, cores):
+            if address in taken:
+                problem = f"a core of {row.id} needs {address}, an address of {taken[address]}"
+                raise ConfigError(config.file, "nodes", f"{problem}: set other core_ports")
+            taken[address] = row.id
 
 
 def run(config: Config, me: NodeId, data: str, count: int) -> int:

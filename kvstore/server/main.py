@@ -84,10 +84,11 @@ def run(arguments: Sequence[str]) -> int:
             config = replace(config, own_host=convert_scalar(options.host or "", Label, "--host", ""))
         if options.node is not None and config.node(me).etcd is not None:
             _require_etcd_extra(config.file)
-        if options.node is not None and not options.probe:
+        if not options.probe:
             from kvstore.server import machine
 
-            core_count = machine.core_count(config, me, options.cores)
+            machine.check_ports(config)
+            core_count = machine.core_count(config, me, options.cores) if me else 1
         warnings = config.warnings()
         if options.check and options.node is not None:
             from kvstore.server.check import warnings_for

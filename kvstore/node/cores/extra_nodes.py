@@ -19,9 +19,16 @@ from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.core.wire import boot_messages
 from kvstore.errors import Corrupt, DiskFull, Fatal, KvError
-from kvstore.files import Files
+from kvstore.files import Files, join
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
-from kvstore.node.cores.directories import delete_vacated, directory_of, extra_cores, identity_of, vacate
+from kvstore.node.cores.directories import (
+    CORES,
+    delete_vacated,
+    directory_of,
+    extra_cores,
+    identity_of,
+    vacate,
+)
 from kvstore.node.features import CORES_LEVEL
 from kvstore.node.meta.cluster_map import JOINING, MEMBER, REMOVED
 from kvstore.node.meta.joining import decode_welcome, save_membership
@@ -81,8 +88,10 @@ class ExtraNodes:
         found, damaged, empty = await self._on_disk(self._read_directories)
         missing = {*self._map.extras_of(self._node.me)} - {each.node for each in found.values()}
         surplus = {each.node for core, each in found.items() if core > self._core_count}
+        await self._drain(surplus, f"the machine now uses {self._core_count} core(s)")
         # A damaged directory may be that of any missing node, and the operator may still repair it.
-        await self._drain(surplus if damaged else surplus | missing)
+        if not damaged:
+            await self._drain(missing, f"its data directory is missing from {join(self._data, CORES)}")
         vacated: dict[int, NodeId | None] = dict.fromkeys(empty if missing else empty + damaged)
         vacated |= {core: each.node for core, each in found.items() if self._is_obsolete(core, each)}
         for core, node in vacated.items():
@@ -117,13 +126,11 @@ class ExtraNodes:
         # A node that cannot start never records its removal itself.
         return identity.stage == boot_messages.REMOVED or self._map.has_removed(identity.node)
 
-    async def _drain(self, unwanted: Collection[NodeId]) -> None:
+    async def _drain(self, unwanted: Collection[NodeId], reason: str) -> None:
         for node in self._map.extras_of(self._node.me):
             if node in unwanted and not self._map.nodes[node].is_leaving:
                 await self._node.membership.drain(node, self._deadline(), is_leaving=True)
-                log.info(
-                    "node %s is drained and removed: it has none of the %d core(s)", node, self._core_count
-                )
+                log.warning("node %s will be removed once other nodes have its shards: %s", node, reason)
 
     def _id_for(self, core: int, found: Mapping[int, DirectoryIdentity]) -> NodeId:
         """Return the id of an interrupted attempt, or else one that was never used. If the cluster map is
@@ -146,12 +153,10 @@ class ExtraNodes:
         directory = await self._on_disk(partial(DataDirectory.open, self._files, path, config.cluster, extra))
         try:
             record = replace(
-                self._map.nodes[node.me],
+                node.own_record(),
                 directory=directory.identity.directory.hex(),
                 peer=own_addresses(self._row, core)[1],
-                feature_level=node.features.supported,
                 state=JOINING,
-                is_leaving=False,
             )
             await node.membership.admit(extra, record, self._deadline())
             welcome = decode_welcome(node.welcome(node.features.supported))

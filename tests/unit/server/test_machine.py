@@ -46,6 +46,13 @@ def test_core_ports_must_not_cover_other_addresses():
         machine.core_count(config("core_ports: 7399"), "n1", 2)
 
 
+def test_check_finds_cores_of_two_machines_on_the_same_ports(tmp_path, capsys):
+    rows = [f"{{id: n{n}, client: 'h:{n}', peer: 'h:1{n}', cores: 2, core_ports: 9000}}" for n in (1, 2, 3)]
+    (tmp_path / "c.yaml").write_text(f"{{cluster: c, nodes: [{', '.join(rows)}]}}")
+    assert main.run(["--config", str(tmp_path / "c.yaml"), "--check"]) == 2
+    assert "a core of n2 needs h:9001, an address of n1" in capsys.readouterr().err
+
+
 def test_a_port_is_not_shared_with_another_server(tmp_path, caplog):
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
