@@ -37,7 +37,7 @@ from kvstore.store.counters import apply as counters
 from kvstore.store.deadlines import Deadlines
 from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
 from kvstore.store.engine.interface import Engine, Engines
-from kvstore.store.etcd.queries import read_one_key
+from kvstore.store.etcd.queries import read_plain_keys
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta, SealRecord
@@ -409,7 +409,7 @@ class Machine:
         if name == "wait" or (name == "get" and (query[-1] is None or len(query) == 2)):
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head)
-        if name == "etcd" and (result := read_one_key(query[1], self._heads.get, self._meta.revision)):
+        if name == "etcd" and (result := read_plain_keys(query[1], self._heads.get, self._meta.revision)):
             return result
         if name == "gets":
             found = answer_size.read_heads(self._heads.get_all, query[1])

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation, floor_of
-from kvstore.store.etcd.pages import Pages
+from kvstore.store.etcd.pages import BYTES_PER_COST, Pages
 from kvstore.store.etcd.space import PREFIX, row_of, stored_range
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta, key_space_of, unpack_changes
@@ -23,6 +23,8 @@ from kvstore.store.results import OK, Fields, Result
 
 GROWTH_WORK: Final = 5000
 """The changes, and the KiB of their records, that one `EtcdGrowth` reads: a few milliseconds."""
+_PLAIN_BYTES: Final = 512 << 10
+"""A Txn that reads more than this is read in pages. As there, each key counts for `BYTES_PER_COST` more."""
 
 
 @since_level(2)
@@ -41,14 +43,20 @@ class EtcdRead(Query[Result], frozen=True, tag="etcd"):
         return Evaluation(_Applied(engine, meta), pages.read).result_of(self.root)
 
 
-def read_one_key(root: Packed, head_of: Callable[[bytes], bytes | None], revision: int) -> Result | None:
-    """A fast path for an `EtcdRead` of one key without options. Returns None for any other."""
-    if root[0] != tree.RANGE or any(root[2:]):
-        return None
-    key = PREFIX + root[1]
-    head = head_of(keys.HEAD + key)
-    rows = [] if head is None else [row_of(key, head)]
-    return [OK, revision, False, [[revision, rows, len(rows), None]]]
+def read_plain_keys(root: Packed, head_of: Callable[[bytes], bytes | None], revision: int) -> Result | None:
+    """A fast path for an `EtcdRead` of one key without options, or of a small Txn that has only such Ranges
+    and no compares. Returns None for any other."""
+    is_txn = root[0] == tree.TXN and not root[1]
+    responses, byte_count = [], 0
+    for request in root[2] if is_txn else (root,):
+        if request[0] != tree.RANGE or any(request[2:]) or byte_count > _PLAIN_BYTES:
+            return None
+        key = PREFIX + request[1]
+        head = head_of(keys.HEAD + key)
+        rows = [] if head is None else [row_of(key, head)]
+        responses.append([revision, rows, len(rows), None])
+        byte_count += BYTES_PER_COST + len(head or b"")
+    return [OK, revision, False, [[True, responses] if is_txn else responses[0]]]
 
 
 @since_level(2)

@@ -14,7 +14,7 @@ from kvstore.ports.etcd.api.methods import Handlers
 from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status
 from kvstore.ports.etcd.call import EtcdCall, PieceChannel
 from kvstore.ports.etcd.service import checks
-from kvstore.ports.etcd.service.keys import STEP_OPS
+from kvstore.ports.etcd.service.keys import STEP_OPS, Got
 from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
@@ -53,10 +53,9 @@ def range_(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
     return _run_range(call, root, is_serializable)
 
 
-def _answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, result: TreeResult) -> None:
-    found = call.service.keys.small_answer(root, result)
-    if found is None:
-        then(_run_range(call, root, is_serializable, result), call.reply)
+def _answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, found: Got) -> None:
+    if not isinstance(found, Found):
+        then(_run_range(call, root, is_serializable, found), call.reply)
         return
     response = call.response(found.revision)
     response.count = found.count

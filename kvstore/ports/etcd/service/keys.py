@@ -6,6 +6,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
+from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError, OutcomeUnknown, RevisionInFuture
 from kvstore.node.replication.calls import ReadAnswer
@@ -14,7 +17,7 @@ from kvstore.ports.etcd.service.checks import require_read, require_write
 from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found, Ranges
 from kvstore.ports.etcd.service.reading import Line, MustWait, Reading
-from kvstore.ports.etcd.service.space import Space
+from kvstore.ports.etcd.service.space import GATHERED_OPS_MAX, Space
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
@@ -43,6 +46,10 @@ RANGE_DELETE_S_MAX: Final = 30.0
 """A request that deletes a range waits this long for the shard, because a large one takes seconds."""
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
+Got = Found | TreeResult
+"""The answer to a Range of one key or, if it is so large that its memory counts, a `result` for `run`."""
+_Get = tuple[Range, float, Done[Got]]
+"""A Range of one key without options, its deadline, and the callback for its answer."""
 
 
 class Ran(NamedTuple):
@@ -58,6 +65,7 @@ class Keys:
         self._guard = backend.guard
         self._space = space
         self._ranges = Ranges(backend, space)
+        self._gets = Gatherer(backend.runtime, self._get_together)
         self.line = Line(backend)
         self._txn_ops_max = backend.config.etcd.txn_ops_max
 
@@ -72,23 +80,17 @@ class Keys:
         self._put_then(put, context.deadline, done)
         return True
 
-    def try_get_then(
-        self, context: Context, get: Range, is_serializable: bool, done: Done[TreeResult]
-    ) -> bool:
-        """Reads one key without a coroutine. Returns False, and does nothing, if the range needs `run`. Pass
-        the result to `small_answer`."""
+    def try_get_then(self, context: Context, get: Range, is_serializable: bool, done: Done[Got]) -> bool:
+        """Reads one key without a coroutine. Returns False, and does nothing, if the range needs `run`."""
         if get.range_end or not self._space.is_open:
             return False
         checks.check_request(get)
         self._admit(context.caller, get)
-        self._read_then(get, context.deadline, is_serializable, done)
+        if is_serializable or get != Range(get.key) or len(get.key) > SMALL_VALUE_BYTES:
+            self._get_alone(get, context.deadline, done, is_serializable)
+        else:
+            self._gets.add((get, context.deadline, done))
         return True
-
-    def small_answer(self, get: Range, result: TreeResult) -> Found | None:
-        """Returns None if the value is so large that its memory counts. Then pass `result` to `run`."""
-        [response] = result.boxed
-        assert response is not None, "only a replayed result lacks its response"
-        return self._ranges.complete_if_small(get, RangeResponse(*response))
 
     async def run(
         self,
@@ -191,6 +193,47 @@ class Keys:
         if attachments := [(PREFIX + put.key, lease_id(put.lease)) for put in puts]:
             await self._backend.lease_grants.authorize_attachments(context, attachments)
 
+    def _get_alone(self, get: Range, deadline: float, done: Done[Got], is_serializable: bool = False) -> None:
+        def on_read(result: TreeResult | None, error: BaseException | None) -> None:
+            if result is None:
+                done(None, error)
+            else:
+                first = RangeResponse(*_response_of(result))
+                done(self._ranges.complete_if_small(get, first) or result, None)
+
+        self._read_then(get, deadline, is_serializable, on_read)
+
+    def _get_together(self, gathered: list[_Get]) -> None:
+        """Reads the plain gets of one turn of the event loop as a Txn, since routing a query costs more than
+        reading a key does. The query begins after all of them have arrived, so each is linearizable."""
+        if len(gathered) == 1:
+            self._get_alone(*gathered[0])
+            return
+        for start in range(0, len(gathered), GATHERED_OPS_MAX):
+            gets = gathered[start : start + GATHERED_OPS_MAX]
+            requests, deadlines, _ = zip(*gets, strict=True)
+            self._read_then(Txn([], [*requests], []), min(deadlines), False, partial(self._on_gets, gets))
+
+    def _on_gets(self, gets: list[_Get], result: TreeResult | None, error: BaseException | None) -> None:
+        """No get fails for another's sake. One that has time left after an error is read again alone, and so
+        is one for which the others' values have left no room."""
+        if result is None:
+            for get, deadline, done in gets:
+                if self._backend.runtime.now() < deadline:
+                    self._get_alone(get, deadline, done)
+                else:
+                    done(None, error)
+            return
+        responses = TxnResponse(*_response_of(result)).responses
+        for (get, deadline, done), response in zip(gets, responses, strict=True):
+            revision, rows, count, rest = response
+            if rest is not None:
+                self._get_alone(get, deadline, done)
+            elif self._ranges.is_small(rows):
+                done(Found(revision, rows, count, False), None)
+            else:
+                done(replace(result, boxed=[response]), None)
+
     def _read(self, root: Tree, deadline: float, is_serializable: bool) -> Promise[TreeResult]:
         promise: Promise[TreeResult] = Promise()
         self._read_then(root, deadline, is_serializable, promise.settle)
@@ -245,10 +288,8 @@ class Keys:
         return await self._answer(root, await self._read(root, reading.deadline, is_serializable), reading)
 
     async def _answer(self, root: Tree, result: TreeResult, reading: Reading) -> Ran:
-        [response] = result.boxed
-        assert response is not None, "only a replayed result lacks its response"
         try:
-            return Ran(result.revision, await self._complete(root, response, reading))
+            return Ran(result.revision, await self._complete(root, _response_of(result), reading))
         except KvError as error:
             if result.has_written:
                 raise OutcomeUnknown(f"the txn was applied, but its ranges were not read: {error}") from error
@@ -266,6 +307,12 @@ class Keys:
         if len(ran.responses) >= STEP_OPS:
             await reading.pause()
         return TxnResponse(ran.succeeded, [await self._complete(*pair, reading) for pair in pairs])
+
+
+def _response_of(result: TreeResult) -> Packed:
+    [response] = result.boxed
+    assert response is not None, "only a replayed result lacks its response"
+    return response
 
 
 def _on_read(done: Done[TreeResult], answer: ReadAnswer[Result] | None, error: BaseException | None) -> None:

@@ -58,9 +58,13 @@ class Ranges:
         self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
         self._small_bytes = min(UNQUEUED_BYTES, backend.config.etcd.answer_bytes_max)
 
+    def is_small(self, rows: list[Packed]) -> bool:
+        """Whether an answer with these rows is too small for any limit to apply."""
+        return _bytes_of(rows) <= self._small_bytes
+
     def complete_if_small(self, request: Range, first: RangeResponse) -> Found | None:
-        """Like `complete`, if the first page is the whole range and too small for any limit to apply."""
-        if first.rest is not None or _bytes_of(first.rows) > self._small_bytes:
+        """Like `complete`, if the first page is the whole range and is small."""
+        if first.rest is not None or not self.is_small(first.rows):
             return None
         rows, has_more = selection.finish(request, first.rows)
         return Found(first.revision, rows, first.count, has_more)

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from kvstore.base.config.settings import EtcdSettings, Limits, Sessions
-from kvstore.errors import NoLeader
+from kvstore.errors import NoLeader, ReadTimeout
 from kvstore.ports.etcd import dispatch
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.status import Status
@@ -198,6 +198,47 @@ def test_one_key_is_checked_like_any_request():
     assert "answer_bytes_max" in refusal(node, "Range", key=b"k0000")[1]
     assert refusal(node, "Range", key=b"k", revision=99, serializable=True)[0] == 11
     assert [kind for kind, *_ in node.router.calls] == ["linearizable", "stale", "linearizable"]
+
+
+@pytest.mark.parametrize(("value_bytes", "query_count"), [(10, 2), (100_000, 2), (1_000_000, 4)])
+def test_gets_of_one_turn_share_queries_and_keep_their_own_answers(value_bytes, query_count):
+    """A query has 64 gets, and a page has room for four of the largest values."""
+    node = filled(63, b"small")
+    for number in range(64, 70):
+        node.call("Put", key=b"k%04d" % number, value=bytes([number]) * value_bytes)
+    keys = [b"k%04d" % number for number in range(70)]
+    wanted = [node.call("Range", key=key, range_end=key + b"\0") for key in keys]
+    node.router.calls.clear()
+    gets = [started(node, "Range", key=key) for key in keys]
+    node.runtime.turn()
+    assert [get.result() for get in gets] == wanted
+    assert [kind for kind, *_ in node.router.calls] == ["linearizable"] * query_count
+
+
+@pytest.mark.parametrize("fields", [{"key": bytes(5000)}, {"revision": 99}, {"serializable": True}])
+def test_a_get_with_options_or_a_huge_key_shares_no_query(fields):
+    node = filled(1)
+    plain = started(node, "Range", key=b"k0000")
+    started(node, "Range", **{"key": b"k", **fields})
+    node.runtime.turn()
+    assert (plain.result().count, len(node.router.calls)) == (1, 2)
+
+
+def test_gets_that_share_a_query_keep_their_own_deadlines():
+    node = filled(1)
+    router, began_s = node.router, node.runtime.now()
+    held = router.held = []
+    patient, hasty = (
+        LocalCall(node.port, "Range", pb.RangeRequest(key=b"k0000"), timeout_s=s) for s in (3, 1)
+    )
+    node.runtime.run(2)
+    router.fail[node.etcd.service.space.shard] = ReadTimeout("no quorum")
+    held.pop()()
+    assert (hasty.failure is not None, patient.is_ended) == (True, False)
+    router.fail.clear()
+    held.pop()()
+    assert patient.result().count == 1
+    assert router.deadlines[-2:] == [began_s + 1, began_s + 3]
 
 
 def test_a_large_value_is_read_once():
