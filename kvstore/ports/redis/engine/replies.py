@@ -83,6 +83,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
         return b":%d\r\n" % reply
     if reply is OK:
         return b"+OK\r\n"
+    if type(reply) is Encoded:
+        return reply.text
     return b"".join(encode_in_pieces(reply, protocol))
 
 

@@ -46,39 +46,40 @@ end
 
 local function bulk(text) return "$" .. #text .. "\r\n" .. text .. "\r\n" end
 
+-- Encodes a value without members. Returns nil for a map, set or array.
+local function single(value, is_resp3, script_protocol)
+  local kind = type(value)
+  if kind == "string" then return bulk(value) end
+  if kind == "number" then
+    return value > -2 ^ 63 and value < 2 ^ 63 and format(":%d\r\n", value) or ":-9223372036854775808\r\n"
+  end
+  if kind == "boolean" and script_protocol == 3 then
+    if is_resp3 then return value and "#t\r\n" or "#f\r\n" end
+    return value and ":1\r\n" or ":0\r\n"
+  end
+  if kind ~= "table" then return value == true and ":1\r\n" or is_resp3 and "_\r\n" or "$-1\r\n" end
+  if field(value, "err", "string") then return error_line(value.err) end
+  if field(value, "ok", "string") then return "+" .. one_line(value.ok) .. "\r\n" end
+  if field(value, "double", "number") then
+    local digits = format("%.17g", value.double)
+    return is_resp3 and "," .. digits .. "\r\n" or bulk(digits)
+  end
+  if field(value, "big_number", "string") then
+    local digits = gsub(value.big_number, "[\r\n]", " ")
+    return is_resp3 and "(" .. digits .. "\r\n" or bulk(digits)
+  end
+  local verbatim = field(value, "verbatim_string", "table")
+  if verbatim and field(verbatim, "format", "string") and field(verbatim, "string", "string") then
+    if not is_resp3 then return bulk(verbatim.string) end
+    return "=" .. sub(bulk(format("%-3.3s:", verbatim.format) .. verbatim.string), 2)
+  end
+end
+
 -- Encodes a script's result in the client's `protocol`. `script_protocol` is what `redis.setresp` chose.
 local function encode(result, protocol, script_protocol)
   local is_resp3 = protocol == 3
-  local null = is_resp3 and "_\r\n" or "$-1\r\n"
+  if type(result) ~= "table" then return single(result, is_resp3, script_protocol) end
   local pieces, add = {}, nil
-
-  local function single(value)
-    local kind = type(value)
-    if kind == "string" then return bulk(value) end
-    if kind == "number" then
-      return value > -2 ^ 63 and value < 2 ^ 63 and format(":%d\r\n", value) or ":-9223372036854775808\r\n"
-    end
-    if kind == "boolean" and script_protocol == 3 then
-      if is_resp3 then return value and "#t\r\n" or "#f\r\n" end
-      return value and ":1\r\n" or ":0\r\n"
-    end
-    if kind ~= "table" then return value == true and ":1\r\n" or null end
-    if field(value, "err", "string") then return error_line(value.err) end
-    if field(value, "ok", "string") then return "+" .. one_line(value.ok) .. "\r\n" end
-    if field(value, "double", "number") then
-      local digits = format("%.17g", value.double)
-      return is_resp3 and "," .. digits .. "\r\n" or bulk(digits)
-    end
-    if field(value, "big_number", "string") then
-      local digits = gsub(value.big_number, "[\r\n]", " ")
-      return is_resp3 and "(" .. digits .. "\r\n" or bulk(digits)
-    end
-    local verbatim = field(value, "verbatim_string", "table")
-    if verbatim and field(verbatim, "format", "string") and field(verbatim, "string", "string") then
-      if not is_resp3 then return bulk(verbatim.string) end
-      return "=" .. sub(bulk(format("%-3.3s:", verbatim.format) .. verbatim.string), 2)
-    end
-  end
 
   -- Encodes the members of a map, set or array, and returns the RESP header line that precedes them.
   local function add_members(value, depth)
@@ -102,7 +103,8 @@ local function encode(result, protocol, script_protocol)
 
   function add(value, depth)
     local place = #pieces + 1
-    pieces[place] = single(value) or (depth > DEPTH_MAX and "-ERR reached lua stack limit\r\n")
+    pieces[place] = single(value, is_resp3, script_protocol)
+      or (depth > DEPTH_MAX and "-ERR reached lua stack limit\r\n")
     if not pieces[place] then pieces[place] = add_members(value, depth + 1) end
   end
 

@@ -100,7 +100,8 @@ class _Timed:
         self, runtime: Runtime, interpreter: Interpreter, ms_max: int, counts_commands: bool
     ) -> None:
         self.interpreter = interpreter
-        self.is_in_script = True
+        self._answer: Promise[LuaAnswer] = Promise()
+        """The answer to the last request."""
         self._runtime = runtime
         self._head_start = HeadStart(interpreter.ask)
         self._limit_s = ms_max / 1000
@@ -117,16 +118,16 @@ class _Timed:
             self._deadline_s = now_s + self._limit_s
         elif now_s >= self._deadline_s:
             self._on_deadline()
-        self.is_in_script = True
-        answer = (self._head_start if self.interpreter.is_alive else self.interpreter).ask(request)
+        asked = self._head_start if self.interpreter.is_alive else self.interpreter
+        answer = self._answer = asked.ask(request)
         if not answer.is_done:
             timer = self._runtime.call_later(max(0.0, self._deadline_s - now_s), self._on_deadline)
             answer.on_done(lambda _: timer.cancel())
-        answer.on_done(self._on_answer)
         return answer
 
-    def _on_answer(self, answer: Promise[LuaAnswer]) -> None:
-        self.is_in_script = isinstance(answer.result(), RedisCall)
+    @property
+    def is_in_script(self) -> bool:
+        return not self._answer.is_done or isinstance(self._answer.result(), RedisCall)
 
     def overrun(self) -> str | None:
         return self._too_long if self._clock() >= self._deadline_s else None

@@ -110,10 +110,10 @@ def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: 
 def _register_deadline_commands(setter: str, getter: str, form: TimeForm) -> None:
     @command(setter, -3, "write")
     def expire(database: Database, arguments: Arguments) -> Reply:
-        conditions = _parse_conditions(arguments[2:])
+        conditions = _parse_conditions(arguments[2:]) if len(arguments) > 2 else None
         deadline_ms = form.deadline_ms(database.records, arguments[1], setter, INTEGER_MIN)
         record = database.find(arguments[0])
-        if record is None or not conditions <= _conditions_met(record[1], deadline_ms):
+        if record is None or (conditions and not conditions <= _conditions_met(record[1], deadline_ms)):
             return 0
         if deadline_ms <= database.records.now_ms:
             database.remove(arguments[0])
