@@ -23,6 +23,8 @@ _STAR: Final = ord("*")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENTS_MAX + 1)}
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 """Lookup tables for the most common count and length lines, which saves parsing them."""
+_SHORT_BYTES: Final = 1024
+"""Input up to this size is likely to be a single command, and is first tried as one."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _EMPTY_REQUESTS: Final = re.compile(rb"(?:[^\S\n]{0,1024}+\n|\*(?:0|-[1-9][0-9]{0,17})\r\n)*+")
 """Matches a run of empty requests. Skipping them one by one in Python would stall the event loop."""
@@ -104,6 +106,22 @@ class Parser:
     def take(self, is_trusted: bool = True) -> list[bytes] | Oversized | None:
         """Returns the next command, or None if it is incomplete. A client that has not authenticated is not
         trusted, and has tighter limits. Raises `ProtocolError` if the input is malformed."""
+        buffer = self._buffer
+        if self._at or self._missing_count or self._arguments or len(buffer) > _SHORT_BYTES:
+            return self._take_by_line(is_trusted)
+        # If the input is one whole array and no word has a line break, every other line is a word.
+        lines = buffer.split(b"\r\n")
+        if _COUNTS.get(lines[0], -1) * 2 + 2 != len(lines) or lines.pop():
+            return self._take_by_line(is_trusted)
+        words, size = lines[2::2], 0
+        for line, word in zip(lines[1::2], words, strict=True):
+            if _LENGTHS.get(line) != len(word):
+                return self._take_by_line(is_trusted)
+            size += len(word) + ARGUMENT_BYTES
+        self._buffer, self.command_bytes = b"", size
+        return words if size <= self._bytes_max else Oversized(size)
+
+    def _take_by_line(self, is_trusted: bool) -> list[bytes] | Oversized | None:
         buffer, at = self._buffer, self._at
         arguments, missing, size = self._arguments, self._missing_count, self.command_bytes
         end, bytes_max = len(buffer), self._bytes_max

@@ -10,11 +10,11 @@ import pytest
 from kvstore.core.wire import peer
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.service.leader import sequencer
-from kvstore.ports.redis.service.wire import Multi
+from kvstore.ports.redis.service.wire import Multi, Pipeline
 from kvstore.store.machine import Machine
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages import split_stages
-from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, multi
+from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, context_of, multi
 from tests.sim.stages.script import N1, N2, N3
 
 
@@ -37,6 +37,15 @@ def test_the_batches_of_one_turn_share_an_entry_and_keep_their_order(script) -> 
         [OK, b":2\r\n", b":%d\r\n" % (n + 1), bulk("2")] for n in range(20)
     ]
     assert script.machine().applied == before + 1
+
+
+def test_pipelines_that_share_a_request_keep_their_own_protocols(script) -> None:
+    process, replies = script.process(N2), []
+    for protocol in (2, 3, 3, 2):
+        pipeline = Pipeline(0, protocol, [[b"GET", b"absent"]])
+        process.redis.service.run(context_of(process), pipeline, replies.extend)
+    script.run_until(lambda: len(replies) == 4, 5.0, "the commands are answered")
+    assert replies == [NIL, b"_\r\n", b"_\r\n", NIL]
 
 
 def test_many_small_writes_are_cut_into_entries_that_are_quick_to_apply(script) -> None:

@@ -116,21 +116,24 @@ class Executor:
 
         Raises `Unavailable` if the replica fails or is removed meanwhile."""
         snapshot = self.overlay.snapshot
-        answer, term = None, snapshot.replica.led_term
+        answer, term, has_waited = None, snapshot.replica.led_term, True
         try:
             while True:
-                self._check_term(term)
-                snapshot.catch_up()
+                if has_waited:
+                    self._check_term(term)
+                    snapshot.catch_up()
                 problem = self._exceeded_limit()
                 if problem is not None and self._is_in_script and self._scripts is not None:
                     self._scripts.warn_of_stop(snapshot.replica.shard, problem.partition(" ")[2])
                 yielded = work.send(answer) if problem is None else work.throw(TooLarge(problem))
                 if yielded is PAUSE or isinstance(yielded, Promise):
                     await (yielded or self._backend.turns.next())
-                    answer = None
+                    answer, has_waited = None, True
                 else:
                     assert self._scripts is not None, "a script in a pipeline that only reads"
-                    answer = await self._scripts.ask(snapshot.replica.shard, yielded)
+                    asked = self._scripts.ask(snapshot.replica.shard, yielded)
+                    has_waited = not asked.is_done
+                    answer = await asked
                     self._is_in_script = isinstance(answer, RedisCall)
                     if isinstance(answer, Killed):
                         self._scripts.warn_of_stop(snapshot.replica.shard, answer.reason)
@@ -161,32 +164,31 @@ class Executor:
             raise Unavailable(f"this node no longer leads shard {replica.shard}")
 
     def run_all(self, pipelines: list[Pipeline], after_command: _Hook | None = None) -> Work[list[Replies]]:
-        results: list[Replies] = []
-        for pipeline in pipelines:
-            results.append((yield from self._run(pipeline, after_command)))
-        return results
-
-    def _run(self, pipeline: Pipeline, after_command: _Hook | None) -> Work[Replies]:
-        """Runs the pipeline's commands until the batch is full; none may block. After each, `after_command`
+        """Runs the pipelines' commands until the batch is full; none may block. After each, `after_command`
         gets the savepoint from before the command, and may return work to do before the next."""
-        replies: list[bytes] = []
-        self._pipeline_mark = self.overlay.mark()
-        try:
-            database = self._open(pipeline)
-            for command in pipeline.commands:
-                if self.is_full:
-                    break
-                mark = self.overlay.mark()
-                reply = yield from self._run_command(database, command)
-                replies.append(
-                    reply if isinstance(reply, bytes) else encode(reply.reply_at_once, pipeline.protocol)
-                )
-                if after_command is not None and (work := after_command(mark)) is not None:
-                    yield from work
-                    database = self._open(pipeline)
-        except Stopped as stop:
-            return replies or stop.reason
-        return replies or NotRun.NO_ROOM
+        results: list[Replies] = []
+        database = None
+        for pipeline in pipelines:
+            replies: list[bytes] = []
+            self._pipeline_mark = self.overlay.mark()
+            try:
+                database = self._open(pipeline, database)
+                for command in pipeline.commands:
+                    if self.is_full:
+                        break
+                    mark = self.overlay.mark()
+                    reply = yield from self._run_command(database, command)
+                    replies.append(
+                        reply if isinstance(reply, bytes) else encode(reply.reply_at_once, pipeline.protocol)
+                    )
+                    if after_command is not None and (work := after_command(mark)) is not None:
+                        yield from work
+                        database = self._open(pipeline)
+                results.append(replies or NotRun.NO_ROOM)
+            except Stopped as stop:
+                results.append(replies or stop.reason)
+                database = None
+        return results
 
     def run_blocking(self, pipeline: Pipeline, is_woken: bool = False) -> Work[Replies | Blocked]:
         """Runs a pipeline of one blocking command. Returns `Blocked` if the command must wait."""
@@ -201,7 +203,8 @@ class Executor:
             reply = error_reply(f"ERR the command waits for {count} keys, and the limit is {WAITED_KEYS_MAX}")
         return [reply] if isinstance(reply, bytes) else reply
 
-    def _open(self, pipeline: Pipeline) -> Database:
+    def _open(self, pipeline: Pipeline, last: Database | None = None) -> Database:
+        """Selects the pipeline's database. `last` is the one opened just before, and is reused if it fits."""
         overlay = self.overlay
         overlay.select(pipeline)
         is_flushing = self._is_flushing.get(pipeline.database)
@@ -215,6 +218,8 @@ class Executor:
                 self._read_event_flags(pipeline.database)
         if is_flushing:
             raise Stopped(NotRun.FLUSHING)
+        if last is not None and last.number == pipeline.database and last.protocol == pipeline.protocol:
+            return last
         self._database_number = pipeline.database
         database: Database
         if pipeline.database == NATIVE_DB:

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
+import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
 from kvstore.base.runtime.gathering import GATHER_S, Gatherer, Waves
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import detach
@@ -31,7 +32,7 @@ from kvstore.errors import (
 )
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
-from kvstore.ports.redis.engine.table import COMMANDS
+from kvstore.ports.redis.engine.table import COMMANDS, Command
 from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.execution.executor import COMMAND_BYTES_MAX
@@ -379,6 +380,8 @@ def _split_into_requests(gathered: list[_Pending]) -> list[list[_Pending]]:
 def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
     """Returns whether the leading commands read, write or block, and how many can be sent together. A command
     that may block is sent alone."""
+    if len(commands) == 1:
+        return _mode_of(commands[0]), 1
     mode = Mode.READS
     for count, command in enumerate(commands):
         own = _mode_of(command)
@@ -393,10 +396,15 @@ def _mode_of(command: CommandOrMulti) -> Mode:
     if isinstance(command, Multi):
         only_reads = all(_mode_of(each) is Mode.READS for each in command.distinct)
         return Mode.READS if only_reads and not command.watches else Mode.WRITES
-    spec = COMMANDS.get(command[0].lower()) or COMMANDS.get(b"|".join(command[:2]).lower())
-    if spec is None:
-        return Mode.WRITES
+    mode = _MODES.get(command[0].lower())
+    return _MODES.get(b"|".join(command[:2]).lower(), Mode.WRITES) if mode is None else mode
+
+
+def _declared_mode(spec: Command) -> Mode:
     flags = spec.flags
     if "blocking" in flags:
         return Mode.BLOCKS
     return Mode.WRITES if "write" in flags or "pubsub" in flags or spec.family == "scripts" else Mode.READS
+
+
+_MODES: Final = {name: _declared_mode(spec) for name, spec in COMMANDS.items()}

@@ -129,6 +129,15 @@ def test_every_cutting_of_the_bytes_gives_the_same_result(seed):
         assert parsed(*(bytes((byte,)) for byte in content), **options) == whole
 
 
+@pytest.mark.parametrize("words", [["GET", ""], ["SET", "a", "\r\n$1\r\nb"], ["a\r", "\n", "x" * 20]])
+def test_a_command_that_arrives_alone_is_read_like_one_that_follows_another(words):
+    whole = packed(words)
+    for at in range(len(whole) + 1):
+        for other in (b"", b"\r\n", b"0", b"1", b"4", b"$", b"*"):
+            content = whole[:at] + other + whole[at + 1 :]
+            assert parsed(content, bytes_max=64) == parsed(b"PING\n" + content, bytes_max=64)[1:]
+
+
 def test_a_run_of_empty_requests_is_skipped_in_one_step(monkeypatch):
     lines, words_of, count_of = [], requests._words_of, requests._count_of
     monkeypatch.setattr(requests, "_words_of", lambda line: lines.append(line) or words_of(line))
