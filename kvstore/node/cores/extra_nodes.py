@@ -91,7 +91,8 @@ class ExtraNodes:
         await self._drain(surplus, f"the machine now uses {self._core_count} core(s)")
         # A damaged directory may be that of any missing node, and the operator may still repair it.
         if not damaged:
-            await self._drain(missing, f"its data directory is missing from {join(self._data, CORES)}")
+            advice = "if it had a shard's only replica, stop the machine and put it back under a free number"
+            await self._drain(missing, f"its directory is missing from {join(self._data, CORES)}; {advice}")
         vacated: dict[int, NodeId | None] = dict.fromkeys(empty if missing else empty + damaged)
         vacated |= {core: each.node for core, each in found.items() if self._is_obsolete(core, each)}
         for core, node in vacated.items():
