@@ -123,7 +123,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
                    for other in process.api.metrics.families if other.name == family.name
                    for cell in other.cells.values())
     }  # fmt: skip
-    assert unfed == set()
+    assert unfed == {"kv_core_up"}, "it needs several cores: see tests/integration/test_cores.py"
 
 
 @pytest.mark.slow
