@@ -60,19 +60,19 @@ HAND_OVER_S = 0.5
 HURRY = signal.SIGUSR1
 """How a supervisor passes on a second stop signal. A repeated SIGTERM would not do, because systemd and
 terminals signal all of its children too."""
-SHOW_LIFE_S = 1.0
+PING_S = 1.0
 SHARE_WAIT_S = 10.0
 SHARE_POLL_S = 0.05
 
 
 class Server:
     """One node with its sockets. It must be created on the running event loop. A supervisor passes
-    `show_life`, which is called regularly once the replicas are open."""
+    `ping_watchdog`, which is called regularly once the replicas are open."""
 
     def __init__(
-        self, config: Config, me: NodeId, data: str, show_life: Callable[[], None] | None = None
+        self, config: Config, me: NodeId, data: str, ping_watchdog: Callable[[], None] | None = None
     ) -> None:
-        self._show_life = show_life
+        self._ping_watchdog = ping_watchdog
         self._config = config
         self._me = me
         self._data = data
@@ -241,9 +241,9 @@ class Server:
         loop.set_exception_handler(self._on_loop_error)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop_signal)
-        if self._show_life is not None:
+        if self._ping_watchdog is not None:
             loop.add_signal_handler(HURRY, self._stopping.set)
-            self._keep_showing_life(self._show_life)
+            self._keep_pinging(self._ping_watchdog)
         loop.add_signal_handler(signal.SIGHUP, self._certificates.reload, self._runtime)
         await self._listen()
         self._handshake.cluster_id = self._node.boot.identity.cluster_id
@@ -287,13 +287,13 @@ class Server:
                 log.info("node %s serves %s on %s", self._me, protocol.clients, address)
 
     def _on_stop_signal(self) -> None:
-        if self._show_life is None or not self._node.health.is_leaving:
+        if self._ping_watchdog is None or not self._node.health.is_leaving:
             self._stopping.set()
 
-    def _keep_showing_life(self, show_life: Callable[[], None]) -> None:
+    def _keep_pinging(self, ping_watchdog: Callable[[], None]) -> None:
         if self._node.is_ready:
-            show_life()
-        self._runtime.call_later(SHOW_LIFE_S, self._keep_showing_life, show_life)
+            ping_watchdog()
+        self._runtime.call_later(PING_S, self._keep_pinging, ping_watchdog)
 
     def _log_busy_s(self) -> float:
         writer = self._node.host.log
@@ -411,13 +411,13 @@ def _http_limits(config: Config, files: Shares | None = None) -> HttpLimits:
     )
 
 
-def run(config: Config, me: NodeId, data: str, show_life: Callable[[], None] | None = None) -> int:
+def run(config: Config, me: NodeId, data: str, ping_watchdog: Callable[[], None] | None = None) -> int:
     """Run one node until a signal or a fatal error, and return the exit code."""
     keep_large_blocks()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
 
     async def main() -> int:
-        return await Server(config, me, data, show_life).run()
+        return await Server(config, me, data, ping_watchdog).run()
 
     try:
         return run_on_best_loop(main())

@@ -57,12 +57,12 @@ class Child:
     pause_s: float = 0.0
     failed_at: float = -math.inf
     silent_s: float | None = None
-    """The time since the last sign of life. None before the first, because a start can take long."""
-    sign: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 1))
+    """The time since the last ping. None before the first, because a start can take long."""
+    ping: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 1))
     """A byte of shared memory, which the process sets and the supervisor clears."""
 
-    def show_life(self) -> None:
-        self.sign[0] = 1
+    def ping_watchdog(self) -> None:
+        self.ping[0] = 1
 
 
 class Supervisor:
@@ -140,7 +140,7 @@ class Supervisor:
         for core, child in self._children.items():
             if child.pid or time.monotonic() < child.start_at:
                 continue
-            child.start_at, child.silent_s, child.sign[0] = time.monotonic(), None, 0
+            child.start_at, child.silent_s, child.ping[0] = time.monotonic(), None, 0
             try:
                 child.pid = os.fork() or self._become(core, child, parent)
             except OSError as error:
@@ -158,7 +158,7 @@ class Supervisor:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
                 config = config_of_core(self._config, child.node, core)
-                code = self._run_node(config, child.node, directory_of(self._data, core), child.show_life)
+                code = self._run_node(config, child.node, directory_of(self._data, core), child.ping_watchdog)
         except Exception:
             log.exception("node %s has failed", child.node)
         finally:
@@ -169,8 +169,8 @@ class Supervisor:
     def _kill_hung(self) -> None:
         """Counts checks instead of reading the clock, so that suspending the whole machine kills no node."""
         for child in self._children.values():
-            if child.sign[0]:
-                child.sign[0], child.silent_s = 0, 0.0
+            if child.ping[0]:
+                child.ping[0], child.silent_s = 0, 0.0
             elif child.pid and child.silent_s is not None:
                 child.silent_s += CHECK_S
                 if child.silent_s >= HUNG_S_MAX:

@@ -59,7 +59,9 @@ def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
     finally:
         lock.release()
     if _has_replicas(files, moved):
-        log.warning("%s is kept, because it has replicas of the removed node: you may delete it", moved)
+        log.warning(
+            "%s is kept: after a recovery, its replicas may have writes that the cluster lacks", moved
+        )
 
 
 def delete_vacated(files: Files, data: str) -> None:

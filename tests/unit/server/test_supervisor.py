@@ -18,13 +18,13 @@ import os, signal, sys
 from kvstore.base.config import parse_config
 from kvstore.server import supervisor
 
-def run_node(config, node, data, show_life):
+def run_node(config, node, data, ping_watchdog):
     exits = {signal.SIGHUP: None, signal.SIGTERM: None, signal.SIGUSR1: 0, signal.SIGUSR2: 1}
     signal.pthread_sigmask(signal.SIG_BLOCK, exits)
-    show_life()
+    ping_watchdog()
     os.write(1, f"{node} {os.getpid()}\\n".encode())
     while True:
-        show_life()
+        ping_watchdog()
         if received := signal.sigtimedwait(exits, 0.01):
             os.write(1, f"{node} {signal.Signals(received.si_signo).name}\\n".encode())
             if exits[received.si_signo] is not None:
