@@ -170,7 +170,7 @@ class Cluster:
 
         def is_served() -> bool:
             known = [self.leaders(name) for name in names or self.running()]
-            return all(len(leaders) >= self.shards and all(leaders.values()) for leaders in known)
+            return bool(known) and all(len(each) >= self.shards and all(each.values()) for each in known)
 
         who = ", ".join(names or ("all nodes",))
         self.wait_until(is_served, timeout_s, f"not all shards have a leader in the eyes of {who}")
