@@ -62,7 +62,7 @@ class Keys:
     ) -> None:
         if not 0 < len(key) <= self._key_bytes_max:
             self._guard.check_key(key)
-        shard = context.shard = self._router.shard_of(key)
+        shard = context.shard = self._router.shard_map.shard_of(key)
         if context.caller is not UNRESTRICTED or key[0] == UNDERSCORE:
             self._guard.read(context.caller, key)
         if revision is not None:
@@ -80,7 +80,7 @@ class Keys:
         `known` 0 waits until the key exists, and None waits until it is absent. Returns a function that
         cancels the wait, or None if there is nothing to cancel."""
         self._guard.check_key(key)
-        shard = context.shard = self._router.shard_of(key)
+        shard = context.shard = self._router.shard_map.shard_of(key)
         self._guard.read(context.caller, key)
         check_duration(wait_ms, "the wait", 0, WAIT_MS_MAX)
         self._backend.route(context, shard)
@@ -106,7 +106,7 @@ class Keys:
         key = op.key
         if not 0 < len(key) <= self._key_bytes_max:
             self._guard.check_key(key)
-        shard = context.shard = self._router.shard_of(key)
+        shard = context.shard = self._router.shard_map.shard_of(key)
         plain = None
         # A fast path for a put without options. `checked_write` does the same but takes four times as long.
         if (

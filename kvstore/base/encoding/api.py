@@ -307,8 +307,7 @@ def check_content_type(value: str, bytes_max: int, where: str) -> None:
 
 
 def wants_msgpack(headers: HeaderLines) -> bool:
-    accept = all_lines(headers, _ACCEPT)
-    if not accept or accept == "*/*":
+    if headers.get(_ACCEPT) is None or (accept := all_lines(headers, _ACCEPT)) in ("", "*/*"):
         return False
     return accept == "application/msgpack" or _prefers(accept, MSGPACK_TYPES, "application/json")
 

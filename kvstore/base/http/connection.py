@@ -223,10 +223,8 @@ class Connection(tcp.Connection):
         first = self.listener.status_lines.get(status) or self.listener.status_line(status)
         if status in _NO_BODY:
             return b"".join((first, response.head, closing, b"\r\n"))
-        length = b"Content-Length: %d\r\n\r\n" % len(body)
-        if method == "HEAD":
-            body = b""
-        return b"".join((first, response.head, closing, length, body))
+        sent = b"" if method == "HEAD" else body
+        return b"%b%b%bContent-Length: %d\r\n\r\n%b" % (first, response.head, closing, len(body), sent)
 
     def finish(self, exchange: Exchange) -> None:
         """Remove the first exchange from `_open`, now that its response is written, and go on to the next."""

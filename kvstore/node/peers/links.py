@@ -56,6 +56,8 @@ PATH = "/peer"
 STRANGERS_MAX = 16
 """How many accepted connections may be waiting for their Hello, on top of one per peer and lane."""
 
+_CONTROL, _APPEND = Lane.CONTROL, Lane.APPEND  # Python 3.11 is slow to look up a member of an enum.
+
 
 class LinkSettings(msgspec.Struct, frozen=True):
     outbox_frames_max: int = 4096
@@ -225,7 +227,7 @@ class PeerLinks:
 
     def is_connected(self, node: NodeId) -> bool:
         links = self._out.get(node)
-        return links is not None and links[Lane.CONTROL].is_up and links[Lane.APPEND].is_up
+        return links is not None and links[_CONTROL].socket is not None and links[_APPEND].socket is not None
 
     # ---- start and stop --------------------------------------------------------------------------
 

@@ -31,10 +31,10 @@ class KnownLeaders:
     def has_stale_leader(self, replica: Replica) -> bool:
         """Whether the replica still follows a node that has answered "not the leader". Waiting for the new
         leader may then be futile: if the group has removed this replica, no leader will contact it."""
-        deposed, core = self._deposed.get(replica.shard), replica.core
-        return (
-            deposed is not None and core.leader is not None and deposed == (node_of(core.leader), core.term)
-        )
+        if replica.shard not in self._deposed:
+            return False
+        core = replica.core
+        return core.leader is not None and self._deposed[replica.shard] == (node_of(core.leader), core.term)
 
     def on_not_leader(self, shard: ShardId, node: NodeId) -> None:
         replica = self._host.replicas.get(shard)

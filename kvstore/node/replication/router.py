@@ -131,8 +131,8 @@ class Router:
     ) -> None:
         """Commit a command, then call `done(Answer, None)` or `done(None, KvError)` exactly once. `Call`
         explains the other arguments."""
-        call = Call(shard, command, deadline, done, key, identified=identified)
-        call.is_doubtful, call.is_direct = is_doubtful, is_direct
+        call = Call(shard, command, deadline, done, key)  # Keyword arguments would cost a third more.
+        call.identified, call.is_doubtful, call.is_direct = identified, is_doubtful, is_direct
         self._waves.admit(call)
 
     def read_then(
@@ -148,7 +148,7 @@ class Router:
         is_direct: bool = False,
     ) -> None:
         """Run a query and call `done` with a `ReadAnswer`. `consistency` is linearizable, lease or stale."""
-        call = Call(shard, query.packed(), deadline, done, key, consistency=consistency, query=query)
+        call = Call(shard, query.packed(), deadline, done, key, consistency, query)
         call.is_direct = is_direct
         if consistency == "stale" and self._serve_stale(call, max_staleness_s):
             return

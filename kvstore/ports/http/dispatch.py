@@ -178,12 +178,13 @@ class Api:
         try:
             if _ORIGIN in request.headers:
                 self._check_host(exchange)
-            is_plain = target.startswith(_KEY_PREFIX) and "?" not in target and "#" not in target
+            key = target.removeprefix(_KEY_PREFIX)
+            is_plain = key != target and "?" not in key and "#" not in key
             if is_plain and (handler := _HOT.get(request.method)):
                 exchange.route = handler.__name__
                 if exchange.caller is not UNRESTRICTED:
                     self.service.backend.guard.admit(exchange.caller)
-                handler(exchange, target[len(_KEY_PREFIX) :])
+                handler(exchange, key)
             else:
                 self._route(exchange)
         except KvError as error:

@@ -72,11 +72,9 @@ class HeadCache:
         """Reads a record as of the last write batch that has ended, without promoting it."""
         if self.is_ahead:
             return self._engine.get(record_key)
-        for generation in (self.young, self._old):
-            record = generation.get(record_key, _UNKNOWN)
-            if record is not _UNKNOWN:
-                return record  # type: ignore[return-value]
-        return self._engine.get(record_key)
+        if record_key in self.young:
+            return self.young[record_key]
+        return self._old[record_key] if record_key in self._old else self._engine.get(record_key)
 
     def get_all(self, record_keys: list[bytes]) -> list[bytes | None]:
         if self.is_ahead:

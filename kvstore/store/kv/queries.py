@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
-from typing import Final, TypedDict
+from typing import Any, Final, TypedDict
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
@@ -32,6 +32,10 @@ class Get(Query[Item | None], frozen=True, tag="get"):
     READS_KEYS = True
     key: bytes
     revision: Unsigned | None = None
+
+    def packed(self) -> list[Any]:
+        """Faster than the general method, for the most frequent query."""
+        return ["get", self.key, self.revision]
 
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
         record = history.record_at(engine, self.key, history.readable(meta, self.revision))
