@@ -152,7 +152,8 @@ class EtcdCall:
         port = self.port
         if self.method.streams_responses:
             return port.now() + port.request_s
-        return min(self.runs_since_s + port.request_s, self.started_s + (self.timeout_s or math.inf))
+        own, callers = self.runs_since_s + port.request_s, self.started_s + (self.timeout_s or math.inf)
+        return own if own < callers else callers
 
     @property
     def has_room(self) -> bool:

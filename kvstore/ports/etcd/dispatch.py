@@ -94,7 +94,7 @@ class EtcdPort:
     def on_ended(self, call: EtcdCall, code: int) -> None:
         self._open_ended.pop(call, None)
         seconds = self.now() - call.started_s
-        self._durations.of(call.method.name, str(code)).observe(seconds)
+        self._durations.of(call.method.name, str(code) if code else "0").observe(seconds)
         if seconds >= SLOW_S and not call.method.is_open_ended and hasattr(call, "caller"):
             key = ETCD_KEYS + call.key if call.key else None
             self._backend.activity.note_slow(

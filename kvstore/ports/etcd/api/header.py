@@ -34,7 +34,8 @@ class Headers:
 
     def raft_term(self) -> int:
         """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""
-        self._term = max(self._term, self._view.term_of(self._space.shard))
+        if (term := self._view.term_of(self._space.shard)) > self._term:
+            self._term = term
         return self._term
 
     def _id_of(self, name: bytes) -> int:

@@ -84,9 +84,11 @@ class Keys:
         """Reads one key without a coroutine. Returns False, and does nothing, if the range needs `run`."""
         if get.range_end or not self._space.is_open:
             return False
-        checks.check_request(get)
+        is_plain = 0 < len(get.key) <= SMALL_VALUE_BYTES and get == Range(get.key)
+        if not is_plain:
+            checks.check_request(get)
         self._admit(context.caller, get)
-        if is_serializable or get != Range(get.key) or len(get.key) > SMALL_VALUE_BYTES:
+        if is_serializable or not is_plain:
             self._get_alone(get, context.deadline, done, is_serializable)
         else:
             self._gets.add((get, context.deadline, done))
@@ -165,12 +167,12 @@ class Keys:
         return kinds
 
     def _admit(self, caller: Caller, request: Tree) -> None:
-        if isinstance(request, Put):
+        if type(request) is Put:
             self._guard.check_key(request.key)
         if caller is not UNRESTRICTED:
             self._authorize(caller, request)
         if not isinstance(request, Txn):
-            self._backend.activity.note(PREFIX + request.key, not isinstance(request, Range))
+            self._backend.activity.note(PREFIX + request.key, type(request) is not Range)
 
     def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
         if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:

@@ -55,7 +55,7 @@ class FrameReader:
         if not (self._is_greeted or self._take_preface()):
             return frames, False
         at = cost = metadata_cost = 0
-        size = len(buffer)
+        size, short = len(buffer), min(64, self._block_bytes_max - _HEAD_BYTES)
         while (start := at + _HEAD_BYTES) <= size and cost + metadata_cost < COST_PER_TURN:
             word, flags, number = _read_head(buffer, at)
             length, kind, number = word >> 8, word & 0xFF, number & LARGEST
@@ -70,7 +70,7 @@ class FrameReader:
             if kind > HEADERS or flags > _PLAIN_FLAGS or not number:
                 content = content_of(kind, flags, number, content)
             frame = kind, flags, number, content, length
-            if kind == DATA and not block:
+            if not block and (kind == DATA or (kind == HEADERS and flags & END_HEADERS and length < short)):
                 frames.append(frame)
             elif block or kind in (HEADERS, CONTINUATION):
                 metadata_cost += length // 64

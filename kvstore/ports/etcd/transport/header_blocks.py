@@ -22,6 +22,8 @@ NO_TABLE: Final = b"\x20"
 _FIELD_BYTES: Final = 32
 """A field counts this many bytes in addition to its name and value."""
 _STATIC: Final = [(name, value, len(name + value) + _FIELD_BYTES) for name, value in HeaderTable.STATIC_TABLE]
+_KNOWN_BLOCKS: Final = 16
+_KNOWN_BLOCK_BYTES: Final = 32
 _SHORT_BYTES: Final = 7
 _decode_short = lru_cache(1024)(decode_huffman)
 """`grpc-timeout` changes with each call, but among few values. Tokens are too long to get into this cache."""
@@ -41,9 +43,15 @@ class BlockDecoder:
         """Names, values and sizes: the static table, and then the dynamic one with its newest field first."""
         self._table_bytes = 0
         self._table_bytes_max = TABLE_BYTES_MAX
+        self._known: dict[bytes, tuple[dict[bytes, bytes], int]] = {}
+        """Short blocks, decoded with the current table. Each change of the table begins a new dictionary."""
 
     def decode(self, block: bytes) -> tuple[dict[bytes, bytes], int]:
-        """Return the last value of each name, and the size of all fields. Raises: Violation."""
+        """Return the last value of each name, which the caller must not change, and the size of all fields.
+        Raises: Violation."""
+        known = self._known  # So a block that changes the table is remembered only in the discarded one.
+        if block in known:
+            return known[block]
         headers: dict[bytes, bytes] = {}
         table, end, bytes_max = self._table, len(block), self._bytes_max
         at = total = 0
@@ -64,6 +72,8 @@ class BlockDecoder:
             raise _malformed() from None
         if total > bytes_max:
             raise Violation(ENHANCE_YOUR_CALM, f"the headers have more than {bytes_max} bytes")
+        if end <= _KNOWN_BLOCK_BYTES and len(known) < _KNOWN_BLOCKS:
+            known[block] = headers, total
         return headers, total
 
     def _field(self, block: bytes, at: int) -> tuple[tuple[bytes, bytes, int], int]:
@@ -79,17 +89,18 @@ class BlockDecoder:
         if is_kept:
             self._table.insert(len(_STATIC), field)
             self._table_bytes += field[2]
-            self._evict()
+            self._on_table_changed()
         return field, at
 
     def _resize(self, block: bytes, at: int, *, is_first: bool) -> int:
         self._table_bytes_max, at = _integer(block, at, 0x1F)
         if not is_first or self._table_bytes_max > TABLE_BYTES_MAX:
             raise _malformed()
-        self._evict()
+        self._on_table_changed()
         return at
 
-    def _evict(self) -> None:
+    def _on_table_changed(self) -> None:
+        self._known = {}
         while self._table_bytes > self._table_bytes_max:
             self._table_bytes -= self._table.pop()[2]
 

@@ -424,7 +424,9 @@ class Http2:
             return False
         if stream.receiver is None or stream.tail is not None or not stream.is_input_ended:
             return False
-        if size > self._room_of(stream, frames.FRAME_BYTES_MAX) or len(self._output) > BACKLOG_BYTES:
+        if size > self._send_window or size > self._initial_window + stream.window_change:
+            return False
+        if size > frames.FRAME_BYTES_MAX or len(self._output) > BACKLOG_BYTES:
             return False
         first = _frame_head(len(head) << 8 | HEADERS, END_HEADERS, stream.id)
         second = _frame_head(size << 8 | DATA, 0, stream.id)
@@ -495,7 +497,10 @@ class Http2:
         if stream.head is not None:
             self._send_headers(number, stream.head, END_HEADERS)
             stream.head = None
-        sent = min(size, max(self._room_of(stream, BACKLOG_BYTES), 0))
+        # A window is negative if the peer has lowered its size below what was sent.
+        sent = max(
+            min(size, BACKLOG_BYTES, self._send_window, self._initial_window + stream.window_change), 0
+        )
         for left in range(sent, 0, -frames.FRAME_BYTES_MAX):
             self._output += frame(DATA, 0, number, outbox.take(min(left, frames.FRAME_BYTES_MAX)))
         self._send_window -= sent
@@ -517,10 +522,6 @@ class Http2:
         if stream.tail is None and not stream.is_input_ended:
             self._open_window(stream)
         return sent
-
-    def _room_of(self, stream: Stream, wanted_bytes: int) -> int:
-        """Return how much the windows allow. It may be negative after the peer has lowered their size."""
-        return min(wanted_bytes, self._send_window, self._initial_window + stream.window_change)
 
     def _send_headers(self, number: int, block: bytes, flags: int) -> None:
         self._output += frame(HEADERS, flags, number, self._table_update + block)

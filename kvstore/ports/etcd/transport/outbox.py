@@ -10,11 +10,14 @@ class Outbox:
     __slots__ = ("_pieces", "size")
 
     def __init__(self) -> None:
-        self._pieces: deque[bytes | memoryview] = deque()
+        self._pieces: deque[bytes | memoryview] | None = None
+        """Made on first use, because most answers are sent without queueing."""
         self.size = 0
 
     def add(self, piece: bytes) -> None:
         if piece:
+            if self._pieces is None:
+                self._pieces = deque()
             self._pieces.append(piece)
             self.size += len(piece)
 
@@ -22,7 +25,7 @@ class Outbox:
         """`count` must not exceed `size`."""
         self.size -= count
         taken = []
-        while count:
+        while count and self._pieces:
             piece = self._pieces.popleft()
             if len(piece) > count:
                 whole = memoryview(piece)
@@ -33,5 +36,5 @@ class Outbox:
         return b"".join(taken)
 
     def clear(self) -> None:
-        self._pieces.clear()
+        self._pieces = None
         self.size = 0
