@@ -21,7 +21,7 @@ def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | 
     mark = database.records.mark()
     try:
         outcome = yield from call(database, words)
-        if isinstance(outcome, _NO_REPLY):
+        if type(outcome) is not bytes and isinstance(outcome, _NO_REPLY):
             return outcome
         return (yield from encode_paced(database, outcome, 0))
     except TooLarge as error:

@@ -27,6 +27,7 @@ PUBLISHED: Final = b"p"
 HASH_BYTES: Final = 6
 HASHES: Final = 1 << 8 * HASH_BYTES
 ID_BYTES: Final = 8
+_HASHER: Final = blake2b(digest_size=HASH_BYTES)
 
 
 class Kind(IntEnum):
@@ -50,7 +51,9 @@ def name_of(key: bytes) -> bytes:
 
 def hashed(name: bytes) -> bytes:
     """Prefixes a name with its hash. Records sort by that hash, so a SCAN cursor can be a small number."""
-    return blake2b(name, digest_size=HASH_BYTES).digest() + name
+    hasher = _HASHER.copy()
+    hasher.update(name)
+    return hasher.digest() + name
 
 
 def dropped_key(value: bytes) -> bytes | None:

@@ -113,10 +113,11 @@ class Parser:
         lines = buffer.split(b"\r\n")
         if _COUNTS.get(lines[0], -1) * 2 + 2 != len(lines) or lines.pop():
             return self._take_by_line(is_trusted)
-        words, size = lines[2::2], 0
-        for line, word in zip(lines[1::2], words, strict=True):
-            if _LENGTHS.get(line) != len(word):
+        words, size, at = lines[2::2], 0, 1
+        for word in words:
+            if _LENGTHS.get(lines[at]) != len(word):
                 return self._take_by_line(is_trusted)
+            at += 2
             size += len(word) + ARGUMENT_BYTES
         self._buffer, self.command_bytes = b"", size
         return words if size <= self._bytes_max else Oversized(size)

@@ -21,7 +21,7 @@ from kvstore.node.meta.access import Credentials
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
-from kvstore.ports.redis.engine.requests import Oversized, Parser, ProtocolError
+from kvstore.ports.redis.engine.requests import Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
@@ -221,7 +221,7 @@ class Connection:
 
     @property
     def caller(self) -> Caller:
-        return self._access.authenticate_locally(self.credentials)
+        return UNRESTRICTED if self._access.is_open else self._access.authenticate_locally(self.credentials)
 
     @property
     def address(self) -> str:
@@ -401,7 +401,7 @@ class Connection:
         if self._is_input_awaited:
             self._is_input_awaited = False
             self.socket.await_input(False)
-        if isinstance(words, Oversized):
+        if not isinstance(words, list):
             self.reply(self.transaction.on_refused(b"", self.too_large("command", words.byte_count)))
             return True
         try:

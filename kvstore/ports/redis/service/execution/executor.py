@@ -271,10 +271,10 @@ class Executor:
         self._command_began_s, self._bytes_before_command = self._now(), overlay.held_bytes
         reply: bytes | Blocked | Unfinished
         try:
-            if isinstance(command, Multi):
-                reply = yield from self._run_multi(database, command)
-            else:
+            if isinstance(command, list):
                 reply = yield from run_command(database, command)
+            else:
+                reply = yield from self._run_multi(database, command)
         except (Stopped, Fatal, Unavailable):
             overlay.undo(mark)
             raise
@@ -291,9 +291,9 @@ class Executor:
         if mark and self._database_number == NATIVE_DB and overlay.deletes_new_key(mark):
             overlay.undo(mark)
             raise Stopped(NotRun.NO_ROOM)
-        if isinstance(reply, Blocked):
-            return reply
-        if isinstance(reply, Unfinished):
+        if not isinstance(reply, bytes):
+            if isinstance(reply, Blocked):
+                return reply
             # FLUSHDB has too many keys for one log entry. This marker makes `sweeps.py` delete the rest.
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True

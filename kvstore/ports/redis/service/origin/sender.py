@@ -37,7 +37,7 @@ from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.execution.executor import COMMAND_BYTES_MAX
 from kvstore.ports.redis.service.routing import Routing
-from kvstore.ports.redis.service.wire import CommandOrMulti, Multi, NotRun, Pipeline, Replies, Request
+from kvstore.ports.redis.service.wire import CommandOrMulti, NotRun, Pipeline, Replies, Request
 from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
 from kvstore.store.commands import encode
@@ -157,17 +157,17 @@ class Sender:
         if pending.is_abandoned:
             return
         pending.done = partial(self._on_result, pending)
-        if pending.mode is Mode.BLOCKS:
-            self._send_all([pending])
-        else:
+        if pending.mode in self._waves:
             self._waves[pending.mode].admit(pending)
+        else:
+            self._send_all([pending])
 
     def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
         """Answers the client, or queues the pipeline again if it has not run."""
         if error is not None:
             pending.fail(error)
             return
-        if not isinstance(result, NotRun):
+        if isinstance(result, list):
             pending.answer(result)
             return
         if result is NotRun.FLUSHING:
@@ -220,10 +220,10 @@ class Sender:
         if not isinstance(outcome, KvError) and len(outcome) != len(members):
             outcome = OutcomeUnknown("the leader's answer does not fit the commands")
         for position, pending in enumerate(members):
-            if isinstance(outcome, KvError):
-                pending.end_attempt(None, outcome)
-            else:
+            if isinstance(outcome, list):
                 pending.end_attempt(outcome[position], None)
+            else:
+                pending.end_attempt(None, outcome)
 
     async def _resend_until_answered(
         self, request: Request, key: bytes, members: list[_Pending]
@@ -393,7 +393,7 @@ def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
 
 
 def _mode_of(command: CommandOrMulti) -> Mode:
-    if isinstance(command, Multi):
+    if not isinstance(command, list):
         only_reads = all(_mode_of(each) is Mode.READS for each in command.distinct)
         return Mode.READS if only_reads and not command.watches else Mode.WRITES
     mode = _MODES.get(command[0].lower())
