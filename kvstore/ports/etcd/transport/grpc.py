@@ -257,13 +257,12 @@ class _Channel:
         inbox = self._stream.inbox
         if len(inbox) < _PREFIX_BYTES:
             return _PREFIX_BYTES
-        length: int
         is_compressed, length = _PREFIX.unpack_from(inbox)
         if is_compressed:
             raise Status(UNIMPLEMENTED, "kvstore: compression is not supported: turn it off in the client")
         if length > self._connection.port.request_bytes_max:
             raise request_too_large()
-        return _PREFIX_BYTES + length
+        return _PREFIX_BYTES + int(length)
 
     def _parse(self, call: EtcdCall, size: int) -> Message:
         self._stream.waits_since_s = None

@@ -51,6 +51,9 @@ class Server(wire.Received):
         if not self.http2.try_answer(self.streams[number], HEAD, content, TAIL):
             self.streams[number].send(HEAD, (content,), TAIL)
 
+    def window_of(self, stream):
+        return min(self.http2._send_window, self.http2._initial_window + stream.window_change)
+
     def _on_stream(self, stream, fields, size):
         stream.receiver, self.requests[stream.id] = self, fields
 
@@ -170,7 +173,7 @@ def test_frames_mean_the_same_as_to_a_server_of_h2(seeds):
             output.feed(theirs.data_to_send())
             assert (ours.goaways, ours.requests) == ([], requests), where
             assert {
-                number: (each.inbox, each.is_input_ended, ours.http2._room_of(each, 1 << 32))
+                number: (each.inbox, each.is_input_ended, ours.window_of(each))
                 for number, each in ours.streams.items()
             } == {
                 number: (bodies[number], number in ended, theirs.local_flow_control_window(number))
@@ -219,6 +222,15 @@ def exchange(client, server, got, ended):
             got[event.stream_id] += event.data
         elif isinstance(event, events.StreamEnded):
             ended.add(event.stream_id)
+
+
+def test_a_repeated_header_block_is_read_by_the_table_of_the_moment():
+    rng, encoder, ours = Random(1), hpack.Encoder(), BlockDecoder(1100)
+    for _ in range(2000):
+        if rng.random() < 0.02:
+            encoder.header_table_size = rng.choice((0, 40, 80, 4096))
+        fields = {b"token": b"%d" % rng.randrange(4)}
+        assert ours.decode(encoder.encode(fields)) == (fields, 38)
 
 
 @seeded(20)
