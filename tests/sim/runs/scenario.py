@@ -6,7 +6,7 @@ until every shard serves again, and compares what clients saw and what replicas 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from random import Random
 from tempfile import mkdtemp
@@ -55,6 +55,7 @@ SHORT_FAULT_PHASE_S = 5.0
 """For the default suite."""
 START_S = 20.0
 HEAL_S = 40.0
+HEAL_PERIODS_MAX = 3
 BUSY_S = 5.0
 CHANGES_S = 90.0
 """After healing, splits and changes of replication go on under load for `BUSY_S`, and must end within a
@@ -74,6 +75,7 @@ CUT_S = 3 * KEEP_S
 LIMP_SHARE = 0.4
 LARGE_ENTRY_BYTES = 20_000
 SHORT_HISTORY = 40
+SLOW_BYTES_PER_S = 100_000
 SHORT_LOGS = MaintenanceSettings(
     memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
 )
@@ -343,11 +345,26 @@ class Scenario:
             self.failures.append("no leaders after healing")
         elif unfinished := self._wait_for_changes():
             self.failures += ["a change does not end by itself", *unfinished]
-        elif not self.world.run_while(lambda: not self.faults.is_mended, HEAL_S, LOOK_S):
+        elif not self._wait_for_members(lambda: self.faults.is_mended):
             self.failures.append("members are still missing long after healing")
         else:
-            self.world.run_while(lambda: bool(unmet_placements(self.cluster)), HEAL_S, LOOK_S)
+            self._wait_for_members(lambda: not unmet_placements(self.cluster))
             self.failures += unmet_placements(self.cluster)
+
+    def _wait_for_members(self, is_done: Callable[[], bool]) -> bool:
+        """At the slower rate of snapshots, several moves in a row outlast `HEAL_S`. So each period in which
+        a replica has become a voter earns another. A copy that starts over and over earns none."""
+        for _ in range(HEAL_PERIODS_MAX):
+            before = self._voters()
+            if self.world.run_while(lambda: not is_done(), HEAL_S, LOOK_S):
+                return True
+            if self.cluster.config.snapshot.bytes_per_s > SLOW_BYTES_PER_S or self._voters() <= before:
+                break
+        return False
+
+    def _voters(self) -> set[tuple[ShardId, str]]:
+        replicas = (each for process in self.cluster.processes.values() for each in process.replicas())
+        return {(each.shard, voter) for each in replicas for voter in each.core.configuration.voters}
 
     def _wait_for_changes(self) -> list[str]:
         """Describe the changes that do not end. If they take long, the clients pause to save time."""
@@ -487,7 +504,7 @@ def _config(config: Config, rng: Random, aim: Aim) -> Config:
     """Vary the settings: slow or short-lived snapshots, automatic moves on or off, long or short leases."""
     snapshot = msgspec.structs.replace(
         config.snapshot,
-        bytes_per_s=rng.choice((100_000, 64 << 20)),
+        bytes_per_s=rng.choice((SLOW_BYTES_PER_S, 64 << 20)),
         chunk_bytes=rng.choice((1 << 10, 256 << 10)),
         keep_s=KEEP_S if aim.keeps_little else rng.choice((KEEP_S, 120.0)),
     )
