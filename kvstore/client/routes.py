@@ -108,6 +108,8 @@ class Routes:
             raise InvalidArgument("at least one endpoint is needed")
         self._addresses = self._seeds
         self._nodes: dict[str, str] = {}
+        self._machines: dict[str, str] = {}
+        """The machine of each address."""
         self._shards: list[Shard] = []
         self._starts: list[int] = []
         self._ids: set[int] = set()
@@ -180,8 +182,8 @@ class Routes:
         ranked = [*self._addresses[at:], *self._addresses[:at]]
         if self._suspects:
             # If a machine is down, trying its other cores (`n1+2`, `n1+3`) would cost a timeout each.
-            machines = {address: node.partition("+")[0] for node, address in self._nodes.items()}
-            failed = {machine for address, machine in machines.items() if address in self._suspects}
+            machines = self._machines
+            failed = {machines[address] for address in self._suspects if address in machines}
             ranked.sort(key=lambda address: machines.get(address) in failed and address not in self._suspects)
         if leader is not None:
             ranked.sort(key=lambda address: address != leader)
@@ -254,6 +256,7 @@ class Routes:
         self._shards, self._starts = shards, [shard.start for shard in shards]
         self._ids = {shard.id for shard in shards}
         self._nodes = nodes
+        self._machines = {address: node.partition("+")[0] for node, address in nodes.items()}
         self._leaders = {shard.id: node for shard in shards if (node := shard.leader or self._guess(shard))}
         self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))
         self.epoch = str(epoch)
