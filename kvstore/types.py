@@ -44,7 +44,7 @@ def extra_node_id(machine: NodeId, number: int) -> NodeId:
     return NodeId(f"{machine}+{number}")
 
 
-def machine_of(node: NodeId) -> NodeId:
+def machine_of(node: str) -> NodeId:
     """The id of the node's machine, which is that of its main node: `n1` for both `n1` and `n1+2`."""
     return NodeId(node.partition("+")[0])
 

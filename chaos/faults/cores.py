@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.faults.processes import Kill
-from chaos.targets.cluster import machine_of
 from chaos.targets.local import CORES_MAX, LocalCluster
+from kvstore.types import machine_of
 
 
 class KillMain(Nemesis):

@@ -7,7 +7,8 @@ for a kill, the kernel's process state for a pause, the count of dropped packets
 import random
 from dataclasses import dataclass, field
 
-from chaos.targets.cluster import Cluster, machine_of
+from chaos.targets.cluster import Cluster
+from kvstore.types import machine_of
 
 
 @dataclass

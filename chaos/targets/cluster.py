@@ -23,11 +23,6 @@ class ToolError(OSError):
     """A test tool failed. This is no evidence against the cluster."""
 
 
-def machine_of(node: str) -> str:
-    """`n1` for both the main node `n1` and its extra node `n1+2`."""
-    return node.partition("+")[0]
-
-
 class Cluster:
     """Base class. `client` maps each node to its client address; `directory` holds logs and records."""
 

@@ -22,7 +22,8 @@ from typing import IO, Any
 
 import yaml
 
-from chaos.targets.cluster import Cluster, TargetError, machine_of
+from chaos.targets.cluster import Cluster, TargetError
+from kvstore.types import machine_of
 
 PORTS = range(20_000, 32_000)
 """Below the kernel's ephemeral port range, so that a node's port is still free when the node restarts."""
