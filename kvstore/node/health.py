@@ -57,7 +57,7 @@ class Health:
     def readiness(self) -> list[Check]:
         """The checks for all nodes that share this node's ports."""
         checks = self._own_readiness()
-        if self._node.config.own_client:
+        if self._node.config.is_supervised:
             problems = "; ".join(self._node.siblings.problems())
             checks.append(Check("other_cores", not problems, problems))
         return checks
@@ -130,7 +130,7 @@ class Health:
         if not leaderless:
             return Check("leaders_known", True)
         is_ok = any(each.core.leader is not None for each in replicas.values()) and not self._is_joining()
-        if self._node.config.own_client and (self._has_known_leaders or not self._is_joining()):
+        if self._node.config.is_supervised and (self._has_known_leaders or not self._is_joining()):
             # A core may have a single replica, and that shard's election must not make its machine unready.
             is_ok = is_ok or self._is_majority_of_a_shard({self._node.me, *self._node.status.reached()})
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)

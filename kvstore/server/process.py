@@ -257,7 +257,7 @@ class Server:
         self._certificates.keep_fresh(self._runtime)
         async with asyncio.TaskGroup() as group:
             dialling = group.create_task(self._links.run())
-            if self._config.own_client:
+            if self._config.is_supervised:
                 await self._share_ports()
             if self._failure is None:
                 self._log_addresses()

@@ -73,7 +73,7 @@ class Backend:
 
     async def exposition(self) -> bytes:
         """Return the metrics of all nodes that share this node's ports."""
-        if not self.config.own_client:
+        if not self.config.is_supervised:
             return self.metrics.exposition()
         replies, core_up = await self.view.metrics_of_siblings(), self.metrics.core_up
         for node, reply in {self.view.me: True, **replies}.items():

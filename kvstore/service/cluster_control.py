@@ -118,7 +118,7 @@ class ClusterControl:
 
     def _join_command(self, node: NodeId) -> str:
         tls, address = self._node.config.tls, self._view.client_address(self._view.me)
-        if self._node.config.own_client:
+        if self._node.config.is_supervised:
             address = self._node.cluster_map.nodes[self._view.me].client
         scheme = "http://" if tls.peer and not tls.client else ""
         command = f"kvstored --join {scheme}{address} --node {node} --data data/{node}"

@@ -62,7 +62,7 @@ class NodeView:
         self._host = node.host
         self._config = node.config
         self._map = node.cluster_map
-        self._first_epoch = crc32(node.me.encode()) if node.config.own_client else 0
+        self._first_epoch = crc32(node.me.encode()) if node.config.is_supervised else 0
         """Cores know the leaders of different shards, so their epochs must not be equal by chance."""
         self._terms: dict[ShardId, int] = {}
         self._terms_stale_s = 0.0

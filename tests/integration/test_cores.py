@@ -1,5 +1,6 @@
 """A running cluster gets a second core on each machine and gives it up again, without a failed call."""
 
+import json
 import os
 import re
 import signal
@@ -23,6 +24,11 @@ WAIT_S = 120
 def text_of(cluster, name, path):
     with urllib.request.urlopen(cluster.url(name, path), timeout=10) as answer:
         return answer.read().decode()
+
+
+def ask_etcd(cluster, path):
+    with urllib.request.urlopen(f"http://{cluster.etcd['n1']}{path}", b"{}", timeout=30) as answer:
+        return json.load(answer)
 
 
 def restart_with(cluster, cores):
@@ -50,7 +56,7 @@ def pids_of(cluster, node):
 def test_cores_are_added_to_a_running_cluster_and_taken_away(tmp_path):
     hosts = [f"127.44.{os.getpid() % 256}.{number}" for number in (1, 2, 3)]
     settings = {"tls": {"peer": FILES}, "storage": {"wal_segment_bytes": 1 << 20}}
-    with LocalCluster(tmp_path, shards=4, hosts=hosts, settings=settings) as cluster:
+    with LocalCluster(tmp_path, shards=4, hosts=hosts, etcd=True, settings=settings) as cluster:
         made = Certificates(tmp_path / "certs", "target")
         for name in cluster.names:
             made.node(name)
@@ -61,6 +67,10 @@ def test_cores_are_added_to_a_running_cluster_and_taken_away(tmp_path):
             restart_with(cluster, 2)
             cluster.wait_until(lambda: len(voters(cluster)) == 6, WAIT_S, "a core has no replica")
             assert {cluster.get("n1", "/v1/info")["node"] for _ in range(64)} == {"n1", "n1+2"}
+            for _ in range(16):
+                listed = ask_etcd(cluster, "/v3/cluster/member/list")
+                ids = {each["name"]: each["ID"] for each in listed["members"]}
+                assert ([*ids], listed["header"]["member_id"]) == (["n1", "n2", "n3"], ids["n1"])
 
             for node in ("n1", "n1+2"):
                 os.kill(int(pids_of(cluster, node)[-1]), signal.SIGKILL)

@@ -351,6 +351,11 @@ class Config(SettingsGroup, frozen=True):
     own_host: str = ""
     """The label of `--host`. The node announces it instead of its row's, on which the seeds must agree."""
 
+    @property
+    def is_supervised(self) -> bool:
+        """Whether the node runs under the supervisor of a machine with several cores."""
+        return bool(self.own_client)
+
     def single_values(self) -> dict[str, Any]:
         """The settings outside of any section, as a file states them."""
         values = {name: getattr(self, name) for name in SINGLE_VALUES}

@@ -7,6 +7,7 @@ The two exchange nothing else. All functions block.
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Final
 
 from kvstore.base.config.settings import CORES_MAX
@@ -64,11 +65,15 @@ def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
         )
 
 
-def delete_vacated(files: Files, data: str) -> None:
-    """Only drained nodes are deleted. After a recovery, others may have the last copy of some writes."""
+def delete_vacated(files: Files, data: str, replaced: Collection[NodeId]) -> None:
+    """Delete the directories without replicas. A log may have the last copy of some writes, unless its node
+    is among those that were `replaced` without a recovery."""
     for name in _names_in(files, join(data, CORES)):
-        if name.startswith(REMOVED_PREFIX) and not _has_replicas(files, join(data, CORES, name)):
-            files.remove_tree(join(data, CORES, name))
+        path, node = join(data, CORES, name), name.removeprefix(REMOVED_PREFIX)
+        if node == name or _has_replicas(files, path):
+            continue
+        if node in replaced or not files.exists(join(path, "wal")):
+            files.remove_tree(path)
 
 
 def _has_replicas(files: Files, path: str) -> bool:

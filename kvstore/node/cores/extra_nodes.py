@@ -66,7 +66,7 @@ class ExtraNodes:
     def _start_if_needed(self) -> None:
         # Removed nodes count too, because a crash may have interrupted the deletion of their files.
         had_extras = any(is_extra(each) and machine_of(each) == self._node.me for each in self._map.nodes)
-        if not self._is_checking and (self._node.config.own_client or had_extras):
+        if not self._is_checking and (self._node.config.is_supervised or had_extras):
             self._is_checking = True
             detach(self._check_periodically())
 
@@ -97,7 +97,10 @@ class ExtraNodes:
         vacated |= {core: each.node for core, each in found.items() if self._is_obsolete(core, each)}
         for core, node in vacated.items():
             await self._on_disk(partial(vacate, self._files, self._data, core, node))
-        await self._on_disk(partial(delete_vacated, self._files, self._data))
+        replaced = {
+            node for node, each in self._map.nodes.items() if each.state == REMOVED and not each.is_final
+        }
+        await self._on_disk(partial(delete_vacated, self._files, self._data, replaced))
         for core in range(2, self._core_count + 1):
             is_vacant = found[core].is_unused if core in found else core not in damaged
             if is_vacant and self._map.nodes[self._node.me].state == MEMBER:

@@ -113,7 +113,16 @@ class Membership:
     async def keep(self, node: NodeId, deadline: float) -> None:
         """Cancel a drain or an unfinished removal. The node gets its share of the replicas again.
 
-        Raises: as `drain`, except NodeRefused."""
+        Raises: as `drain`. NodeRefused means that an extra node would go on draining."""
+        machine = machine_of(node)
+        if node != machine and (record := await self._current(node, deadline)):
+            main = await self._current(machine, deadline)
+            if main is not None and main.state not in (JOINING, MEMBER):
+                raise NodeRefused(f"the whole machine {machine} is {main.state}: name {machine}, not {node}")
+            if record.is_leaving:
+                raise NodeRefused(
+                    f"the removal of {node} cannot be undone; {machine} adds a new node if it needs one"
+                )
         await self._change(node, MEMBER, deadline, is_leaving=False)
 
     async def give_up(self, node: NodeId, deadline: float) -> None:
@@ -154,6 +163,9 @@ class Membership:
             return None if changed == record else encode(changed)
 
         await self._records.replace(node_key(node), wanted, deadline)
+
+    async def _current(self, node: NodeId, deadline: float) -> NodeRecord | None:
+        return self._held(node, await self._records.get(node_key(node), deadline))
 
     def _held(self, node: NodeId, stored: bytes | None) -> NodeRecord | None:
         """Decode the stored record. Fall back to the map, because a founder may have no record yet."""

@@ -70,14 +70,14 @@ class Cluster:
         state = await self._space.state(context.deadline, "stale")
         shard = self._space.shard
         # The cores of a machine must name the same leader, although at most one has a replica.
-        has_cores = self._backend.config.own_client
+        has_cores = self._backend.config.is_supervised
         leader = await self._view.ask_for_leader(shard) if has_cores else self._view.leader_of(shard)
         return ShardState(state.revision, leader, *await self._view.extent_of(shard))
 
     async def alarms(self, context: Context) -> list[str]:
         """Returns this machine's alarms by etcd's names. An alarm clears itself when its cause is gone."""
         self._backend.guard.require_user(context)
-        if self._backend.config.own_client:
+        if self._backend.config.is_supervised:
             names = {each.name for each in await self._view.machine_troubles()}
             return [alarm for name, alarm in _ALARMS.items() if name in names]
         checks = self._view.readiness()

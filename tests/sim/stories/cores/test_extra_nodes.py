@@ -11,8 +11,9 @@ from kvstore.node.features import SUPPORTED
 from kvstore.node.meta import follower
 from kvstore.types import NodeId
 from tests.sim.runs.scenario import SHORT_LOGS
+from tests.sim.stages import recovering
 from tests.sim.stages.cores import CORES, Machines
-from tests.sim.stages.script import N1, N2, Worst
+from tests.sim.stages.script import N1, N2, N3, Worst
 from tests.support.sim_files import Crashed
 
 EXTRA = NodeId("n1+2")
@@ -47,6 +48,8 @@ def test_a_core_that_is_wanted_again_during_its_drain_gets_a_new_node() -> None:
     story = Machines(2, 1, 1).rest()
     story.of[N1].restart(1)
     story.run_until(lambda: bool(story.process(N2).node.cluster_map.going()), 10.0, "the drain begins")
+    status, problem = story.order("POST", "/v1/nodes/n1+2/drain?undo=1", at=N2)
+    assert (status, "cannot be undone" in problem["detail"]) == (409, True)
     story.of[N1].restart(2)
     assert story.rest().of[N1].nodes() == ["n1", "n1+3"]
 
@@ -140,6 +143,20 @@ def test_a_damaged_node_is_replaced_once_it_is_declared_dead_and_its_files_are_k
     *_, kept = story.directories()
     assert kept.startswith("removed-n1+2" if damage == "no log" else "removed-core-2-")
     assert files.list(f"{CORES}/{kept}/tablets")
+
+
+@pytest.mark.slow
+def test_the_log_of_a_node_that_a_recovery_removed_is_kept_even_without_tablets() -> None:
+    story = Machines(2, 1, 1).rest()
+    files = story.of[N1].files
+    story.of[N1].held.add(EXTRA)
+    story.kill(EXTRA)
+    story.of[N3].lose()
+    files.remove_tree(f"{CORES}/2/tablets")
+    story.run(5.0)
+    recovering.recover(story, dead=[EXTRA, N3])
+    story.run_until(lambda: "n1+3" in story.cluster.processes, 20.0, "a new node takes the core")
+    assert files.list(f"{CORES}/removed-n1+2/wal")
 
 
 def test_a_core_is_added_only_when_the_disk_has_room() -> None:

@@ -23,6 +23,8 @@ def test_a_machine_is_drained_refilled_and_removed_with_all_its_cores() -> None:
     story = Machines(1, 1, 1, 2).rest()
     assert story.order("POST", "/v1/nodes/n4/drain")[0] == 202
     assert story.world.run_while(lambda: story.replica_count(N4) > 0, 20.0, 0.2), "a core keeps replicas"
+    status, problem = story.order("POST", "/v1/nodes/n4+2/drain?undo=1")
+    assert (status, problem["detail"]) == (409, "the whole machine n4 is draining: name n4, not n4+2")
     assert story.order("POST", "/v1/nodes/n4/drain?undo=1")[0] < 300
     assert story.rest().replica_count(N4) == 3
     assert story.order("DELETE", "/v1/nodes/n4")[0] == 202
