@@ -15,6 +15,8 @@ from tests.support.shares import few
 ACKNOWLEDGED_PER_CYCLE = 1_000
 RECOVERY_S = 2.0
 RESTART_ALL_S = 4.0
+WAIT_S = 90
+"""The clients retry for as long as the test waits for a restart, whose time depends on the machine."""
 
 Cycle = Callable[[BusyCluster], Awaitable[float]]
 
@@ -25,7 +27,7 @@ async def kill_the_leader(load: BusyCluster) -> float:
     load.cluster.kill(node)
     seconds = await load.seconds_until_written(shard)
     load.cluster.start(node)
-    await asyncio.to_thread(load.cluster.wait_until_served, 90)
+    await asyncio.to_thread(load.cluster.wait_until_served, WAIT_S)
     return seconds
 
 
@@ -34,7 +36,7 @@ async def kill_everything(load: BusyCluster) -> float:
     for name in load.cluster.names:
         load.cluster.kill(name)
     load.cluster.start()
-    return await asyncio.to_thread(load.cluster.wait_until_served, 90)
+    return await asyncio.to_thread(load.cluster.wait_until_served, WAIT_S)
 
 
 async def freeze_the_leader(load: BusyCluster) -> float:
@@ -44,14 +46,14 @@ async def freeze_the_leader(load: BusyCluster) -> float:
     seconds = await load.seconds_until_written(shard)
     await asyncio.sleep(2.0)
     load.cluster.resume(node)
-    await asyncio.to_thread(load.cluster.wait_until_served, 90)
+    await asyncio.to_thread(load.cluster.wait_until_served, WAIT_S)
     return seconds
 
 
 async def survive(cluster: LocalCluster, cycle: Cycle, cycles: int) -> list[float]:
     """Repeat a fault under the load of 32 clients, and check the history. Returns the measurements."""
     measured = []
-    async with busy(cluster) as load:
+    async with busy(cluster, timeout_s=WAIT_S) as load:
         for _ in range(cycles):
             await load.acknowledge(ACKNOWLEDGED_PER_CYCLE)
             measured.append(await cycle(load))
