@@ -69,6 +69,8 @@ class Tablets:
         self._engines = engines
         self.tablets = join(data, "tablets")
         self.snapshots = join(data, "snapshots")
+        self._unexplained: dict[str, Key] = {}
+        """The directories that were kept at the start only because the log may have lost their replica."""
 
     def check(self, recovered: Recovered, *, is_member: bool) -> None:
         """Refuse to start if files are unmounted, inaccessible or from another storage engine. They would
@@ -138,11 +140,18 @@ class Tablets:
             for name in self._files.list(self.tablets):
                 if name in named or name == FOUND_BY_FSCK:
                     continue
-                if _is_debris(_key_of(name), recovered, lost):
+                key = _key_of(name)
+                if _is_debris(key, recovered, lost):
                     log.info("removing debris tablet=%s", name)
                     self._files.remove_tree(self.path(name))
+                elif key is not None and key not in recovered.replicas:
+                    self._unexplained[name] = key
         except OSError as error:
             log.warning("debris could not be removed: %s", explained(error))
+
+    def unexplained(self, key: Key) -> list[str]:
+        """Return the kept directories that become debris once the log has this replica."""
+        return [name for name, (shard, at) in self._unexplained.items() if shard == key[0] and at <= key[1]]
 
     def untracked(self, recovered: Recovered) -> list[Key]:
         """Return the replicas that have a tablet with content, although the log does not mention them. The

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from kvstore.base.runtime.promises import warn_on_error
@@ -125,6 +126,10 @@ class Hosting:
         self._quarantine.know(created.shard, created.incarnation)
 
         def durable() -> None:
+            # After damage to the log, a start keeps the halves of an interrupted copy.
+            for name in self._tablets.unexplained((created.shard, created.incarnation)):
+                done = warn_on_error(log, f"debris {name} could not be removed")
+                self._host.runtime.in_thread(partial(self._tablets.discard, name), done, lane="store")
             self._created(replica, engine)
             then()
 

@@ -514,6 +514,19 @@ def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_birth() -> N
     assert script.replica(N3, LOW).incarnation == 1
 
 
+def test_halves_that_a_start_kept_for_a_damaged_log_go_when_the_children_are_born() -> None:
+    script, written = started(nodes=1)
+    with holding("seal"):
+        copy_ahead(script)
+        halves = stray_tablets(script, N1)
+        script.process(N1).node.wal.lose_track()
+        script.kill(N1)
+        script.restart(N1)
+        script.run(3.0)
+        assert len(halves & stray_tablets(script, N1)) == 2
+    check_end(script, written)
+
+
 def test_a_refused_seal_in_a_log_that_lost_track_does_not_prevent_the_birth() -> None:
     script, written = started(nodes=1)
     node = script.process(N1).node
