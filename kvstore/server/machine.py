@@ -29,6 +29,7 @@ def core_count(config: Config, me: NodeId, option: int | Literal["auto"] | None)
     count = option or row.cores or 1
     if count == "auto":
         count = min(usable_cores(), AUTO_CORES_MAX) if is_linux else 1
+        log.info("cores: auto means %d here", count)
     if count == 1:
         return 1
     if not is_linux:

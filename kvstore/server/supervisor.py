@@ -39,6 +39,8 @@ RESTART_S_MAX: Final = 10.0
 """The longest pause before a restart. The pause doubles whenever a process lived for less than this."""
 HUNG_S_MAX: Final = 60.0
 """A process whose event loop stands still for this long is killed, because it still gets connections."""
+CLOSE_S: Final = 10.0
+"""During a stop, that limit is this much more than `timeouts.stop_s`, so that it comes before systemd's."""
 FAILED_S: Final = 30.0
 """If every node has exited with an error within this time, the supervisor does so too."""
 
@@ -168,13 +170,14 @@ class Supervisor:
 
     def _kill_hung(self) -> None:
         """Counts checks instead of reading the clock, so that suspending the whole machine kills no node."""
+        limit_s = self._config.timeouts.stop_s + CLOSE_S if self._is_stopping else HUNG_S_MAX
         for child in self._children.values():
             if child.ping[0]:
                 child.ping[0], child.silent_s = 0, 0.0
             elif child.pid and child.silent_s is not None:
                 child.silent_s += CHECK_S
-                if child.silent_s >= HUNG_S_MAX:
-                    log.error("node %s has hung for %g s, and is killed", child.node, HUNG_S_MAX)
+                if child.silent_s >= limit_s:
+                    log.error("node %s has hung for %g s, and is killed", child.node, child.silent_s)
                     os.kill(child.pid, signal.SIGKILL)
                     child.silent_s = None
 

@@ -76,7 +76,7 @@ class ExtraNodes:
             try:
                 await self._check()
             except (KvError, Fatal, OSError) as error:
-                problem = f"the change to {self._core_count} core(s) waits: {error}"
+                problem = f"cannot set up the nodes for {self._core_count} core(s): {error}"
                 if problem != self.problem:
                     log.warning("%s", problem)
             self.problem = problem

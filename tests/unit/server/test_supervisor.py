@@ -32,16 +32,17 @@ def run_node(config, node, data, ping_watchdog):
 
 supervisor.CHECK_S, supervisor.HUNG_S_MAX = 0.02, float(sys.argv[2])
 config = parse_config("{cluster: c, replication: 1, nodes: [{id: n1, client: 'h:1', peer: 'h:2'}]}")
+supervisor.CLOSE_S = float(sys.argv[3]) - config.timeouts.stop_s
 sys.exit(supervisor.Supervisor(config, "n1", sys.argv[1], run_node).run())
 """
 
 
 class Machine:
-    def __init__(self, data, hung_s):
+    def __init__(self, data, hung_s=600, hung_in_stop_s=600):
         self.data = str(data)
         self.write(2, "n1+2", MEMBER)
         self.write(3, "n1+3", EMPTY)
-        command = [sys.executable, "-c", PROGRAM, self.data, str(hung_s)]
+        command = [sys.executable, "-c", PROGRAM, self.data, str(hung_s), str(hung_in_stop_s)]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.pids = {}
 
@@ -67,7 +68,7 @@ class Machine:
 
 @pytest.fixture
 def machine(tmp_path, request):
-    machine = Machine(tmp_path, getattr(request, "param", 600))
+    machine = Machine(tmp_path, **getattr(request, "param", {}))
     with machine.process:
         try:
             machine.starts("n1", "n1+2")
@@ -104,10 +105,19 @@ def test_not_even_a_frozen_child_outlives_the_supervisor(machine):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", [3], indirect=True)
+@pytest.mark.parametrize("machine", [{"hung_s": 3}], indirect=True)
 def test_a_child_that_hangs_is_replaced(machine):
     os.kill(machine.pids["n1+2"], signal.SIGSTOP)
     machine.starts("n1+2")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [{"hung_in_stop_s": 1}], indirect=True)
+def test_children_that_hang_do_not_hold_up_a_stop(machine):
+    for pid in machine.pids.values():
+        os.kill(pid, signal.SIGSTOP)
+    machine.process.terminate()
+    assert machine.process.wait() == 1
 
 
 @pytest.mark.slow
