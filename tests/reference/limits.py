@@ -105,6 +105,11 @@ GROUPS = {
             OVERLOADED,
         ),
         ("their size", "node.replication.txn_waiters:BYTES_MAX", OVERLOADED),
+        (
+            "forwarded reads of 8 KiB or more that wait for the link to one node",
+            "node.replication.held_reads:HELD_READS_MAX",
+            OVERLOADED,
+        ),
     ),
     "Watches, leases and locks": (
         ("keys that one watch lists", "service.watch:KEYS_MAX", TOO_LARGE),

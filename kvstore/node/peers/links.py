@@ -112,6 +112,13 @@ class OutLink:
     def is_up(self) -> bool:
         return self.socket is not None
 
+    @property
+    def room_bytes(self) -> int:
+        """What is left of the first quarter of the outbox. An empty outbox always has room."""
+        if len(self._outbox) > self._settings.outbox_frames_max // 4:
+            return 0
+        return self._settings.outbox_bytes_max // 4 + 1 - self._outbox_bytes
+
     def attach(self, ws: aiohttp.ClientWebSocketResponse) -> None:
         self.socket = ws
         self._counters.connects += 1
@@ -224,6 +231,9 @@ class PeerLinks:
             self.counters.frames_dropped += 1
             return False
         return links[lane].send(frame)
+
+    def room_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._out[node][lane].room_bytes if node in self._out else 0
 
     def is_connected(self, node: NodeId) -> bool:
         links = self._out.get(node)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import msgpack
@@ -21,11 +22,13 @@ from kvstore.errors import (
     InvalidArgument,
     KvError,
     OutcomeUnknown,
+    Overloaded,
     ShardSealed,
     Unavailable,
     WrongRoute,
 )
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
+from kvstore.node.replication.held_reads import HELD_READS_MAX, HeldReads
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
@@ -43,8 +46,8 @@ DOUBT_S = 1.0
 RESEND_S = 2.0
 """A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
 no client that would ask again under the same identity."""
-LARGE_REPLY_BYTES = 64 << 10
-"""A reply of this size is sent at once, because batching it with other messages would gain nothing."""
+LARGE_REPLY_BYTES = 8 << 10
+"""A reply of this size is sent at once, so that it counts in the link's backlog (`held_reads.py`)."""
 
 
 class WriteReply(msgspec.Struct, array_like=True):
@@ -195,8 +198,10 @@ class Forwarder:
                 reads.append(self._forwards.pop(number).call)
         return reads
 
-    def sweep(self, now: float) -> None:
-        """Expire, resend or fail the calls whose reply is no longer expected."""
+    def sweep(self, now: float) -> dict[ShardId, NodeId]:
+        """Expire, resend or fail the calls whose reply is no longer expected. Return the shards with a call
+        that is overdue, each with the silent node."""
+        silent = {}
         for number, forward in list(self._forwards.items()):
             if number not in self._forwards:
                 continue  # the callback of an earlier call has led to `give_up`
@@ -204,6 +209,8 @@ class Forwarder:
             if forward.doubt_at <= now:
                 # The node may hang while its links stay up.
                 self._leaders.drop_hint(call.shard, node)
+                if now < call.deadline:
+                    silent[call.shard] = node
             if call.deadline <= now or call.done is None:
                 del self._forwards[number]
                 call.expire()
@@ -217,6 +224,7 @@ class Forwarder:
                 # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
                 del self._forwards[number]
                 call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
+        return silent
 
     def _is_lost(self, call: Call, node: NodeId) -> bool:
         """Whether the link to `node` is down, or another node leads the call's shard by now."""
@@ -235,6 +243,7 @@ class ForwardReceiver:
         self._host = host
         self._accept = accept
         self._now = host.runtime.now
+        self._held_reads_of = cache(partial(HeldReads, host))
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """The senders and ids of recent writes, oldest first. It is an OrderedDict because removing a plain
         dict's oldest key gets slow."""
@@ -274,13 +283,34 @@ class ForwardReceiver:
         return True
 
     def _on_read(self, node: NodeId, read: peer.ForwardRead) -> None:
-        call = self._read_call(node, read, read.consistency)
+        self._run_read(node, read, self._now() + read.timeout_ms / 1000)
+
+    def _run_read(
+        self,
+        node: NodeId,
+        read: peer.ForwardRead,
+        deadline: float,
+        on_ended: Callable[[], None] | None = None,
+    ) -> None:
+        def done(answer: object, error: BaseException | None) -> None:
+            if on_ended is not None:
+                on_ended()
+            reply = _reply(read.id, _read_reply, answer, error)
+            if len(reply.payload) >= LARGE_REPLY_BYTES and (held := self._held_reads_of(node)).is_backed_up:
+                if held.hold(partial(self._run_read, node, read, deadline), len(reply.payload), deadline):
+                    return
+                detail = f"{HELD_READS_MAX} large reads wait for the link from {self._host.me} to {node}"
+                reply = _reply(read.id, _read_reply, None, Overloaded(detail, retry_after=1))
+            self._send(node, reply)
+
+        call = self._read_call(read, read.consistency, deadline, done)
         if call is not None:
             call.is_direct = read.consistency == "linearizable"
             self._accept(call)
 
     def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
-        call = self._read_call(node, wait, "linearizable")
+        deadline = self._now() + wait.timeout_ms / 1000
+        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id, _read_reply))
         if call is None:
             return
         if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
@@ -290,11 +320,9 @@ class ForwardReceiver:
             call.fail(InvalidArgument(f"{self._host.me} cannot wait for the answer of {call.payload[0]!r}"))
 
     def _read_call(
-        self, node: NodeId, read: peer.ForwardRead | peer.ForwardWait, consistency: str
+        self, read: peer.ForwardRead | peer.ForwardWait, consistency: str, deadline: float, done: Done
     ) -> Call | None:
         """Build the call for a forwarded read. If its query is invalid, reply so and return None."""
-        deadline = self._now() + read.timeout_ms / 1000
-        done = self._replier(node, read.id, _read_reply)
         try:
             query = queries.decode(read.query)
         except InvalidArgument as error:
@@ -303,19 +331,23 @@ class ForwardReceiver:
         return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
 
     def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
-        def done(answer: object, error: BaseException | None) -> None:
-            if error is None:
-                reply = peer.ForwardReply(number, None, {}, _encode(pack(answer)))
-            elif isinstance(error, KvError):
-                reply = peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
-            else:
-                raise error
-            if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
-                self._host.post(node, Lane.APPEND, reply)
-            else:
-                self._host.frames.send(node, Lane.APPEND, [reply])
+        return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
 
-        return done
+    def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
+        if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+            self._host.post(node, Lane.APPEND, reply)
+        else:
+            self._host.frames.send(node, Lane.APPEND, [reply])
+
+
+def _reply(
+    number: int, pack: Callable[..., object], answer: object, error: BaseException | None
+) -> peer.ForwardReply:
+    if error is None:
+        return peer.ForwardReply(number, None, {}, _encode(pack(answer)))
+    if isinstance(error, KvError):
+        return peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
+    raise error
 
 
 def _read_reply(answer: ReadAnswer[Any]) -> ReadReply:

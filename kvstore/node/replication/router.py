@@ -26,14 +26,14 @@ from kvstore.errors import (
     WrongRoute,
 )
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
-from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
+from kvstore.node.replication.forwarding import DOUBT_S, Forwarder, ForwardReceiver
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import commands
-from kvstore.store.kv.queries import Changes, WantedChanges
+from kvstore.store.kv.queries import Changes, Revision, WantedChanges
 from kvstore.store.ops import BaseOp, Packed, R
 from kvstore.store.queries import A, Query, WaitingQuery
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
@@ -41,6 +41,8 @@ from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
 if TYPE_CHECKING:
     from kvstore.node.quotas.gate import QuotaGate
 
+PROBE_S = 0.2
+"""While a forwarded call is overdue, the other replicas are asked for their leader this often."""
 HELD_ANSWER_S = 0.5
 """A delete that waits for disk space is told so this long before its deadline."""
 
@@ -64,6 +66,7 @@ class Router:
         self._waves: Waves[Call] = Waves(host, self.dispatch)
         self.read_indexes = ReadIndexes(host, self._leaders)
         self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
+        self._next_probe_at = 0.0
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
@@ -504,7 +507,10 @@ class Router:
         for calls in parked.values():
             for call in calls:
                 self._expire_or(call, now, self.dispatch)
-        self._forwarder.sweep(now)
+        if (silent := self._forwarder.sweep(now)) and now >= self._next_probe_at:
+            self._next_probe_at = now + PROBE_S
+            for shard, node in silent.items():
+                self._probe(shard, node, now)
         self.read_indexes.sweep(now)
         for replica in list(self._host.resting.awake.values()):
             if replica.led_term is None and replica.reads.indexed and self._is_out_of_space(replica):
@@ -517,6 +523,18 @@ class Router:
                     self._expire_or(call, now, self.dispatch)
             elif replica.reads.is_due:
                 self._host.mark_dirty(replica)
+
+    def _probe(self, shard: ShardId, silent: NodeId, now: float) -> None:
+        """Ask the shard's other nodes who leads it. Without a replica, this node would not hear that a frozen
+        leader is replaced. The replies set the hint, and the waiting calls follow it."""
+        replica = self._host.replicas.get(shard)
+        if self.leader_node(shard) is not None or not (replica is None or replica.is_left_out):
+            return
+        for node in self.desired_nodes.get(shard, ()):
+            if node not in (silent, self._host.me) and self._host.transport.is_connected(node):
+                call = Call(shard, Revision().packed(), now + DOUBT_S, lambda *_: None, None, "linearizable")
+                call.is_direct = call.is_forwarded = True  # It goes to no further node.
+                self._forwarder.send(call, node)
 
     @staticmethod
     def _expire_or(call: Call, now: float, otherwise: Callable[[Call], None]) -> None:

@@ -47,6 +47,9 @@ class Network:
         """Single connections that hang, while others between the same nodes do not."""
         self.delays: dict[tuple[NodeId, NodeId], float] = {}
         """Extra delay of each directed link, in seconds."""
+        self.outbox_bytes_max = 1 << 40
+        """A link drops the frames that would bring its bytes in flight above this."""
+        self.in_flight: Counter[tuple[NodeId, NodeId, Lane]] = Counter()
         self.counts = {"sent": 0, "lost": 0, "repeated": 0, "reordered": 0, "cut": 0}
         self.sift: Sift | None = None
         """Set by scripted tests that filter single messages."""
@@ -62,7 +65,8 @@ class Network:
         return target in self._listeners and (source, target) not in self.astray
 
     def send(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> bool:
-        if not self.is_up(source, target):
+        link = source, target, lane
+        if not self.is_up(source, target) or self.in_flight[link] + len(frame) > self.outbox_bytes_max:
             return False
         self.counts["sent"] += 1
         if self.sift is not None:
@@ -78,9 +82,11 @@ class Network:
             return True
         arrival = self._arrival(source, target, lane)
         resets = self._resets.get((source, target), 0)
+        self.in_flight[link] += len(frame)
         self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
         if faults.repeat and rng.random() < faults.repeat:
             self.counts["repeated"] += 1
+            self.in_flight[link] += len(frame)
             arrival += rng.uniform(0, faults.repeat_within_s)
             self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
         return True
@@ -118,6 +124,7 @@ class Network:
         self._deliver(source, target, Lane.CONTROL, peer.encode([message]))
 
     def _arrive(self, resets: int, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
+        self.in_flight[source, target, lane] -= len(frame)
         if resets == self._resets.get((source, target), 0):
             self._deliver(source, target, lane, frame)
 
@@ -140,6 +147,9 @@ class SimTransport:
 
     def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
         return bool(self._runtime.when_done(self._network.send, self._me, node, lane, frame))
+
+    def room_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._network.outbox_bytes_max // 4 - self._network.in_flight[self._me, node, lane]
 
     def is_connected(self, node: NodeId) -> bool:
         return self._network.is_up(self._me, node)

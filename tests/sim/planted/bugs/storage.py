@@ -309,10 +309,10 @@ def sessions_not_in_snapshot() -> Iterator[None]:
 def unidentified_write_repeated() -> Iterator[None]:
     sweep = Forwarder.sweep
 
-    def again(self: Forwarder, now: float) -> None:
+    def again(self: Forwarder, now: float) -> object:
         for forward in self._forwards.values():
             forward.call.identified = True
-        sweep(self, now)
+        return sweep(self, now)
 
     with patch.object(Forwarder, "sweep", again):
         yield

@@ -1,0 +1,34 @@
+"""Bugs in serving the clients of a node without a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from kvstore.node.replication.held_reads import HeldReads
+from kvstore.node.replication.router import Router
+from tests.sim.planted.plant import planted
+
+STORIES = "tests/sim/stories/replication/test_forwarding.py::"
+
+
+@planted(
+    0,
+    "a node without a replica waits for a frozen leader",
+    shown_by=STORIES + "test_a_lone_read_finds_the_successor_of_a_silent_leader",
+    sign="the read follows the leader",
+)
+def leader_never_probed() -> Iterator[None]:
+    with patch.object(Router, "_probe", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "large answers are sent into a full link",
+    shown_by=STORIES + "test_large_answers_wait_for_room_on_the_link",
+    sign="replies are lost",
+)
+def reads_never_held() -> Iterator[None]:
+    with patch.object(HeldReads, "is_backed_up", False):
+        yield

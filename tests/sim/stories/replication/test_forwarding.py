@@ -1,0 +1,74 @@
+"""A node without a replica serves its clients through another node, also when that freezes or floods it."""
+
+import pytest
+
+from kvstore.core.wire import peer
+from kvstore.node.replication import held_reads
+from tests.sim.stages.script import SHARD, Script
+
+VALUE = "v" * 20_000
+
+
+def with_outsider():
+    script = Script(nodes=4)
+    script.start()
+    script.run(3.0)
+    (outsider,) = (
+        name for name, each in script.cluster.processes.items() if SHARD not in each.node.host.replicas
+    )
+    assert script.put(outsider, "k", VALUE).status == 201
+    return script, outsider
+
+
+def burst(script, outsider):
+    script.network.outbox_bytes_max = 10 * len(VALUE)
+    calls = [script.send(outsider, "GET", "/v1/kv/k") for _ in range(50)]
+    calls.append(script.send(outsider, "PUT", "/v1/kv/other", b"1"))
+    script.run_until(lambda: all(call.is_done for call in calls), 6.0, "all calls end")
+    return [call.status for call in calls]
+
+
+def test_a_lone_read_finds_the_successor_of_a_silent_leader():
+    script, outsider = with_outsider()
+    old = script.leader()
+    script.part(old)
+    read = script.send(outsider, "GET", "/v1/kv/k")
+    script.run_until(lambda: script.leader() not in (None, old), 4.0, "another node leads")
+    script.run_until(lambda: read.is_done, 0.5, "the read follows the leader")
+    assert read.status == 200
+
+
+def test_probes_end_with_the_call_that_they_serve():
+    script, outsider = with_outsider()
+    script.part(outsider)
+    assert script.get(outsider, "k").status >= 500
+    sent = []
+    script.network.sift = lambda source, target, message: sent.append(message) or message
+    script.run(3.0)
+    assert not [each for each in sent if isinstance(each, peer.ForwardRead) and each.shard == SHARD]
+
+
+def test_large_answers_wait_for_room_on_the_link():
+    assert burst(*with_outsider()) == [200] * 50 + [201], "replies are lost"
+
+
+def test_large_reads_beyond_the_bound_are_refused(monkeypatch):
+    monkeypatch.setattr(held_reads, "HELD_READS_MAX", 5)
+    assert {*burst(*with_outsider())} == {200, 201, 429}
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_held_read_is_answered_from_the_newest_state(is_moved):
+    script, outsider = with_outsider()
+    old = script.leader()
+    script.process(old).node.host.transport.room_bytes = lambda node, lane: room
+    room = 0
+    read = script.send(outsider, "GET", "/v1/kv/k")
+    script.run(0.1)
+    assert not read.is_done
+    assert script.put(old, "k", "new").status == 200
+    if is_moved:
+        script.lead(min({*script.cluster.processes} - {old, outsider}))
+    room = 1
+    script.run_until(lambda: read.is_done, 0.3, "the read runs again")
+    assert read.response.body == b"new"
