@@ -89,7 +89,10 @@ class ExtraNodes:
         missing = {*self._map.extras_of(self._node.me)} - {each.node for each in found.values()}
         surplus = {each.node for core, each in found.items() if core > self._core_count}
         await self._drain(surplus, f"the machine now uses {self._core_count} core(s)")
-        # A damaged directory may be that of any missing node, and the operator may still repair it.
+        await self._drain(
+            missing & self._map.never_started(), "it has never run, and has no usable directory"
+        )
+        # A damaged directory may be that of any other missing node, and the operator may still repair it.
         if not damaged:
             advice = "if it had a shard's only replica, stop the machine and put it back under a free number"
             await self._drain(missing, f"its directory is missing from {join(self._data, CORES)}; {advice}")

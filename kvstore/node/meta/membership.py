@@ -119,7 +119,7 @@ class Membership:
             main = await self._current(machine, deadline)
             if main is not None and main.state not in (JOINING, MEMBER):
                 raise NodeRefused(f"the whole machine {machine} is {main.state}: name {machine}, not {node}")
-            if record.is_leaving:
+            if record.is_leaving or record.state == REMOVED:
                 raise NodeRefused(
                     f"the removal of {node} cannot be undone; {machine} adds a new node if it needs one"
                 )

@@ -25,6 +25,7 @@ def test_cores_are_added_and_removed_and_no_id_is_used_twice() -> None:
         story.of[N1].restart(cores)
         assert story.rest().of[N1].nodes() == nodes
     assert story.directories() == ["2"]
+    assert story.order("POST", "/v1/nodes/n1+2/drain?undo=1")[0] == 409
 
 
 def test_a_single_machine_leads_one_shard_on_each_core() -> None:
@@ -109,6 +110,18 @@ def test_an_admission_before_a_power_cut_is_continued_under_the_same_id() -> Non
     story.of[N1].start()
     assert story.of[N1].nodes() == [N1]
     assert story.rest().of[N1].nodes() == [N1, EXTRA], "another id is taken"
+
+
+@pytest.mark.slow
+def test_a_damaged_directory_does_not_keep_a_node_that_never_ran() -> None:
+    story = Machines(1, 1, 1)
+    story.of[N1].restart(2)
+    story.crash_at_step(N1, 0, f"{CORES}/2/{follower.FILE}")
+    story.run_through_crashes(8.0)
+    assert EXTRA in story.members(N2)
+    story.of[N1].files.flip(f"{CORES}/2/identity", 20)
+    story.of[N1].start()
+    assert story.rest().of[N1].nodes() == [N1, "n1+3"]
 
 
 @pytest.mark.slow
