@@ -162,10 +162,12 @@ class OutLink:
             # The socket is closing. `PeerLinks._dial` will notice that and take the link down.
             return False
         self._stalled = sending
-        drained.add_done_callback(lambda _future: self._resume(sending))
+        drained.add_done_callback(lambda future: self._resume(sending, future))
         return True
 
-    def _resume(self, sending: Coroutine[Any, Any, None]) -> None:
+    def _resume(self, sending: Coroutine[Any, Any, None], drained: asyncio.Future[None]) -> None:
+        if not drained.cancelled():
+            drained.exception()  # Otherwise asyncio logs the lost connection as an unhandled error.
         if self._stalled is not sending:
             return
         self._stalled = None

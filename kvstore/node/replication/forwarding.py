@@ -198,6 +198,12 @@ class Forwarder:
                 reads.append(self._forwards.pop(number).call)
         return reads
 
+    def on_new_link(self, node: NodeId) -> None:
+        """Have the next sweep resend the reads that wait for `node`, whose old link may have lost replies."""
+        for forward in self._forwards.values():
+            if forward.node == node and not forward.call.is_write and forward.call.wait_until is None:
+                forward.due = self._now()
+
     def sweep(self, now: float) -> dict[ShardId, NodeId]:
         """Expire, resend or fail the calls whose reply is no longer expected. Return the shards with a call
         that is overdue, each with the silent node."""

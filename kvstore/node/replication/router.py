@@ -66,6 +66,7 @@ class Router:
         self._waves: Waves[Call] = Waves(host, self.dispatch)
         self.read_indexes = ReadIndexes(host, self._leaders)
         self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
+        self.on_new_link = self._forwarder.on_new_link
         self._next_probe_at = 0.0
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged

@@ -38,6 +38,17 @@ def test_a_lone_read_finds_the_successor_of_a_silent_leader():
     assert read.status == 200
 
 
+def test_a_read_is_sent_again_when_the_link_that_lost_its_reply_is_back():
+    script, outsider = with_outsider()
+    script.network.reset(script.leader(), outsider, 0.2)
+    read = script.send(outsider, "GET", "/v1/kv/k")
+    script.run(0.2)
+    assert not read.is_done
+    script.process(script.leader()).dial(script.process(outsider))
+    script.run_until(lambda: read.is_done, 0.3, "the read is sent again")
+    assert read.status == 200
+
+
 def test_probes_end_with_the_call_that_they_serve():
     script, outsider = with_outsider()
     script.part(outsider)
