@@ -47,6 +47,9 @@ class LimitClient(Caller):
             operation.argument["has_copies"] = attempt.number + attempt.copies > 1
             if not self.is_identified:
                 operation.argument["undone"] = attempt.refusal_count
+            if response is not None and response.status == 501:
+                # A rolling upgrade is under way. A late duplicate may be charged after it.
+                outcome, response = "unknown" if attempt.was_unknown else "refused", None
             self._record(operation, outcome, response)
 
         body = json.dumps({**who, "cost": cost}).encode()
@@ -55,10 +58,7 @@ class LimitClient(Caller):
 
     def _record(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         result: dict[str, Any] | None = None
-        if response is not None and response.status == 501:
-            # A rolling upgrade is under way.
-            outcome = "refused"
-        elif response is not None:
+        if response is not None:
             assert response.status == 200, response.body
             result = result_of(parse(response.body), WINDOWS)
             self.cluster.states["check admitted" if result["allowed"] else "check refused"] += 1
