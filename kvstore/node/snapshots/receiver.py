@@ -165,7 +165,8 @@ class SnapshotReceiver:
         elif current.is_finishing:
             return
         elif (current.source, current.meta) != (source, meta):
-            if current.source == source and meta.index < current.meta.index:
+            # An older offer is a late one, unless the sender has restarted from an older state.
+            if current.source == source and meta.index < current.meta.index and not current.is_gone:
                 return
             log.info("shard=%d snapshot index=%d is superseded by %d", shard, current.meta.index, meta.index)
             self._fetches[shard] = self._successor(current, source, meta)

@@ -358,6 +358,15 @@ def test_an_older_offer_of_the_same_node_that_comes_late_changes_nothing(transfe
     assert transfer.completed == [(SHARD, meta_at(60), transfer.target)]
 
 
+def test_an_older_offer_is_taken_once_the_newer_snapshot_is_gone(transfer: Transfer) -> None:
+    transfer.offer(40, contents_of(1, 9_000))
+    transfer.fetch(60)
+    transfer.runtime.run(1)
+    transfer.fetch(40)
+    transfer.runtime.run(5)
+    assert transfer.completed == [(SHARD, meta_at(40), transfer.target)]
+
+
 def test_back_and_forth_between_two_offers_ends_with_the_last_one(transfer: Transfer) -> None:
     one, two = contents_of(1, 9_000), contents_of(2, 9_000)
     transfer.offer(40, one)
