@@ -56,13 +56,17 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
     return outcome.reply_at_once if isinstance(outcome, Blocked) else outcome
 
 
+def encode_scalar(database: Database, reply: Reply, size_bytes: int) -> bytes:
+    encoded = encode(reply, database.protocol)
+    database.check_reply(size_bytes + len(encoded))
+    return encoded
+
+
 def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[bytes]:
     """Encodes a reply, yielding to the event loop if it is large. Earlier replies, as in a MULTI, have used
     `size_bytes` of the size limit."""
     if type(reply) in _SCALAR_TYPES:
-        encoded = encode(reply, database.protocol)
-        database.check_reply(size_bytes + len(encoded))
-        return encoded
+        return encode_scalar(database, reply, size_bytes)
     pieces: list[bytes] = []
     for piece in encode_in_pieces(reply, database.protocol):
         size_bytes += len(piece)

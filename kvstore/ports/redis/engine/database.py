@@ -171,7 +171,7 @@ class Database:
         record = self.find(name)
         if record is None:
             return None
-        if record[0][0] != Kind.STRING:
+        if record[0][0] != _STRING[0]:
             raise CommandError(WRONG_TYPE)
         return record[0][1:], record[1]
 

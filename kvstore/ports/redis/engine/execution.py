@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
-from kvstore.ports.redis.engine.calls import call, encode_paced
+from kvstore.ports.redis.engine.calls import call, encode_paced, encode_scalar
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Blocked, Unfinished, Work
-from kvstore.ports.redis.engine.replies import Error, Reply, TooLarge, encode
+from kvstore.ports.redis.engine.replies import Error, Reply, Status, TooLarge, encode
 from kvstore.ports.redis.engine.table import Arguments
 
 _NO_REPLY: Final = (Blocked, Unfinished)
@@ -21,7 +21,9 @@ def run_command(database: Database, words: Arguments) -> Work[bytes | Blocked | 
     mark = database.records.mark()
     try:
         outcome = yield from call(database, words)
-        if type(outcome) is not bytes and isinstance(outcome, _NO_REPLY):
+        if type(outcome) is bytes or type(outcome) is Status or type(outcome) is int:
+            return encode_scalar(database, outcome, 0)
+        if isinstance(outcome, _NO_REPLY):
             return outcome
         return (yield from encode_paced(database, outcome, 0))
     except TooLarge as error:

@@ -24,7 +24,7 @@ _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENT
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1025)}
 """Lookup tables for the most common count and length lines, which saves parsing them."""
 _SHORT_BYTES: Final = 1024
-"""Input up to this size is likely to be a single command, and is first tried as one."""
+"""A command up to this size is split into its lines in one step."""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _EMPTY_REQUESTS: Final = re.compile(rb"(?:[^\S\n]{0,1024}+\n|\*(?:0|-[1-9][0-9]{0,17})\r\n)*+")
 """Matches a run of empty requests. Skipping them one by one in Python would stall the event loop."""
@@ -106,11 +106,12 @@ class Parser:
     def take(self, is_trusted: bool = True) -> list[bytes] | Oversized | None:
         """Returns the next command, or None if it is incomplete. A client that has not authenticated is not
         trusted, and has tighter limits. Raises `ProtocolError` if the input is malformed."""
-        buffer = self._buffer
-        if self._at or self._missing_count or self._arguments or len(buffer) > _SHORT_BYTES:
+        buffer, start = self._buffer, self._at
+        end = buffer.find(b"\n*", start, start + _SHORT_BYTES) + 1 or len(buffer)
+        if self._missing_count or self._arguments or end - start > _SHORT_BYTES:
             return self._take_by_line(is_trusted)
-        # If the input is one whole array and no word has a line break, every other line is a word.
-        lines = buffer.split(b"\r\n")
+        # If this is one whole array and no word has a line break, every other line is a word.
+        lines = buffer[start:end].split(b"\r\n")
         if _COUNTS.get(lines[0], -1) * 2 + 2 != len(lines) or lines.pop():
             return self._take_by_line(is_trusted)
         words, size, at = lines[2::2], 0, 1
@@ -119,7 +120,9 @@ class Parser:
                 return self._take_by_line(is_trusted)
             at += 2
             size += len(word) + ARGUMENT_BYTES
-        self._buffer, self.command_bytes = b"", size
+        self._at, self.command_bytes = end, size
+        if end == len(buffer):
+            self._buffer, self._at = b"", 0
         return words if size <= self._bytes_max else Oversized(size)
 
     def _take_by_line(self, is_trusted: bool) -> list[bytes] | Oversized | None:

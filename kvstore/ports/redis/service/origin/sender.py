@@ -382,14 +382,10 @@ def _sendable_together(commands: list[CommandOrMulti]) -> tuple[Mode, int]:
     that may block is sent alone."""
     if len(commands) == 1:
         return _mode_of(commands[0]), 1
-    mode = Mode.READS
-    for count, command in enumerate(commands):
-        own = _mode_of(command)
-        if own is Mode.BLOCKS:
-            return (mode, count) if count else (own, 1)
-        if own is Mode.WRITES:
-            mode = own
-    return mode, len(commands)
+    modes = list(map(_mode_of, commands))
+    if Mode.BLOCKS in modes:
+        del modes[modes.index(Mode.BLOCKS) or 1 :]
+    return max(modes, default=Mode.READS), len(modes)
 
 
 def _mode_of(command: CommandOrMulti) -> Mode:

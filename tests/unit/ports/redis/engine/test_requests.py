@@ -129,13 +129,18 @@ def test_every_cutting_of_the_bytes_gives_the_same_result(seed):
         assert parsed(*(bytes((byte,)) for byte in content), **options) == whole
 
 
-@pytest.mark.parametrize("words", [["GET", ""], ["SET", "a", "\r\n$1\r\nb"], ["a\r", "\n", "x" * 20]])
-def test_a_command_that_arrives_alone_is_read_like_one_that_follows_another(words):
-    whole = packed(words)
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(
+    "words", [["GET", ""], ["SET", "a", "\r\n$1\r\nb"], ["a\r", "\n", "x" * 20], ["*", "\r\n*1\r\n$1\r\na"]]
+)
+def test_whole_commands_are_read_like_those_that_arrive_byte_by_byte(words, count):
+    whole = packed(words) * count
     for at in range(len(whole) + 1):
         for other in (b"", b"\r\n", b"0", b"1", b"4", b"$", b"*"):
             content = whole[:at] + other + whole[at + 1 :]
-            assert parsed(content, bytes_max=64) == parsed(b"PING\n" + content, bytes_max=64)[1:]
+            assert parsed(content, bytes_max=64) == parsed(
+                *(bytes((byte,)) for byte in content), bytes_max=64
+            )
 
 
 def test_a_run_of_empty_requests_is_skipped_in_one_step(monkeypatch):
