@@ -30,7 +30,7 @@ from kvstore.node.cores.directories import (
     vacate,
 )
 from kvstore.node.features import CORES_LEVEL
-from kvstore.node.meta.cluster_map import JOINING, MEMBER, REMOVED
+from kvstore.node.meta.cluster_map import DEAD, JOINING, MEMBER, REMOVED
 from kvstore.node.meta.joining import decode_welcome, save_membership
 from kvstore.types import NodeId, extra_node_id, is_extra, machine_of, number_of
 
@@ -109,9 +109,11 @@ class ExtraNodes:
             if is_vacant and self._map.nodes[self._node.me].state == MEMBER:
                 found[core] = await self._add(core, self._id_for(core, found))
         if damaged and missing:
+            # A dead node's removal may wait for another missing node, to which its replicas are to move.
+            named = min(missing, key=lambda node: (self._map.nodes[node].state == DEAD, node))
             raise Corrupt(
                 f"the file `identity` in {directory_of(self._data, damaged[0])} is damaged or missing: "
-                f"restore it, or run `kvctl node rm --dead {min(missing)}`"
+                f"restore it, or run `kvctl node rm --dead {named}`"
             )
 
     def _read_directories(self) -> tuple[dict[int, DirectoryIdentity], list[int], list[int]]:

@@ -8,6 +8,7 @@ The verdict is that of any other seed (`scenario.py`), and every machine must en
 
 from __future__ import annotations
 
+import re
 from random import Random
 from typing import Any
 from urllib.parse import quote
@@ -113,7 +114,17 @@ class WithCores(Scenario):
         else:
             self._note("core damaged", node)
             self._last.files.flip(f"{self.cluster.machines[node].data}/identity", 20)
-            self._orders.append(("DELETE", f"/v1/nodes/{quote(node)}?dead=1"))
+            self._give_up(node)
+
+    def _give_up(self, node: str) -> None:
+        self._orders.append(("DELETE", f"/v1/nodes/{quote(node)}?dead=1"))
+
+    def _follow_advice(self) -> None:
+        """Beside a damaged directory, a lost one needs the operator too: the main node cannot tell which of
+        the two nodes the damaged one belongs to."""
+        main = self.cluster.processes.get(self._last.name)
+        if main and (advice := re.search(r"node rm --dead (\S+)`", main.node.extra_nodes.problem)):
+            self._give_up(advice[1])
 
     def _retire_last(self) -> None:
         path, fate = f"/v1/nodes/{self._last.name}", self.rng.choice(("drained", "removed", "lost"))
@@ -128,6 +139,8 @@ class WithCores(Scenario):
 
     def _send_orders(self) -> None:
         self.world.after(AGAIN_S, self._send_orders)
+        if self.faults.is_healing and not self._orders:
+            self._follow_advice()
         first = self._orders[:1]
 
         def answered(response: Response | None) -> None:

@@ -159,6 +159,21 @@ def test_a_damaged_node_is_replaced_once_it_is_declared_dead_and_its_files_are_k
 
 
 @pytest.mark.slow
+def test_beside_a_damaged_directory_the_node_of_a_lost_one_waits_for_the_operator() -> None:
+    story = Machines(3, 1, 1).rest()
+    machine = story.of[N1]
+    machine.stop()
+    machine.files.flip(f"{CORES}/2/identity", 20)
+    machine.files.remove_tree(f"{CORES}/3")
+    machine.start()
+    for node in ("n1+2", "n1+3"):
+        story.run(10.0)
+        assert f"kvctl node rm --dead {node}" in story.warning()
+        assert story.order("DELETE", f"/v1/nodes/{node}?dead=1")[0] in (200, 202)
+    assert story.rest().of[N1].nodes() == ["n1", "n1+4", "n1+5"]
+
+
+@pytest.mark.slow
 def test_the_log_of_a_node_that_a_recovery_removed_is_kept_even_without_tablets() -> None:
     story = Machines(2, 1, 1).rest()
     files = story.of[N1].files
