@@ -108,12 +108,13 @@ class ExtraNodes:
             is_vacant = found[core].is_unused if core in found else core not in damaged
             if is_vacant and self._map.nodes[self._node.me].state == MEMBER:
                 found[core] = await self._add(core, self._id_for(core, found))
-        if damaged and missing:
-            # A dead node's removal may wait for another missing node, to which its replicas are to move.
-            named = min(missing, key=lambda node: (self._map.nodes[node].state == DEAD, node))
+        undecided = sorted(node for node in missing if self._map.nodes[node].state != DEAD)
+        if damaged and undecided:
+            # Without `--no-wait`, the first removal could wait to move a replica to the next missing node.
+            commands = " and ".join(f"`kvctl node rm --dead {node} --no-wait`" for node in undecided)
             raise Corrupt(
-                f"the file `identity` in {directory_of(self._data, damaged[0])} is damaged or missing: "
-                f"restore it, or run `kvctl node rm --dead {named}`"
+                f"no usable directory is found for {' and '.join(undecided)}, and the file `identity` in "
+                f"{directory_of(self._data, damaged[0])} is damaged or missing: restore it, or run {commands}"
             )
 
     def _read_directories(self) -> tuple[dict[int, DirectoryIdentity], list[int], list[int]]:

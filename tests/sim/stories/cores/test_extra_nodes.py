@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from itertools import count
 
@@ -166,9 +167,9 @@ def test_beside_a_damaged_directory_the_node_of_a_lost_one_waits_for_the_operato
     machine.files.flip(f"{CORES}/2/identity", 20)
     machine.files.remove_tree(f"{CORES}/3")
     machine.start()
-    for node in ("n1+2", "n1+3"):
+    for node, *others in (["n1+2", "n1+3"], ["n1+3"]):
         story.run(10.0)
-        assert f"kvctl node rm --dead {node}" in story.warning()
+        assert re.findall(r"kvctl node rm --dead (\S+) --no-wait", story.warning()) == [node, *others]
         assert story.order("DELETE", f"/v1/nodes/{node}?dead=1")[0] in (200, 202)
     assert story.rest().of[N1].nodes() == ["n1", "n1+4", "n1+5"]
 
