@@ -53,6 +53,8 @@ class Limp:
             self.cluster.network,
             sorted({*self.cluster.node_ids(), NEWCOMER} - {self.lame}),
         )
+        # A new set, because timers of earlier faults still remove their links from the old one.
+        network.cut = set(network.cut)
         if self.manner == "deaf":
             network.cut |= {(other, self.lame) for other in others}
         elif self.manner == "mute":
