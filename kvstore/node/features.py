@@ -178,6 +178,11 @@ LEVELS: Final = (
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 3),
         settings=("browser_hosts",),
     ),
+    Level(
+        release="0.5.0",
+        ops=commands.parts_of_level(4),
+        queries=queries.names_of_level(4),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
