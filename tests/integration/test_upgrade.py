@@ -22,15 +22,16 @@ from kvstore.apps import Experiments, SharedCache
 from kvstore.base.config import Config, split_address
 from kvstore.base.config.settings import SECTIONS
 from kvstore.client import Client
+from kvstore.node.features import SUPPORTED
 from kvstore.node.meta.joining import certificate_files, settings_for
 from tests.support.busy_cluster import WRITES, BusyCluster, busy
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
-from tests.support.releases import FIRST_RELEASE, PROJECT, SECOND_RELEASE, released
+from tests.support.releases import FIRST_RELEASE, PROJECT, RELEASES, SECOND_RELEASE, released
 
-THIRD_RELEASE = "097fbee5"
+RAISED = f'{{"feature_level": {SUPPORTED}}}\n'
 WRITES_BETWEEN = 200
 WAIT_S_MAX = 5.0
 """Allows for an election, and a few retries by the caller."""
@@ -109,7 +110,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
 
         await releases.replace("n1")
         raised = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", "-o", "jsonl")
-        assert (raised.returncode, raised.stdout) == (0, '{"feature_level": 3}\n')
+        assert (raised.returncode, raised.stdout) == (0, RAISED)
         await load.acknowledge(WRITES_BETWEEN)
         cluster.start(newcomer)
         await asyncio.to_thread(wait_for_replicas, cluster, newcomer)
@@ -119,7 +120,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         releases.take_back("n3")
         cluster.start("n3")
         assert await asyncio.to_thread(cluster.wait_for_exit, "n3") == 1
-        assert "has format 4" in cluster.log("n3")
+        assert f"has format {SUPPORTED + 1}" in cluster.log("n3")
 
         # A new feature: the node list has information about a node that is down.
         (down,) = [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
@@ -135,14 +136,14 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         cluster.start()
         await asyncio.to_thread(cluster.wait_until_served, 60)
         await load.acknowledge(WRITES_BETWEEN)
-    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {3}
+    assert {cluster.get(name, "/v1/cluster")["feature_level"] for name in cluster.names} == {SUPPORTED}
     assert load.contradictions() == []
     assert waited_s < WAIT_S_MAX, "renewing nodes one by one held a write up"
     assert "malformed" not in "".join(map(cluster.log, cluster.names))
     await asyncio.to_thread(use_all_that_is_new, cluster)
 
 
-@pytest.mark.parametrize(("revision", "release"), [(SECOND_RELEASE, "0.2.0"), (THIRD_RELEASE, "0.3.0")])
+@pytest.mark.parametrize(("release", "revision"), list(RELEASES.items())[1:])
 async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, revision: str, release: str
 ) -> None:
@@ -166,7 +167,7 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
             await releases.replace("n2", by_first=True)
             await load.acknowledge(WRITES_BETWEEN)
             refused = await asyncio.to_thread(kvctl, cluster, "cluster", "upgrade", asked="n1")
-            assert (refused.returncode, f"n2 runs release {release}" in refused.stderr) == (7, True)
+            assert (refused.returncode, f"n2 runs release {release}.0" in refused.stderr) == (7, True)
 
             # The new level shortens the leases while they are in use.
             await releases.replace("n2")
@@ -181,11 +182,12 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
         assert not re.search("malformed|Traceback|the state on", logs)
 
 
-@pytest.mark.parametrize(("level", "revision"), [(1, SECOND_RELEASE), (2, THIRD_RELEASE)])
+@pytest.mark.parametrize(("level", "revision"), list(enumerate(RELEASES.values()))[1:])
 def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
     tmp_path: Path, level: int, revision: str
 ) -> None:
-    listing = "from kvstore.config.settings import *; print(*(each[0] for each in describe_settings()))"
+    package = "kvstore.config" if level < 3 else "kvstore.base.config"
+    listing = f"from {package}.settings import *; print(*(each[0] for each in describe_settings()))"
     known = subprocess.check_output(
         [sys.executable, "-c", listing], cwd=released(revision, tmp_path), text=True
     )
@@ -226,7 +228,7 @@ def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: P
         refused = kvctl(old, "cluster", "upgrade")
         assert (refused.returncode, "_redis/mine" in refused.stderr) == (7, True)
         assert kvctl(old, "del", "_redis/mine").returncode == 0
-        assert kvctl(old, "cluster", "upgrade", "-o", "jsonl").stdout == '{"feature_level": 3}\n'
+        assert kvctl(old, "cluster", "upgrade", "-o", "jsonl").stdout == RAISED
         refused = kvctl(old, "backup", "restore", backup)
         assert refused.returncode != 0
         assert "the backup has the key _redis/mine" in refused.stderr
@@ -354,18 +356,24 @@ def use_all_that_is_new(cluster: LocalCluster) -> None:
         assert SharedCache(kv, "pages").get_or_load("a", lambda key: b"1") == b"1"
 
 
-def test_a_directory_of_the_first_release_opens_unchanged(tmp_path: Path, first_release: Path) -> None:
-    with served_cluster(tmp_path, nodes=1, shards=1, environment={"PYTHONPATH": str(first_release)}) as old:
-        assert "feature_level" not in old.get("n1", "/v1/cluster"), "not the first release"
+@pytest.mark.parametrize("level", [0, len(RELEASES) - 1])
+def test_a_directory_of_the_first_or_last_release_opens_unchanged(tmp_path: Path, level: int) -> None:
+    release = str(released(list(RELEASES.values())[level], tmp_path))
+    with served_cluster(tmp_path, nodes=1, shards=1, environment={"PYTHONPATH": release}) as old:
+        old.wait_until(
+            lambda: old.get("n1", "/v1/cluster").get("feature_level") == (level or None),
+            60,
+            "not that release",
+        )
         assert kvctl(old, "put", "a", "1").returncode == 0
         old.stop("n1")
         old.environment.clear()
         old.start()
         old.wait_until_served(60)
         assert kvctl(old, "get", "a").stdout == "1"
-        assert old.get("n1", "/v1/cluster")["feature_level"] == 0
+        assert old.get("n1", "/v1/cluster")["feature_level"] == level
         old.stop("n1")
-        old.environment["PYTHONPATH"] = str(first_release)
+        old.environment["PYTHONPATH"] = release
         old.start()
         old.wait_until_served(60)
         assert kvctl(old, "get", "a").stdout == "1"

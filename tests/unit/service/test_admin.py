@@ -128,7 +128,7 @@ class TestCluster:
         assert [each.release for each in rows] == [__version__] * 4  # type: ignore[attr-defined]
         row = wait(script, view_of(script).cluster())
         assert row.feature_level == SUPPORTED  # type: ignore[attr-defined]
-        assert row.feature_levels == {"n1": 3, "n2": 3, "n3": 3, "n4": None}  # type: ignore[attr-defined]
+        assert row.feature_levels == dict.fromkeys(("n1", "n2", "n3"), SUPPORTED) | {"n4": None}  # type: ignore[attr-defined]
 
     @pytest.mark.slow
     def test_a_shard_without_leader_makes_it_unavailable(self, script: Script) -> None:

@@ -50,7 +50,7 @@ class BadDay(Scenario):
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
         super().__init__(seed, **how | {"check_invariants": False})
         self.faults.fired.clear()
-        self.level = self.rng.choice((2, SUPPORTED) if self.aim.faults else (1, 2, SUPPORTED, SUPPORTED))
+        self.level = self.rng.choice((2, SUPPORTED) if self.aim.faults else range(1, SUPPORTED + 1))
         for machine in self.cluster.machines.values():
             machine.supported = self.level
         self.cluster.maintenance = self.rng.choice((MaintenanceSettings(flush_after_s=1.0), _SHORT_LOGS))
@@ -65,9 +65,7 @@ class BadDay(Scenario):
         has_full_disks = self.aim.has("full disk", by_seed=Random(f"{seed}/full").random() < FULL_DISKS_SHARE)
         self._full_disks = FullDisks(self) if has_full_disks else None
         by_seed = Random(f"{seed}/removal").random() < UNKNOWN_REMOVAL_SHARE
-        self.has_unknown_removal = (
-            self.aim.has("unknown removal", by_seed=by_seed) and self.level == SUPPORTED
-        )
+        self.has_unknown_removal = self.aim.has("unknown removal", by_seed=by_seed) and self.level >= 3
         """The recovery goes through a node that was removed while it was down."""
 
     def _make_cluster(self) -> SimCluster:

@@ -7,6 +7,8 @@ from base64 import b64decode
 import msgspec
 import pytest
 
+from kvstore import __version__
+from kvstore.node.features import SUPPORTED
 from kvstore.node.meta import joining
 from kvstore.node.meta.cluster_map import MEMBER
 from kvstore.types import NodeId
@@ -132,7 +134,7 @@ def test_what_is_refused_says_why(script: Script) -> None:
     status, code, detail = refusal(script, N1, id="n4", **said)
     assert (status, detail) == (400, "10.0.0.3:7400 is an address of n3: expected free ones for n4")
     status, code, detail = refusal(script, N1, id="n4", **said | {"feature_level": 0, "release": "0.1.0"})
-    assert "n4 runs release 0.1.0, and the cluster is at feature level 3" in detail
+    assert f"n4 runs release 0.1.0, and the cluster is at feature level {SUPPORTED}" in detail
     assert refusal(script, N1, id="no/name")[:2] == (400, "invalid-argument")
 
 
@@ -141,7 +143,7 @@ def test_a_node_may_come_to_the_addresses_of_one_that_is_gone_for_good(script: S
     script.kill(N3)
     script.run(2.0)
     said = {"id": "n4", "directory": "ab" * 16, "client": "10.0.0.3:7400", "peer": "10.0.0.3:7500"}
-    said |= {"release": "0.4.0", "feature_level": 3, "host": "h3"}
+    said |= {"release": __version__, "feature_level": SUPPORTED, "host": "h3"}
     assert refusal(script, N1, **said)[0] == 400
     assert script.ask(N1, "DELETE", "/v1/nodes/n3?dead=1").status == 202
     answer = script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said))

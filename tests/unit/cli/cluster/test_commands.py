@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.cli.cluster import node
+from kvstore.node.features import SUPPORTED
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.unit.cli.conftest import Run, cluster_of
 
@@ -19,7 +20,7 @@ def test_the_status_is_facts_for_people_and_a_document_for_programs(run: Run) ->
 
 def test_an_upgrade_reports_the_level_in_force(run: Run) -> None:
     done = run("cluster", "upgrade", "-o", "json")
-    assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": 3})
+    assert (done.exit_code, json.loads(done.stdout)) == (0, {"feature_level": SUPPORTED})
 
 
 def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cluster: LiveCluster) -> None:

@@ -57,13 +57,13 @@ def test_a_new_cluster_begins_at_its_release_and_has_a_record_of_every_node() ->
     script = Script()
     script.start()
     script.run(1.0)
-    assert levels(script) == [3, 3, 3]
+    assert levels(script) == [SUPPORTED] * 3
     assert meta_keys(script) == [b"level", b"node/n1", b"node/n2", b"node/n3", b"settings"]
     (row,) = script.replica(N1, META_SHARD).machine.query(["gets", [b"node/n2"]])
     record = msgspec.json.decode(row[0])
     assert record["directory"] == script.process(N2).node.directory.identity.directory.hex()
     assert (record["client"], record["host"], record["release"]) == ("10.0.0.2:7400", "h2", __version__)
-    assert upgrade(script) == (200, {"feature_level": 3})
+    assert upgrade(script) == (200, {"feature_level": SUPPORTED})
 
 
 @pytest.mark.slow
@@ -170,7 +170,7 @@ def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> No
     script.kill(N1)
     with patch.object(Node, "_settle", lambda node: None):
         script.restart(N1)
-    assert levels(script) == [3, 3, 3]
+    assert levels(script) == [SUPPORTED] * 3
 
 
 @pytest.mark.slow

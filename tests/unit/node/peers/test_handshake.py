@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore import __version__
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import PROTOCOL, Hello, NodeAddress
 from kvstore.node.features import Features
@@ -81,7 +82,7 @@ def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_learns_the_
     )
     complaint = old.refusal(new.hello(Lane.CONTROL))
     assert complaint is not None
-    assert "node n2 runs release 0.1.0: run release 0.4.0 there, as n1 does" in complaint
+    assert f"node n2 runs release 0.1.0: run release {__version__} there, as n1 does" in complaint
     # The first release's Hello ends with its address.
     silent = Hello(PROTOCOL, "demo", None, N2, 0, 0, b"", NodeAddress(N2, 1, "", ""))
     assert "n2 runs release 0.1.0" in str(new.refusal(silent))
