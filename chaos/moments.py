@@ -20,9 +20,9 @@ from chaos.checkers.moments import ACCOUNTS, OPENING, Copy, Write, check_copy
 from chaos.faults.growth import Split
 from chaos.targets.cluster import TargetError
 from chaos.targets.local import PROJECT, LocalCluster, die_with_parent
-from kvstore.cli.backup import folding, moments
-from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.sources import no_progress
+from kvstore.backup.archive import folding, moments
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.full.sources import no_progress
 from kvstore.client import Client, op
 from kvstore.errors import KvError
 

@@ -9,6 +9,7 @@ from typing import IO, Any
 import click
 
 from kvstore import errors
+from kvstore.backup.errors import BackupError
 from kvstore.cli import exit_codes, output
 
 _UNKNOWN = "may have happened"
@@ -82,6 +83,8 @@ def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
 
     A write that failed and a write with an unknown outcome share exit code 6. Scripts tell them apart by
     searching the message for the texts of `_CERTAIN` and `_UNKNOWN`, so do not reword those texts."""
+    if isinstance(error, BackupError):
+        return Failure(error.detail, exit_codes.of_error(error), error.next_step)
     tried = error.fields.get("tried")
     message = error.detail
     if tried:

@@ -6,6 +6,7 @@ import time
 
 import click
 
+from kvstore.backup.events import Copied, Event, Note, Notice, Trouble
 from kvstore.cli import output
 
 PAUSE_S = 0.25
@@ -17,6 +18,7 @@ class Progress:
 
     def __init__(self, what: str, *, is_quiet: bool) -> None:
         self._what = what
+        self._is_quiet = is_quiet
         self._is_shown = output.is_interactive(is_quiet=is_quiet)
         self._began_at = self._shown_at = time.monotonic()
         self.keys = 0
@@ -36,6 +38,14 @@ class Progress:
             self._shown_at = now
             click.echo(_CLEARED + self.text(), nl=False, err=True)
 
+    def report(self, event: Event) -> None:
+        """The callback for `kvstore.backup`."""
+        if isinstance(event, Copied):
+            self.add(*event)
+        else:
+            self._clear()
+            show(event, is_quiet=self._is_quiet)
+
     def text(self) -> str:
         rate = self.keys / max(time.monotonic() - self._began_at, 0.001)
         return f"{self._what} {self.keys:,} keys, {self.bytes / 1e6:,.1f} MB, {rate:,.0f} keys/s"
@@ -48,3 +58,11 @@ class Progress:
     def _clear(self) -> None:
         if self._is_shown:
             click.echo(_CLEARED, nl=False, err=True)
+
+
+def show(event: Event, *, is_quiet: bool = False) -> None:
+    """The callback for `kvstore.backup` where there is no progress line."""
+    if isinstance(event, Trouble):
+        output.warn(event.text)
+    elif isinstance(event, Notice) or (isinstance(event, Note) and not is_quiet):
+        output.say(f"kvctl: {event.text}")

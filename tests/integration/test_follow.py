@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from chaos import moments
-from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.moments import text_of
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.archive.moments import text_of
 from kvstore.client import Client
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, LocalCluster, served_cluster

@@ -29,9 +29,9 @@ core.backup.pace: REST_S_MAX ROW_REST_S_MAX
 rules.caches.lfu: USES_MAX
 cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.options: RATE_MIN
-cli.backup.requests: IN_FLIGHT_MAX
-cli.backup.restoring: CLOCK_RATE_MAX
-cli.backup.reverting: NAMED_MAX
+backup.requests: IN_FLIGHT_MAX TTL_MS_MIN
+backup.full.restoring: CLOCK_RATE_MAX
+backup.full.reverting: NAMED_MAX
 cli.cluster.resize: UNAWARE_POLLS_MAX
 cli.cluster.shard: POLL_TIMEOUT_S_MIN
 cli.cluster.shard_count: SHARDS_MAX

@@ -13,10 +13,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cli.backup import folding, following
-from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.following import Follower, Options
-from kvstore.cli.backup.sources import no_progress
+from kvstore.backup.archive import folding, following
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.archive.following import Follower, Options
+from kvstore.backup.full.sources import no_progress
+from kvstore.cli.progress import show
 from kvstore.core.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
 from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 
@@ -29,7 +30,7 @@ def state_at(number):
 
 def restored(directory, time_ms=None, warn=lambda text: None):
     """Returns the number of the cut that is taken, after checking all of its keys."""
-    with folding.opened(directory, time_ms, warn) as moment:
+    with folding.opened(directory, time_ms, lambda event: warn(event.text)) as moment:
         blocks = moment.rows_of(moment.manifest.shards[0], no_progress)
         rows = sorted((row[0], row[1]) for rows in blocks for row in rows)
         number = moment.cut.position.shards[0].revision
@@ -55,7 +56,6 @@ class Script:
         """Cuts: the present one, the first that a stream can begin at, and the last that is durable."""
         self.time_ms = lambda number: EPOCH_MS + 1000 * number
         self.fulls_at = set()
-        self.told = []
         script, start_full, on_cut = self, Follower._start_full, Follower._on_cut
 
         def start_and_wait(follower, first):
@@ -89,7 +89,7 @@ class Script:
 
         driver = SimpleNamespace(call=cluster, close=lambda: None)
         with suppress(_End):
-            Follower(directory, Options(None, keep, 3600, 3600, None), lambda: driver, self.told.append).run()
+            Follower(directory, Options(None, keep, 3600, 3600, None), lambda: driver, show).run()
 
 
 class _Stream:

@@ -1,1 +1,1 @@
-"""`kvctl backup`: creates, verifies and restores backups."""
+"""The options, questions and output of `kvctl backup` and `kvctl mirror`. `kvstore.backup` does the work."""

@@ -9,19 +9,20 @@ from typing import Any
 
 import click
 
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.archive.following import Follower, Options
+from kvstore.backup.archive.moments import text_of
+from kvstore.backup.errors import checked
+from kvstore.backup.full import folder
+from kvstore.backup.full.sources import require_intact
 from kvstore.cli import output
-from kvstore.cli.backup import folder
-from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.following import Follower, Options
-from kvstore.cli.backup.moments import text_of
 from kvstore.cli.backup.options import REQUEST_S, rate_option
-from kvstore.cli.backup.sources import checked, require_intact
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes.child import graceful_termination
-from kvstore.cli.progress import Progress
+from kvstore.cli.progress import Progress, show
 from kvstore.core.backup.messages import FOLLOWER_NAME
 
 
@@ -57,7 +58,7 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     warn_unused("with follow, which only writes messages to stderr", "output")
     with writing_to(directory), graceful_termination(), folder.locked(directory):
         connect = partial(settings.driver, REQUEST_S, is_long=True)
-        Follower(directory, Options(**options), connect, settings.tell).run()
+        Follower(directory, Options(**options), connect, partial(show, is_quiet=settings.is_quiet)).run()
 
 
 def inspect(settings: Settings, directory: Path) -> None:

@@ -14,21 +14,22 @@ from typing import Any
 
 import click
 
+from kvstore.backup.archive import layout, moments
+from kvstore.backup.full import files as backup_files
+from kvstore.backup.full import folder, sources
+from kvstore.backup.full.copying import Copier, write_directory
+from kvstore.backup.full.files import PartWriter
+from kvstore.backup.full.restoring import Restorer
+from kvstore.backup.full.sources import require_intact
+from kvstore.backup.requests import restore_step
 from kvstore.cli import exit_codes, output
-from kvstore.cli.backup import archive, folder, moments, sources
-from kvstore.cli.backup import files as backup_files
-from kvstore.cli.backup.copying import Copier, write_directory
-from kvstore.cli.backup.files import PartWriter
 from kvstore.cli.backup.options import REQUEST_S, rate_option
-from kvstore.cli.backup.requests import restore_step
-from kvstore.cli.backup.restoring import Restorer
-from kvstore.cli.backup.sources import require_intact
 from kvstore.cli.command import LazyGroup, warn_unused
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.processes.child import graceful_termination
-from kvstore.cli.progress import Progress
+from kvstore.cli.progress import Progress, show
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.core.backup import stream
@@ -93,22 +94,25 @@ def create(
         pace = Pace(None if rate is None else rate * 1e6)
 
         def copier() -> Copier:
-            return Copier(driver, pace, progress, is_partial=is_partial)
+            return Copier(driver, pace, progress.report, is_partial=is_partial)
 
         if isinstance(directory, str):
             manifest = _write_stream(copier())
         elif keep is None:
             with writing_to(directory):
-                manifest = write_directory(directory, copier, progress, is_partial)
+                manifest = write_directory(directory, copier, progress.report, is_partial)
         else:
-            with writing_to(directory), graceful_termination(), folder.new_directory(directory) as made:
-                manifest = write_directory(made, copier, progress, is_partial)
+            with writing_to(directory), graceful_termination(), folder.new_directory(directory, show) as made:
+                manifest = write_directory(made, copier, progress.report, is_partial)
                 if damaged := backup_files.damage(made, manifest, sources.no_progress):
                     # Later runs check only sizes, and would count it among the backups to keep.
                     backup_files.remove(made, manifest)
                     problem = f"the new backup did not read back intact, and was deleted: {damaged[0]}"
                     raise Failure(problem, exit_codes.CHECK_FAILED, f"check the disk of {directory}")
-                more = {"directory": str(made), "removed": [str(each) for each in folder.prune(made, keep)]}
+                more = {
+                    "directory": str(made),
+                    "removed": [str(each) for each in folder.prune(made, keep, show)],
+                }
     _warn_if_partial(manifest)
     if directory != STDIO:
         settings.show_on_request(_facts(manifest) | more)
@@ -226,15 +230,16 @@ def restore(
         with _restorable(_path_of(source), at_ms, is_partial) as found:
             _restore_all(settings, found, _path_of(source), rate)
     else:
-        from kvstore.cli.backup import reverting
+        from kvstore.backup.full import reverting
+        from kvstore.cli.backup.prefix import check, revert
         from kvstore.cli.keys.kv import key_of
 
-        choices = reverting.Choices(key_of(prefix), only_missing, delete_new, yes, rate)
-        choices.check()
+        choices = reverting.Choices(key_of(prefix), only_missing, delete_new, rate)
+        check(choices, yes)
         with _restorable(_path_of(source), at_ms, is_partial, choices.prefix) as found:
             _warn_if_partial(found.manifest)
             with _resumable():
-                reverting.revert(settings, found, choices, settings.timeout(REQUEST_S))
+                revert(settings, found, choices, yes, settings.timeout(REQUEST_S))
 
 
 @contextmanager
@@ -243,9 +248,9 @@ def _restorable(
 ) -> Iterator[sources.Source]:
     """Opens a backup or a moment of an archive. Unless it comes through a pipe, it has been verified."""
     if path is not None and _is_archive(path):
-        from kvstore.cli.backup import folding
+        from kvstore.backup.archive import folding
 
-        with folding.opened(path, at_ms, output.warn, prefix) as moment:
+        with folding.opened(path, at_ms, show, prefix) as moment:
             time = moment.manifest.created
             output.say(f"kvctl: taking the moment {time}; to resume or repeat, give --at {time}")
             yield moment
@@ -257,7 +262,7 @@ def _restorable(
         if at_ms is not None:
             problem = "--at needs the directory of `kvctl backup follow`, and this is a single backup"
             step = f"for its moment, {found.manifest.created}, omit --at"
-            if path is not None and (whole := archive.around(path.resolve().parent)):
+            if path is not None and (whole := layout.around(path.resolve().parent)):
                 step = f"name the archive: {whole}"
             raise Failure(problem, exit_codes.USAGE, step)
         if found.manifest.missing and not is_partial:
@@ -267,16 +272,16 @@ def _restorable(
 
 
 def _is_archive(path: Path) -> bool:
-    if whole := archive.around(path):
+    if whole := layout.around(path):
         raise Failure(f"{path} is a part of an archive", exit_codes.USAGE, f"name the archive: {whole}")
-    return archive.is_archive(path)
+    return layout.is_archive(path)
 
 
 def _restore_all(settings: Settings, found: sources.Source, path: Path | None, rate: float | None) -> None:
-    is_of_archive = path is not None and archive.is_archive(path)
+    is_of_archive = path is not None and layout.is_archive(path)
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
         try:
-            Restorer(driver, found, progress, is_of_archive).run(
+            Restorer(driver, found, progress.report, is_of_archive).run(
                 _stored(settings), rate, sources.keys_again(found, path)
             )
         except Corrupt as error:
@@ -293,7 +298,11 @@ def _restore_all(settings: Settings, found: sources.Source, path: Path | None, r
 
 
 def _path_of(source: Path | str) -> Path | None:
-    return None if isinstance(source, str) else source
+    if isinstance(source, Path):
+        return source
+    if sys.stdin.buffer.isatty():
+        raise click.UsageError("- reads the backup from stdin, which is a terminal: pipe the backup in")
+    return None
 
 
 def _stored(settings: Settings) -> Iterator[Item]:

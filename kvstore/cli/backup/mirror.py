@@ -7,11 +7,20 @@ from contextlib import closing
 
 import click
 
-from kvstore.cli.backup.mirroring import Mirror
+from kvstore.backup.errors import TargetError
+from kvstore.backup.mirroring import Mirror
 from kvstore.cli.command import Command
+from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
+from kvstore.cli.progress import Progress
+from kvstore.errors import KvError, StandbyRefused, Unauthenticated
 
 REQUEST_S = 15.0
+_NEXT_STEPS = {
+    "promoted": "to mirror the other way, see 'Survive the loss of a site' in the manual",
+    "not-empty": "check the direction: --endpoints is the source, and --to must be an empty cluster",
+    "other-mirror": "stop that mirror first",
+}
 
 
 class _TargetSettings(Settings):
@@ -73,5 +82,22 @@ def mirror(
     with (
         closing(settings.driver(REQUEST_S, is_long=True)) as source_driver,
         closing(target.driver(REQUEST_S, is_long=True)) as target_driver,
+        Progress("copied", is_quiet=settings.is_quiet) as progress,
     ):
-        Mirror(source_driver, target_driver, may_recopy=recopy, is_quiet=settings.is_quiet).run()
+        try:
+            Mirror(source_driver, target_driver, progress.report, may_recopy=recopy).run()
+        except TargetError as error:
+            raise _of_target(error.cause) from error
+
+
+def _of_target(error: KvError) -> Failure:
+    if not isinstance(error, StandbyRefused):
+        error.detail = f"the target: {error.detail}"
+    failure = of_error(error)
+    if isinstance(error, StandbyRefused):
+        failure.next_step = _NEXT_STEPS.get(error.fields.get("reason", ""))
+    elif isinstance(error, Unauthenticated):
+        failure.next_step = "set KVCTL_TO_TOKEN; a standby also accepts the tokens of its source"
+    elif error.retryable:
+        failure.next_step = "check --to, and that the target's nodes run"
+    return failure

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvstore.backup.full.files import incomplete, read_manifest
 from kvstore.cli import exit_codes, output
-from kvstore.cli.backup.files import incomplete, read_manifest
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
@@ -72,9 +72,9 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
 
 def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Finding:
     """Checks the directory of `kvctl backup follow`, as `kvctl backup inspect` does."""
-    from kvstore.cli.backup.archive import Catalog
-    from kvstore.cli.backup.moments import text_of
-    from kvstore.cli.backup.sources import checked
+    from kvstore.backup.archive.catalog import Catalog
+    from kvstore.backup.archive.moments import text_of
+    from kvstore.backup.errors import checked
 
     catalog, verify = checked(lambda: Catalog(directory)), f"kvctl backup verify {directory}"
     if not catalog.runs or catalog.manifests[catalog.runs[-1][-1].full].cluster_id != cluster_id:
@@ -90,9 +90,9 @@ def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Fin
 
 def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:
     """Checks the newest backup that is not partial, by its manifest and file sizes only."""
-    from kvstore.cli.backup import archive
+    from kvstore.backup.archive import layout
 
-    if archive.is_archive(backups):
+    if layout.is_archive(backups):
         return _newest_moment(backups, cluster_id, age_s)
     own, unreadable, other_count = list[tuple[datetime, Path, Manifest]](), list[Path](), 0
     for directory in sorted(each.parent for each in backups.glob(f"*/{MANIFEST}")):

@@ -29,15 +29,7 @@ from kvstore.core.backup.messages import (
     ShardCut,
 )
 from kvstore.core.placement.hashing import ShardMap
-from kvstore.errors import (
-    Compacted,
-    KvError,
-    OutcomeUnknown,
-    Overloaded,
-    ReadTimeout,
-    RevisionInFuture,
-    Unavailable,
-)
+from kvstore.errors import Compacted, DiskFull, KvError, OutcomeUnknown, RevisionInFuture
 from kvstore.types import ShardId
 
 CUT_S: Final = 1.0
@@ -50,7 +42,6 @@ COPY_S_MAX: Final = 86_400.0
 """For how long the history is pinned before the first cut is taken, while the full backup is copied."""
 PAGES_AT_ONCE: Final = 8
 """Shards are read side by side, so that the lag is not a round trip for each of them."""
-_PASSING: Final = (Unavailable, ReadTimeout, OutcomeUnknown, Overloaded)
 
 _Answer = TypeVar("_Answer")
 _Body = TypeVar("_Body", bound=CutRequest)
@@ -214,7 +205,9 @@ class Reader:
         request = _request("PUT", f"/v1/followers/{quote(self._name, '')}", report)
         try:
             yield from _ask([request], object, once=True)
-        except _PASSING as error:
+        except KvError as error:
+            if not is_passing(error):
+                raise
             # The next attempt needs a new lag.
             yield Wait(RETRY_S, error)
             return
@@ -235,6 +228,11 @@ class Reader:
             return now_s - self._opened_s < COPY_S_MAX
         # The pins of an idle shard expire, which spares it the writes, and so do those of a stuck consumer.
         return self._newest.get(stored.shard) != pin.revision and self._page_count != pin.page_count
+
+
+def is_passing(error: KvError) -> bool:
+    """Whether a follower or a mirror waits and tries again. All their requests are safe to repeat."""
+    return error.retryable or isinstance(error, OutcomeUnknown | DiskFull)
 
 
 def _starts(position: Position, cut: CutAnswer) -> list[ShardPosition]:
@@ -267,7 +265,7 @@ def _ask(requests: list[Request], kind: type[_Answer], *, once: bool = False) ->
                 answers[request] = msgspec.msgpack.decode(outcome, type=kind)
             elif isinstance(outcome, Compacted | RevisionInFuture):
                 raise StreamLost(_why_lost(outcome)) from outcome
-            elif once or not isinstance(outcome, _PASSING):
+            elif once or not is_passing(outcome):
                 raise outcome
             else:
                 error = outcome

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 import pytest
 import redis
 
-from kvstore.cli.backup.requests import redis_records, restore_step
+from kvstore.backup.requests import redis_records, restore_step
 from kvstore.client.blocking.driver import Driver
 from kvstore.ports.redis.engine import layout
 from kvstore.store.redis.space import prefix_of

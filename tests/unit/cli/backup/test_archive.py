@@ -13,11 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.cli.backup import archive, archive_writing, folder, following, requests, restoring
-from kvstore.cli.backup.archive import Catalog
-from kvstore.cli.backup.moments import text_of
-from kvstore.cli.backup.sources import no_progress
-from kvstore.cli.failures import Failure
+from kvstore.backup import requests
+from kvstore.backup.archive import following, layout, writing
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.archive.moments import text_of
+from kvstore.backup.errors import BackupError
+from kvstore.backup.full import folder, restoring
+from kvstore.backup.full.sources import no_progress
 from kvstore.core.backup.changes import Cut, StreamLost
 from kvstore.files import OsFile, OsFiles
 from tests.support.kvctl import run_kvctl
@@ -34,8 +36,8 @@ def followed(script, tmp_path):
     """Cuts 1 to 12. The second full backup replays from file 3 (cut 6), and restores from file 4 (cut 7)."""
     script.fulls_at = {5}
     script.follow(tmp_path / "a", until=12)
-    [series] = archive.series_in(tmp_path / "a")
-    assert [full.path.name for full in archive.fulls_in(series)][1] == "full-0000000003-0000000004"
+    [series] = layout.series_in(tmp_path / "a")
+    assert [full.path.name for full in layout.fulls_in(series)][1] == "full-0000000003-0000000004"
     return series
 
 
@@ -96,16 +98,16 @@ def test_a_kill_after_any_system_call_loses_no_confirmed_cut_and_changes_no_fini
         script.follow(directory, until=now + 3)
         after = all_restored(directory)
         assert set(after) >= {*before, confirmed or now + 1, now + 1, now + 3}, number
-        [series] = archive.series_in(directory)
+        [series] = layout.series_in(directory)
         cuts = []
-        for file in archive.changes_in(series):
+        for file in layout.changes_in(series):
             with file.reader() as reader:
                 cuts += [item.time_ms for item in reader.items() if isinstance(item, Cut)]
         assert cuts == sorted(set(cuts)), "no cut is repeated"
 
 
 def test_a_torn_open_file_goes_on_from_its_last_whole_cut(script, followed):
-    last = archive.changes_in(followed)[-1]
+    last = layout.changes_in(followed)[-1]
     content = last.path.read_bytes()
     last.path.unlink()
     last.open_path.write_bytes(content[:-60])
@@ -186,7 +188,7 @@ def test_after_too_long_an_absence_it_says_so_and_begins_anew(script, followed, 
     assert "has compacted them. Starting a new full backup" in capsys.readouterr().err
     assert all_restored(followed.parent) == [*range(1, 13), 41, 42]
     with pytest.raises(
-        Failure, match=f"gap: the nearest moments are {text_of(at(12))} and {text_of(at(41))}"
+        BackupError, match=f"gap: the nearest moments are {text_of(at(12))} and {text_of(at(41))}"
     ):
         restored(followed.parent, at(30))
 
@@ -196,7 +198,7 @@ def test_old_backups_go_with_their_changes_but_not_with_foreign_files(script, fo
     script.fulls_at = {14}
     script.follow(followed.parent, until=18, keep=2)
     assert all_restored(followed.parent) == list(range(7, 19))
-    assert archive.changes_in(followed)[0].number == 3
+    assert layout.changes_in(followed)[0].number == 3
     script.now = script.oldest = 40
     script.follow(followed.parent, until=45, keep=1)
     assert all_restored(followed.parent) == list(range(41, 46))
@@ -204,18 +206,18 @@ def test_old_backups_go_with_their_changes_but_not_with_foreign_files(script, fo
 
 
 def test_a_young_or_incomplete_backup_displaces_none(followed):
-    assert archive_writing.prune(followed.parent, 1, grace_s=3600) == []
+    assert writing.prune(followed.parent, 1, grace_s=3600) == []
     (followed / "full-0000000003-0000000004/shard-0").unlink()
-    assert archive_writing.prune(followed.parent, 1, grace_s=0) == []
+    assert writing.prune(followed.parent, 1, grace_s=0) == []
 
 
 @pytest.mark.parametrize("missing", [{3}, {4, 5}], ids=["a file is lost", "the stream ended with the backup"])
 def test_a_backup_that_restores_no_moment_displaces_none(followed, missing):
-    for file in archive.changes_in(followed):
+    for file in layout.changes_in(followed):
         if file.number in missing:
             file.path.unlink()
     before = all_restored(followed.parent)
-    archive_writing.prune(followed.parent, 1, grace_s=0)
+    writing.prune(followed.parent, 1, grace_s=0)
     assert all_restored(followed.parent) == before != []
 
 
@@ -239,7 +241,7 @@ def test_a_full_disk_is_named_and_the_next_run_goes_on(script, followed, monkeyp
 
     with monkeypatch.context() as patch:
         patch.setattr(OsFile, "write_at", fill_up)
-        with pytest.raises(Failure, match="disk of .* is full"):
+        with pytest.raises(BackupError, match="disk of .* is full"):
             script.follow(followed.parent, until=20)
     assert restored(followed.parent) == script.confirmed == 13
     script.follow(followed.parent, until=16)
@@ -251,14 +253,14 @@ def test_a_full_backup_without_room_waits_while_the_changes_go_on(script, follow
     script.fulls_at = {13}
     script.follow(followed.parent, until=16)
     assert "no new full backup for now: it needs" in capsys.readouterr().err
-    assert (len(archive.fulls_in(followed)), restored(followed.parent)) == (2, 16)
+    assert (len(layout.fulls_in(followed)), restored(followed.parent)) == (2, 16)
 
 
 def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
     before, script.id = contents(tmp_path), "c2"
-    with pytest.raises(Failure, match="archive of another cluster: shop with the id c1"):
+    with pytest.raises(BackupError, match="archive of another cluster: shop with the id c1"):
         script.follow(followed.parent, until=20, keep=1)
-    with pytest.raises(Failure, match="not empty, and no archive"):
+    with pytest.raises(BackupError, match="not empty, and no archive"):
         script.follow(tmp_path, until=20)
     assert contents(tmp_path) == before
     with folder.locked(followed.parent):
@@ -271,9 +273,9 @@ def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archiv
         raise StreamLost("this is another cluster")
 
     script.time_ms = replace_the_cluster
-    with pytest.raises(Failure, match="archive of another cluster"):
+    with pytest.raises(BackupError, match="archive of another cluster"):
         script.follow(followed.parent, until=20, keep=1)
-    assert archive.series_in(followed.parent) == [followed]
+    assert layout.series_in(followed.parent) == [followed]
     assert "Starting a new full backup" not in capsys.readouterr().err
 
 
@@ -286,7 +288,7 @@ def test_a_cluster_that_is_being_founded_is_not_taken_for_an_old_one(monkeypatch
 
 def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):
     script.level = 2
-    with pytest.raises(Failure, match="needs feature level 3"):
+    with pytest.raises(BackupError, match="needs feature level 3"):
         script.follow(tmp_path, until=1)
 
 
@@ -335,7 +337,7 @@ def test_a_moment_is_restored_into_an_empty_cluster_and_named(run, cluster, foll
 def test_an_interrupted_restore_names_the_moment_that_resumes_it(run, script, followed, monkeypatch):
     restore = ("backup", "restore", str(followed.parent))
     with monkeypatch.context() as patch:
-        patch.setattr(restoring.Restorer, "_fill", Mock(side_effect=Failure("interrupted")))
+        patch.setattr(restoring.Restorer, "_fill", Mock(side_effect=BackupError("interrupted")))
         assert "interrupted" in run(*restore).stderr
     script.follow(followed.parent, until=14)
     refused = run(*restore)
@@ -344,6 +346,6 @@ def test_an_interrupted_restore_names_the_moment_that_resumes_it(run, script, fo
 
 
 def test_a_part_of_an_archive_points_to_the_archive(followed):
-    full = archive.fulls_in(followed)[0].path
+    full = layout.fulls_in(followed)[0].path
     for arguments in (("verify", followed), ("restore", followed), ("restore", full, "--at", "now")):
         assert f"name the archive: {followed.parent}\n" in run_kvctl("backup", *map(str, arguments)).stderr

@@ -10,9 +10,8 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cli.backup.change_stream import ChangeStream
-from kvstore.cli.backup.copying import Copier
-from kvstore.cli.progress import Progress
+from kvstore.backup.change_stream import ChangeStream
+from kvstore.backup.full.copying import Copier
 from kvstore.client import Client
 from kvstore.core.backup import reader
 from kvstore.core.backup.changes import Cut, Position, StreamLost
@@ -23,9 +22,7 @@ from tests.unit.cli.conftest import Run
 
 
 def begun(client: Client) -> Position:
-    return Position.of_backup(
-        Copier(client._driver, Pace(), Progress("backup", is_quiet=True), is_partial=False).begin()
-    )
+    return Position.of_backup(Copier(client._driver, Pace(), print, is_partial=False).begin())
 
 
 @pytest.mark.slow

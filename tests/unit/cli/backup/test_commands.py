@@ -14,8 +14,8 @@ import msgpack
 import pytest
 from click.testing import Result
 
-from kvstore.cli.backup import copying
-from kvstore.cli.backup import files as backup_files
+from kvstore.backup.full import copying
+from kvstore.backup.full import files as backup_files
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.shares import few
 from tests.unit.cli.conftest import Run
@@ -228,7 +228,7 @@ def test_a_restore_keeps_its_rate(
     cluster.fill({b"large": Random(1).randbytes(500_000)})
     run("backup", "create", str(tmp_path))
     slept: list[float] = []
-    monkeypatch.setattr("kvstore.cli.backup.restoring.time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr("kvstore.backup.full.restoring.time", SimpleNamespace(sleep=slept.append))
     assert restore(run, new, tmp_path, "--rate", "0.1").exit_code == 0
     assert sum(slept) == pytest.approx(5.0, rel=0.01)
 

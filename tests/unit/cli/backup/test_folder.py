@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cli.backup import files, folder
+from kvstore.backup.full import files, folder
 from kvstore.core.backup.manifest import MANIFEST, encode
 from kvstore.files import OsFiles
 from tests.support.live_cluster import LiveCluster, problem
@@ -78,7 +78,7 @@ def test_a_failed_run_deletes_no_backup_and_leaves_no_files(
 def test_wrong_places_are_refused(run: Run, tmp_path: Path) -> None:
     assert run("backup", "create", str(dated(run, tmp_path, 2001)), "--keep", "1").exit_code == 2
     assert run("backup", "create", "-", "--keep", "1").exit_code == 2
-    with folder.new_directory(tmp_path):
+    with folder.new_directory(tmp_path, print):
         assert "another kvctl" in run("backup", "create", str(tmp_path), "--keep", "1").stderr
 
 

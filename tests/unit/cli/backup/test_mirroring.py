@@ -7,9 +7,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from kvstore.cli.backup import following, mirroring
-from kvstore.cli.backup.mirroring import Mirror
-from kvstore.cli.failures import Failure
+from kvstore.backup import mirroring
+from kvstore.backup.archive import following
+from kvstore.backup.errors import BackupError
+from kvstore.backup.mirroring import Mirror
 from kvstore.cli.global_settings import Settings
 from kvstore.core.backup.mirror import Feeder
 from kvstore.service.diagnosis import checks
@@ -29,8 +30,8 @@ def test_it_never_copies_a_cluster_that_has_taken_the_place_of_the_source() -> N
         return {"done": True, "id": b"s", "epoch": 2, "cut_ms": 1}
 
     source = SimpleNamespace(call=lambda *_: {"id": next(ids), "name": "paris", "feature_level": 3})
-    with pytest.raises(Failure, match="another cluster answers"):
-        Mirror(source, SimpleNamespace(call=target), may_recopy=True, is_quiet=True).run()
+    with pytest.raises(BackupError, match="another cluster answers"):
+        Mirror(source, SimpleNamespace(call=target), print, may_recopy=True).run()
     assert steps == ["claim"]
 
 
@@ -40,7 +41,7 @@ def test_the_cut_of_a_full_copy_ends_after_its_leases_and_users_were_read(monkey
     copier.copy = lambda *_: setattr(script, "now", 5) or SimpleNamespace(keys=0)
     monkeypatch.setattr(mirroring, "Copier", lambda *_, **__: copier)
     monkeypatch.setattr(mirroring, "_now_ms", lambda: script.now)
-    mirror = Mirror(None, None, may_recopy=False, is_quiet=True)
+    mirror = Mirror(None, None, print, may_recopy=False)
     mirror._stream = lambda position: nullcontext(())
     mirror._send = lambda step: facts.append(CutFacts(*step["cut"]))
     mirror._copy_and_follow(Feeder(b"s", 1, is_full=True), script.id)

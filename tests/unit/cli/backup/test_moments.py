@@ -1,6 +1,6 @@
 import pytest
 
-from kvstore.cli.backup.moments import parse, spans_for, text_of
+from kvstore.backup.archive.moments import parse, spans_for, text_of
 from kvstore.core.backup.change_files import GAP_MS_MAX, Span
 from kvstore.errors import InvalidArgument, NotFound
 

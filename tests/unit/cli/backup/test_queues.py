@@ -6,7 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.cli.backup import folding, restoring, scratch
+from kvstore.backup import scratch
+from kvstore.backup.archive import folding
+from kvstore.backup.full import restoring
 from kvstore.client import Client
 from kvstore.core.backup.changes import Cut, Keys, Position, ShardPosition
 from kvstore.core.placement.hashing import ShardMap

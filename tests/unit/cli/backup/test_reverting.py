@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvstore.cli.backup import reverting
+from kvstore.backup.full import reverting
 from kvstore.client import Client
 from tests.support.live_cluster import problem
 
@@ -67,7 +67,9 @@ def test_only_the_prefix_is_set_back_and_a_second_run_writes_nothing(run, kv, ba
 
 def test_keys_that_change_after_the_preview_are_left_alone(run, kv, backup, monkeypatch):
     raced = ("u/gone", "u/changed", "u/new")
-    monkeypatch.setattr(reverting, "_confirm", lambda count: [kv.put(key, "later") for key in raced])
+    monkeypatch.setattr(
+        "kvstore.cli.backup.prefix._confirm", lambda count: [kv.put(key, "later") for key in raced]
+    )
     done = revert(run, backup, "--delete-new")
     assert (done.exit_code, counts(done)) == (4, {"raced": 3, "same": 1})
     assert [values(kv)[key] for key in raced] == ["later"] * 3

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.backup.sources import StreamSource, no_progress
+from kvstore.backup.full.sources import StreamSource, no_progress
 from kvstore.core.backup import blocks
 from kvstore.errors import Corrupt
 from tests.support.live_cluster import LiveCluster

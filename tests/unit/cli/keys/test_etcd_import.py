@@ -5,7 +5,7 @@ from base64 import b64encode
 
 import pytest
 
-from kvstore.cli.backup import files as backup_files
+from kvstore.backup.full import files as backup_files
 from tests.support.live_cluster import LiveCluster
 
 PREFIX = b"_etcd/{etcd}/"

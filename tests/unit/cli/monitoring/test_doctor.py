@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cli.backup.files import read_manifest
+from kvstore.backup.full.files import read_manifest
 from kvstore.cli.monitoring import doctor
 from kvstore.core.backup.manifest import encode
 from kvstore.service.diagnosis import checks as checkup

@@ -15,13 +15,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.cli import exit_codes
-from kvstore.cli.backup import files
-from kvstore.cli.backup.files import PartFile, PartWriter
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, has_etcd, new_backup_id, page, records, release
-from kvstore.cli.backup.sources import checked
-from kvstore.cli.failures import Failure
-from kvstore.cli.progress import Progress
+from kvstore.backup.errors import BackupError, Misuse, checked
+from kvstore.backup.events import Copied, Notice, OnEvent
+from kvstore.backup.full import files
+from kvstore.backup.full.files import PartFile, PartWriter
+from kvstore.backup.requests import IN_FLIGHT_MAX, has_etcd, new_backup_id, page, records, release
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
@@ -41,7 +39,7 @@ class Copier:
         self,
         driver: Driver,
         pace: Pace,
-        progress: Progress,
+        report: OnEvent,
         *,
         is_partial: bool,
         backup_id: str | None = None,
@@ -51,7 +49,7 @@ class Copier:
         self._driver = driver
         self._is_partial = is_partial
         self._pace = pace
-        self._progress = progress
+        self._report = report
         self._unread = deque[ShardFile]()
         self._keepalive_at = 0.0
 
@@ -155,7 +153,7 @@ class Copier:
 
     def _copy_shard(self, part: ShardFile, open_part: OpenPart, backup_format: int) -> ShardFile:
         with closing(open_part(part)) as file:
-            self._progress.add(file.sum.rows, file.sum.bytes)
+            self._report(Copied(file.sum.rows, file.sum.bytes))
             after = None if file.last is None else file.last[0]
             while not file.is_finished:
                 asked_at = time.monotonic()
@@ -163,7 +161,7 @@ class Copier:
                 rows, after, cost = self._driver.call(asked, None)
                 took_s = time.monotonic() - asked_at
                 size = file.add(rows) if rows else 0
-                self._progress.add(len(rows), size)
+                self._report(Copied(len(rows), size))
                 if after is None:
                     file.finish()
                 self._sleep(self._pace.rest_s(took_s, len(rows), size, cost))
@@ -176,12 +174,12 @@ def _lease_row(listed: dict[str, Any]) -> list[Any]:
 
 
 def write_directory(
-    directory: Path, make_copier: Callable[[], Copier], progress: Progress, is_partial: bool
+    directory: Path, make_copier: Callable[[], Copier], report: OnEvent, is_partial: bool
 ) -> Manifest:
     """Takes a backup into an empty directory, or resumes the one that is there."""
 
-    def refuse(problem: str) -> Failure:
-        return Failure(f"{directory} {problem}", exit_codes.USAGE, "name another directory")
+    def refuse(problem: str) -> BackupError:
+        return Misuse(f"{directory} {problem}", "name another directory")
 
     def open_part(part: BackupFile) -> PartFile:
         return PartFile(directory / part.file)
@@ -209,7 +207,7 @@ def write_directory(
     except Compacted:
         if unfinished is None:
             raise
-        progress.say("kvctl: the revisions of the interrupted backup were compacted: starting over")
+        report(Notice("the revisions of the interrupted backup were compacted: starting over"))
         files.remove(directory, unfinished)
         manifest = copier.copy(begin(), open_part)
     files.write_manifest(directory, manifest)

@@ -12,8 +12,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from kvstore.cli.backup import archive
-from kvstore.cli.backup.archive import OPEN, SERIES_FORMAT, ChangeFile, Full
+from kvstore.backup.archive import layout
+from kvstore.backup.archive.layout import OPEN, SERIES_FORMAT, ChangeFile, Full
 from kvstore.core.backup import change_files
 from kvstore.core.backup.change_files import Header, Span
 from kvstore.core.backup.changes import Cut, Item, Position
@@ -100,14 +100,14 @@ def _publish(source: Path, target: Path) -> None:
 
 def publish_full(first: ChangeFile, restores_from: int) -> Full:
     full = Full(first.series, first.number, restores_from)
-    _publish(archive.open_full(first), full.path)
+    _publish(layout.open_full(first), full.path)
     return full
 
 
 def recover(series: Path) -> None:
     """Finishes each open file at its last intact cut, or deletes it if it has none."""
     (series / OPEN).mkdir(mode=0o750, exist_ok=True)
-    for file in archive.changes_in(series):
+    for file in layout.changes_in(series):
         if not file.path.exists():
             with suppress(Corrupt), file.reader() as reader:
                 with suppress(Corrupt):
@@ -120,7 +120,7 @@ def recover(series: Path) -> None:
 
 def end_of(series: Path) -> tuple[ChangeFile, Cut] | None:
     """The last file of a recovered series, and its last cut. Raises Corrupt."""
-    for file in archive.changes_in(series)[-1:]:
+    for file in layout.changes_in(series)[-1:]:
         with file.reader() as reader:
             reader.skip()
         assert reader.last is not None, "a whole file has a cut"
@@ -131,7 +131,7 @@ def end_of(series: Path) -> tuple[ChangeFile, Cut] | None:
 def new_series(directory: Path) -> Path:
     """Its name sorts after all others, even if the clock has gone back."""
     time = datetime.now(UTC)
-    for last in archive.series_in(directory)[-1:]:
+    for last in layout.series_in(directory)[-1:]:
         time = max(
             time, datetime.strptime(last.name, SERIES_FORMAT).replace(tzinfo=UTC) + timedelta(seconds=1)
         )
@@ -142,9 +142,9 @@ def new_series(directory: Path) -> Path:
 
 def abandon(series: Path) -> None:
     """Deletes what is of no use in a series that will not be continued."""
-    for path in archive.open_fulls_in(series).values():
+    for path in layout.open_fulls_in(series).values():
         remove_full(path)
-    if not archive.fulls_in(series):
+    if not layout.fulls_in(series):
         _drop(series, None)
 
 
@@ -154,8 +154,8 @@ def prune(directory: Path, keep: int, grace_s: float) -> list[Full]:
     A backup counts only with the files of changes that lead to its first moment, and only once it is
     `grace_s` old. A copy of the directory that began before it was finished does not have it, and needs the
     time to fetch the one before it."""
-    all_series, now_s = archive.series_in(directory), datetime.now(UTC).timestamp()
-    fulls = [full for series in all_series for full in archive.fulls_in(series)]
+    all_series, now_s = layout.series_in(directory), datetime.now(UTC).timestamp()
+    fulls = [full for series in all_series for full in layout.fulls_in(series)]
     counted = []
     for full in fulls:
         with suppress(Corrupt):
@@ -175,15 +175,15 @@ def prune(directory: Path, keep: int, grace_s: float) -> list[Full]:
 
 def _drop(series: Path, before: int | None) -> None:
     """Backups go first, so that an interruption leaves none whose changes are missing."""
-    for full in archive.fulls_in(series):
+    for full in layout.fulls_in(series):
         if before is None or full.replays_from < before:
             remove_full(full.path)
-    for file in archive.changes_in(series):
+    for file in layout.changes_in(series):
         if before is None or file.number < before:
             file.path.unlink(missing_ok=True)
             file.open_path.unlink(missing_ok=True)
     if before is None:
-        for path in archive.open_fulls_in(series).values():
+        for path in layout.open_fulls_in(series).values():
             remove_full(path)
         _remove_if_empty(series / OPEN)
         _remove_if_empty(series)

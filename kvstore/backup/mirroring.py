@@ -11,14 +11,12 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
-from kvstore.cli import exit_codes
-from kvstore.cli.backup.change_stream import ChangeStream
-from kvstore.cli.backup.copying import Copier
-from kvstore.cli.backup.files import PartWriter
-from kvstore.cli.backup.requests import cluster_of
-from kvstore.cli.cluster.promote import moment
-from kvstore.cli.failures import Failure, of_error
-from kvstore.cli.progress import Progress
+from kvstore.backup.change_stream import ChangeStream
+from kvstore.backup.errors import BackupError, CheckFailed, TargetError
+from kvstore.backup.events import Notice, OnEvent
+from kvstore.backup.full.copying import Copier
+from kvstore.backup.full.files import PartWriter
+from kvstore.backup.requests import cluster_of
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
@@ -27,29 +25,24 @@ from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Recor
 from kvstore.core.backup.manifest import LEASES, BackupFile, ShardFile
 from kvstore.core.backup.mirror import Feeder, Step, position_of
 from kvstore.core.backup.pace import Pace
-from kvstore.errors import Compacted, DiskFull, KvError, OutcomeUnknown, StandbyRefused, Unauthenticated
+from kvstore.core.backup.reader import is_passing
+from kvstore.errors import Compacted, KvError, StandbyRefused
 
 LEVEL = 3
 AGAIN_S = 1.0
-_PASSING = (OutcomeUnknown, DiskFull)
-_NEXT_STEPS = {
-    "promoted": "to mirror the other way, see 'Survive the loss of a site' in the manual",
-    "not-empty": "check the direction: --endpoints is the source, and --to must be an empty cluster",
-    "other-mirror": "stop that mirror first",
-}
 
 
 class Mirror:
-    def __init__(self, source: Driver, target: Driver, *, may_recopy: bool, is_quiet: bool) -> None:
+    def __init__(self, source: Driver, target: Driver, report: OnEvent, *, may_recopy: bool) -> None:
         self._source = source
         self._target = target
         self._may_recopy = may_recopy
-        self._progress = Progress("copied", is_quiet=is_quiet)
+        self._report = report
         self._follower = ""
         """This mirror's name at the source."""
 
     def run(self) -> NoReturn:
-        """Raises: Failure, or an error of the source. Once both clusters have answered, outlasts outages."""
+        """Raises BackupError, or an error of the source. Outlasts outages once both have answered."""
         claim = self._first_step()
         lost: str | None = None
         while True:
@@ -63,7 +56,7 @@ class Mirror:
             feeder, lost = Feeder(claimed["id"], claimed["epoch"], is_full=not position), None
             try:
                 if position:
-                    self._say(f"resuming after the standby's cut of {moment(cut_ms)}")
+                    self._say(f"resuming after the standby's cut of {_moment(cut_ms)}")
                     with self._stream(position_of(position)) as stream:
                         self._follow(stream, feeder)
                 else:
@@ -72,9 +65,9 @@ class Mirror:
                 lost = f"the mirror cannot go on from the standby's cut: {error.detail}"
             except StandbyRefused as error:
                 if error.fields.get("reason") != "superseded":
-                    raise _of_target(error) from error
+                    raise TargetError(error) from error
             except KvError as error:
-                if not (error.retryable or isinstance(error, (Compacted, *_PASSING))):
+                if not (is_passing(error) or isinstance(error, Compacted)):
                     raise
                 self._say(f"beginning again: {error.detail}")
             time.sleep(AGAIN_S)
@@ -84,17 +77,16 @@ class Mirror:
         try:
             target = cluster_of(self._target)
         except KvError as error:
-            raise _of_target(error) from error
+            raise TargetError(error) from error
         if source.get("standby") and source["id"] != target["id"]:
-            raise Failure(
+            raise CheckFailed(
                 f"the source is itself a standby, of {source['standby']['source']}",
-                exit_codes.CHECK_FAILED,
                 "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
             )
         for side, cluster in (("source", source), ("target", target)):
             if cluster.get("feature_level", 0) < LEVEL:
                 step = "upgrade its nodes, and run `kvctl cluster upgrade`"
-                raise Failure(f"the {side} is below feature level {LEVEL}", exit_codes.CHECK_FAILED, step)
+                raise CheckFailed(f"the {side} is below feature level {LEVEL}", step)
         self._follower = f"mirror-{target['id'][:8]}"
         process = f"pid {os.getpid()} on {socket.gethostname()[:100]!a} ({secrets.token_hex(4)})"
         return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}
@@ -108,17 +100,16 @@ class Mirror:
             except StandbyRefused as error:
                 seen_ms = error.fields.get("seen_ms")
                 if seen_ms is None or first_seen_ms not in (None, seen_ms):
-                    raise _of_target(error) from error
+                    raise TargetError(error) from error
                 first_seen_ms = seen_ms
             time.sleep(AGAIN_S / 2)
 
     def _copy_and_follow(self, feeder: Feeder, source_id: str) -> None:
         self._say("taking a full copy")
-        progress = self._progress
-        copier, begun_ms = Copier(self._source, Pace(), progress, is_partial=False), _now_ms()
+        copier, begun_ms = Copier(self._source, Pace(), self._report, is_partial=False), _now_ms()
         if copier.cluster["id"] != source_id:
             # It may be an empty one that has replaced the lost source.
-            raise Failure("another cluster answers at the source's address now", exit_codes.CHECK_FAILED)
+            raise CheckFailed("another cluster answers at the source's address now")
         unfinished = copier.begin()
         position = Position.of_backup(unfinished)
         records: list[Row] = []
@@ -131,8 +122,7 @@ class Mirror:
             return _Rows(records.extend)
 
         with self._stream(position) as stream:
-            with progress:
-                copied = copier.copy(unfinished, open_part)
+            copied = copier.copy(unfinished, open_part)
             # Leases and records are copied as they are now, so the cut's time comes after them.
             self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position)])
             self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
@@ -145,7 +135,7 @@ class Mirror:
                 stream.confirm(item)
 
     def _stream(self, position: Position) -> ChangeStream:
-        return ChangeStream(self._source, self._follower, position, self._progress.say)
+        return ChangeStream(self._source, self._follower, position, self._report)
 
     def _feed(self, feeder: Feeder, items: Iterable[Item]) -> None:
         for item in items:
@@ -153,7 +143,7 @@ class Mirror:
                 self._send(step)
 
     def _send(self, step: Step) -> dict[str, Any]:
-        """Repeats the step until the standby has done it. Raises: StandbyRefused, Failure."""
+        """Repeats the step until the standby has done it. Raises: StandbyRefused, TargetError."""
         is_troubled = False
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
@@ -164,8 +154,8 @@ class Mirror:
             except StandbyRefused:
                 raise
             except KvError as error:
-                if not (error.retryable or isinstance(error, _PASSING)):
-                    raise _of_target(error) from error
+                if not is_passing(error):
+                    raise TargetError(error) from error
                 if not is_troubled:
                     self._say(f"waiting for the standby: {error.detail}")
                 is_troubled = True
@@ -178,7 +168,7 @@ class Mirror:
             step = {**step, "rows": []} if "rows" in step else step
 
     def _say(self, text: str) -> None:
-        self._progress.say(f"kvctl: {text}")
+        self._report(Notice(text))
 
 
 class _Rows(PartWriter):
@@ -199,22 +189,12 @@ def _now_ms() -> int:
     return int(datetime.now(UTC).timestamp() * 1000)
 
 
-def _needs_copy(why: str, cut_ms: int) -> Failure:
-    return Failure(
-        f"{why}. The standby keeps its cut of {moment(cut_ms)}",
-        exit_codes.CHECK_FAILED,
+def _needs_copy(why: str, cut_ms: int) -> BackupError:
+    return CheckFailed(
+        f"{why}. The standby keeps its cut of {_moment(cut_ms)}",
         "if the source's present data is what you want, run the mirror with --recopy",
     )
 
 
-def _of_target(error: KvError) -> Failure:
-    if not isinstance(error, StandbyRefused):
-        error.detail = f"the target: {error.detail}"
-    failure = of_error(error)
-    if isinstance(error, StandbyRefused):
-        failure.next_step = _NEXT_STEPS.get(error.fields.get("reason", ""))
-    elif isinstance(error, Unauthenticated):
-        failure.next_step = "set KVCTL_TO_TOKEN; a standby also accepts the tokens of its source"
-    elif error.retryable:
-        failure.next_step = "check --to, and that the target's nodes run"
-    return failure
+def _moment(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")

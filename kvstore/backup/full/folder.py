@@ -11,9 +11,9 @@ from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
-from kvstore.cli import exit_codes, output
-from kvstore.cli.backup import files
-from kvstore.cli.failures import Failure
+from kvstore.backup.errors import BackupError, Misuse
+from kvstore.backup.events import OnEvent, Trouble
+from kvstore.backup.full import files
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
@@ -29,18 +29,18 @@ def locked(folder: Path) -> Iterator[None]:
     folder.mkdir(mode=0o750, parents=True, exist_ok=True)
     if (folder / MANIFEST).exists() or (folder / UNFINISHED).exists():
         step = "name the folder that holds all backups"
-        raise Failure(f"{folder} is a backup itself", exit_codes.USAGE, step)
+        raise Misuse(f"{folder} is a backup itself", step)
     # Lock a file, because NFS grants no exclusive lock on a directory.
     with os.fdopen(os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660), "r+b") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise Failure(f"another kvctl is writing a backup into {folder}") from None
+            raise BackupError(f"another kvctl is writing a backup into {folder}") from None
         yield
 
 
 @contextmanager
-def new_directory(folder: Path) -> Iterator[Path]:
+def new_directory(folder: Path, report: OnEvent) -> Iterator[Path]:
     """Locks the folder, and makes the directory of its next backup."""
     with locked(folder):
         now = datetime.now(UTC)
@@ -53,10 +53,10 @@ def new_directory(folder: Path) -> Iterator[Path]:
         finally:
             if not (directory / MANIFEST).exists():
                 # No later run resumes it, and repeated failures must not fill the disk.
-                _remove(directory, _manifest_in(directory))
+                _remove(directory, _manifest_in(directory), report)
 
 
-def prune(newest: Path, keep: int) -> list[Path]:
+def prune(newest: Path, keep: int, report: OnEvent) -> list[Path]:
     """Removes old backups of the same cluster from beside `newest`, and returns their directories.
 
     The newest `keep` complete backups stay. Partial or damaged ones never displace those: they are counted
@@ -78,7 +78,7 @@ def prune(newest: Path, keep: int) -> list[Path]:
             if other_count < keep:
                 other_count += 1
                 continue
-        _remove(directory, manifest)
+        _remove(directory, manifest, report)
         removed.append(directory)
     return removed
 
@@ -90,10 +90,10 @@ def _manifest_in(directory: Path) -> Manifest | None:
     return None
 
 
-def _remove(directory: Path, manifest: Manifest | None) -> None:
+def _remove(directory: Path, manifest: Manifest | None, report: OnEvent) -> None:
     if manifest is not None:
         files.remove(directory, manifest)
     if any(directory.iterdir()):
-        output.warn(f"{directory} stays, because it has files that are no part of its backup")
+        report(Trouble(f"{directory} stays, because it has files that are no part of its backup"))
     else:
         directory.rmdir()

@@ -20,23 +20,24 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.cli import exit_codes, output
-from kvstore.cli.backup import archive, archive_writing, files
-from kvstore.cli.backup.archive import Catalog, ChangeFile
-from kvstore.cli.backup.archive_writing import ChangeWriter
-from kvstore.cli.backup.change_stream import ChangeStream
-from kvstore.cli.backup.copying import Copier, write_directory
-from kvstore.cli.backup.folder import LOCK
-from kvstore.cli.backup.moments import ms_of, text_of
-from kvstore.cli.backup.requests import cluster_of
-from kvstore.cli.backup.sources import checked
-from kvstore.cli.failures import Failure
-from kvstore.cli.progress import Progress
+from kvstore.backup.archive import layout, writing
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.archive.layout import ChangeFile
+from kvstore.backup.archive.moments import ms_of, text_of
+from kvstore.backup.archive.writing import ChangeWriter
+from kvstore.backup.change_stream import ChangeStream
+from kvstore.backup.errors import BackupError, Misuse, checked
+from kvstore.backup.events import Note, OnEvent, Trouble, ignore
+from kvstore.backup.full import files
+from kvstore.backup.full.copying import Copier, write_directory
+from kvstore.backup.full.folder import LOCK
+from kvstore.backup.requests import cluster_of
 from kvstore.client.blocking.driver import Driver
 from kvstore.core.backup.change_files import GAP_MS_MAX
 from kvstore.core.backup.changes import Cut, Position, Records, StreamLost
 from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.core.backup.pace import Pace
+from kvstore.core.backup.reader import is_passing
 from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 
@@ -62,15 +63,15 @@ class Options(NamedTuple):
 
 
 class Follower:
-    """The caller holds the directory's lock. `connect` makes a driver, and `tell` reports ordinary events."""
+    """The caller holds the directory's lock. `connect` makes a driver."""
 
     def __init__(
-        self, directory: Path, options: Options, connect: Callable[[], Driver], tell: Callable[[str], None]
+        self, directory: Path, options: Options, connect: Callable[[], Driver], report: OnEvent
     ) -> None:
         self._directory = directory
         self._options = options
         self._connect = connect
-        self._tell = tell
+        self._report = report
         self._name = self._cluster = ""
         self._full: _FullBackup | None = None
         self._last_full: Manifest | None = None
@@ -90,32 +91,29 @@ class Follower:
                 if not is_full(error):
                     raise
                 self._stop_full()
-                for series in archive.series_in(self._directory)[-1:]:
-                    for path in archive.open_fulls_in(series).values():
-                        archive_writing.remove_full(path)
+                for series in layout.series_in(self._directory)[-1:]:
+                    for path in layout.open_fulls_in(series).values():
+                        writing.remove_full(path)
                 problem = f"the disk of {self._directory} is full; the moments so far can still be restored"
-                raise Failure(problem, next_step="make room or lower --keep, and run it again") from error
+                raise BackupError(problem, "make room or lower --keep, and run it again") from error
             finally:
                 self._stop_full()
 
     def _identify(self, driver: Driver) -> None:
         """Refuses a directory that is not this cluster's archive, and chooses the follower's name."""
         directory = self._directory
-        all_series = archive.series_in(directory)
+        all_series = layout.series_in(directory)
         if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK}:
-            raise Failure(
-                f"{directory} is not empty, and no archive", exit_codes.USAGE, "name another directory"
-            )
+            raise Misuse(f"{directory} is not empty, and no archive", "name another directory")
         cluster = cluster_of(driver)
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
         name = f"archive-{sha256(place).hexdigest()[:8]}"
         for series in all_series:
             for owner, owner_id, follower in checked(partial(_writer_of, series)):
                 if owner_id != cluster["id"]:
-                    raise Failure(
+                    raise Misuse(
                         f"{directory} is the archive of another cluster: {owner} with the id {owner_id}, "
                         f"not {cluster['name']} with the id {cluster['id']}",
-                        exit_codes.USAGE,
                         "check --endpoints. A restored cluster is a new one, and needs a new directory",
                     )
                 name = follower or name
@@ -123,7 +121,7 @@ class Follower:
             problem = (
                 f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
             )
-            raise Failure(problem, next_step="upgrade the nodes, and run `kvctl cluster upgrade`")
+            raise BackupError(problem, "upgrade the nodes, and run `kvctl cluster upgrade`")
         self._name, self._cluster = self._options.name or name, cluster["name"]
 
     def _follow_through_outages(self, driver: Driver) -> None:
@@ -139,19 +137,19 @@ class Follower:
                 lost = error.detail
                 time.sleep(AGAIN_S)
             except KvError as error:
-                if exit_codes.of_error(error) != exit_codes.UNAVAILABLE:
+                if not is_passing(error):
                     raise
-                output.warn(f"{error.detail}; trying again")
+                self._warn(f"{error.detail}; trying again")
                 time.sleep(AGAIN_S)
 
     def _resume(self, driver: Driver) -> bool:
         """Follows from the end of the last series, and returns False if that cannot be continued."""
-        for series in archive.series_in(self._directory)[-1:]:
-            archive_writing.recover(series)
+        for series in layout.series_in(self._directory)[-1:]:
+            writing.recover(series)
             try:
-                end = archive_writing.end_of(series)
+                end = writing.end_of(series)
             except Corrupt as error:
-                output.warn(f"{error}. Starting a new full backup")
+                self._warn(f"{error}. Starting a new full backup")
                 return False
             if end is None:
                 return False
@@ -159,8 +157,10 @@ class Follower:
             self._last_ms = cut.time_ms
             # Without the digest, the stream begins with the records, which `_begin_full` needs.
             position = replace(cut.position, records_digest=b"")
-            with ChangeStream(driver, self._name, position, say=output.say) as stream:
-                self._tell(f"following {self._cluster} as {self._name}, from {text_of(cut.time_ms)} on")
+            with ChangeStream(driver, self._name, position, self._report) as stream:
+                self._report(
+                    Note(f"following {self._cluster} as {self._name}, from {text_of(cut.time_ms)} on")
+                )
                 self._take_stock(last)
                 self._follow(stream, last._replace(number=last.number + 1), cut.position)
             return True
@@ -170,30 +170,30 @@ class Follower:
         """Finds the full backup that leads to the last file, and resumes one that was interrupted."""
         catalog = Catalog(self._directory)
         for problem in catalog.problems:
-            output.warn(problem)
+            self._warn(problem)
         newest = catalog.runs[-1][-1] if catalog.runs else None
         self._last_full = catalog.manifests[newest.full] if newest and newest.file == last else None
-        for number, path in archive.open_fulls_in(last.series).items():
+        for number, path in layout.open_fulls_in(last.series).items():
             if self._full is None and number <= last.number + 1:
                 self._start_full(last._replace(number=number))
             elif self._full is None or self._full.first.number != number:
-                archive_writing.remove_full(path)
+                writing.remove_full(path)
 
     @contextmanager
     def _new_series(self, driver: Driver, lost: str) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
         # A restored cluster may have taken the place of ours. Its backups must not displace those here.
         self._identify(driver)
         if lost:
-            output.warn(f"{lost}. Starting a new full backup; the moments so far are kept")
+            self._warn(f"{lost}. Starting a new full backup; the moments so far are kept")
         unfinished = self._copier(driver).begin()
         position = Position.of_backup(unfinished)
-        with ChangeStream(driver, self._name, position, say=output.say) as stream:
-            for series in archive.series_in(self._directory):
-                archive_writing.abandon(series)
-            first = ChangeFile(archive_writing.new_series(self._directory), 1)
-            self._tell(f"following {self._cluster} as {self._name}, into {first.series}")
-            OsFiles().mkdirs(str(archive.open_full(first)))
-            files.write_unfinished(archive.open_full(first), unfinished)
+        with ChangeStream(driver, self._name, position, self._report) as stream:
+            for series in layout.series_in(self._directory):
+                writing.abandon(series)
+            first = ChangeFile(writing.new_series(self._directory), 1)
+            self._report(Note(f"following {self._cluster} as {self._name}, into {first.series}"))
+            OsFiles().mkdirs(str(layout.open_full(first)))
+            files.write_unfinished(layout.open_full(first), unfinished)
             self._last_full = None
             self._start_full(first)
             yield stream, first, position
@@ -219,7 +219,7 @@ class Follower:
         finally:
             # If this fails too, the next start does it.
             with suppress(OSError):
-                archive_writing.recover(first.series)
+                writing.recover(first.series)
 
     @contextmanager
     def _stopped_by_silence(self, stream: ChangeStream, writer: ChangeWriter) -> Iterator[None]:
@@ -230,7 +230,7 @@ class Follower:
             while not has_ended.wait(GAP_MS_MAX / 10_000):
                 is_silent = time.monotonic() - self._heard_at > GAP_MS_MAX / 1000
                 if is_silent and not was_silent:
-                    output.warn(f"no answer from the cluster for {GAP_MS_MAX // 1000} s; waiting for it")
+                    self._warn(f"no answer from the cluster for {GAP_MS_MAX // 1000} s; waiting for it")
                 was_silent = is_silent
                 if is_silent and writer.span is not None:
                     stream.stop()
@@ -245,12 +245,12 @@ class Follower:
     def _on_cut(self, cut: Cut, writer: ChangeWriter) -> None:
         last_ms, self._last_ms = self._last_ms, cut.time_ms
         if last_ms is not None and cut.time_ms < last_ms:
-            output.warn(
+            self._warn(
                 f"this machine's clock stepped back, from {text_of(last_ms)} to {text_of(cut.time_ms)}. No "
                 "change is lost. For a time that occurs twice, a restore takes the first"
             )
         elif last_ms is not None and cut.time_ms - last_ms > GAP_MS_MAX:
-            output.warn(f"there are no moments to restore from {text_of(last_ms)} to {text_of(cut.time_ms)}")
+            self._warn(f"there are no moments to restore from {text_of(last_ms)} to {text_of(cut.time_ms)}")
         if self._full is not None and self._full.has_ended():
             self._end_full(self._full, writer)
         elif self._full is None and self._is_full_due():
@@ -266,8 +266,8 @@ class Follower:
 
     def _prune(self) -> None:
         grace_s = min(GRACE_S, self._options.full_every_s / 2)
-        for full in checked(lambda: archive_writing.prune(self._directory, self._options.keep, grace_s)):
-            self._tell(f"deleted {full.name} and its changes")
+        for full in checked(lambda: writing.prune(self._directory, self._options.keep, grace_s)):
+            self._report(Note(f"deleted {full.name} and its changes"))
 
     def _is_full_due(self) -> bool:
         if time.monotonic() < self._no_full_until:
@@ -291,17 +291,17 @@ class Follower:
         self._start_full(writer.file)
 
     def _start_full(self, first: ChangeFile) -> None:
-        self._full = _FullBackup(first, self._connect(), self._copier)
+        self._full = _FullBackup(first, self._connect(), self._copier, self._report)
 
     def _copier(self, driver: Driver) -> Copier:
         pace = Pace(None if self._options.rate is None else self._options.rate * 1e6)
         # With the same id each time, a backup takes over the pins of an interrupted one.
-        return Copier(driver, pace, Progress("", is_quiet=True), is_partial=False, backup_id=self._name)
+        return Copier(driver, pace, ignore, is_partial=False, backup_id=self._name)
 
     def _end_full(self, full: _FullBackup, writer: ChangeWriter) -> None:
         if full.manifest is None:
             self._stop_full()
-            archive_writing.remove_full(archive.open_full(full.first))
+            writing.remove_full(layout.open_full(full.first))
             self._put_off_full(full.problem)
             return
         restores_from = full.first.number
@@ -309,25 +309,31 @@ class Follower:
             # The next file's cuts begin after this cut was handed to us, and so after the backup has ended.
             self._next_file(writer)
             restores_from = writer.file.number
-        published = archive_writing.publish_full(full.first, restores_from)
+        published = writing.publish_full(full.first, restores_from)
         self._stop_full()
         self._last_full = full.manifest
-        self._tell(f"finished {published.name}: {full.manifest.keys:,} keys")
+        self._report(Note(f"finished {published.name}: {full.manifest.keys:,} keys"))
 
     def _put_off_full(self, reason: str) -> None:
         self._no_full_until = time.monotonic() + min(FULL_AGAIN_S, self._options.full_every_s)
-        output.warn(f"no new full backup for now: {reason}. The changes are still recorded")
+        self._warn(f"no new full backup for now: {reason}. The changes are still recorded")
 
     def _stop_full(self) -> None:
         if self._full is not None:
             self._full.stop()
             self._full = None
 
+    def _warn(self, text: str) -> None:
+        self._report(Trouble(text))
+
 
 class _FullBackup:
     """Takes or resumes a full backup in a thread, and reads it back."""
 
-    def __init__(self, first: ChangeFile, driver: Driver, copier: Callable[[Driver], Copier]) -> None:
+    def __init__(
+        self, first: ChangeFile, driver: Driver, copier: Callable[[Driver], Copier], report: OnEvent
+    ) -> None:
+        self._report = report
         self.first = first
         self.manifest: Manifest | None = None
         self.problem = "it failed"
@@ -337,28 +343,26 @@ class _FullBackup:
         self._thread.start()
 
     def _run(self, copier: Callable[[Driver], Copier]) -> None:
-        path = archive.open_full(self.first)
+        path = layout.open_full(self.first)
         try:
             while not (path / MANIFEST).exists():
                 try:
-                    write_directory(path, lambda: copier(self._driver), Progress("", is_quiet=True), False)
+                    write_directory(path, lambda: copier(self._driver), self._report, False)
                 except KvError as error:
-                    may_pass = (
-                        isinstance(error, Compacted) or exit_codes.of_error(error) == exit_codes.UNAVAILABLE
-                    )
+                    may_pass = isinstance(error, Compacted) or is_passing(error)
                     if not may_pass or self._is_stopped.wait(AGAIN_S):
                         raise
-                    output.warn(f"the full backup was interrupted: {error.detail}; trying again")
+                    self._report(Trouble(f"the full backup was interrupted: {error.detail}; trying again"))
             manifest = files.read_manifest(path)
             if damaged := files.damage(path, manifest, self._end_if_stopped):
                 raise Corrupt(f"it did not read back intact: {damaged[0]}")
             self.manifest = manifest
-        except (KvError, Corrupt, Failure, OSError) as error:
+        except (KvError, Corrupt, OSError) as error:
             self.problem = str(error)
 
     def _end_if_stopped(self, row_count: int, byte_count: int) -> None:
         if self._is_stopped.is_set():
-            raise Failure("it was stopped")
+            raise BackupError("it was stopped")
 
     def has_ended(self) -> bool:
         return not self._thread.is_alive()
@@ -371,10 +375,10 @@ class _FullBackup:
 
 def _writer_of(series: Path) -> list[tuple[str, str, str]]:
     """The cluster, its id and the follower's name, from the newest intact file that has them."""
-    for file in reversed(archive.changes_in(series)):
+    for file in reversed(layout.changes_in(series)):
         with suppress(Corrupt), file.reader() as reader:
             return [(reader.header.cluster, reader.header.after.cluster_id, reader.header.follower)]
-    for full in archive.fulls_in(series):
+    for full in layout.fulls_in(series):
         with suppress(Corrupt):
             return [(full.manifest().cluster, full.manifest().cluster_id, "")]
     return []

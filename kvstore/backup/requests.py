@@ -17,6 +17,8 @@ from kvstore.reserved import ETCD, REDIS, RESERVED
 BACKUP_ID_LEVEL = 3
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
+TTL_MS_MIN = 1000
+"""The shortest time to live that a restored key gets."""
 FOUNDING_LOOKS = 20
 FOUNDING_PAUSE_S = 0.25
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Self
 
+from kvstore.backup.events import Notice, OnEvent, ignore
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
 from kvstore.client.exchange import Reply
@@ -27,12 +28,10 @@ class ChangeStream:
 
     Both raise StreamLost if a new full copy is needed, and Unsupported below feature level 3."""
 
-    def __init__(
-        self, driver: Driver, name: str, position: Position, say: Callable[[str], None] = lambda _: None
-    ) -> None:
+    def __init__(self, driver: Driver, name: str, position: Position, report: OnEvent = ignore) -> None:
         self._driver = driver
         self._reader = Reader(name, position, lambda: datetime.now(UTC).timestamp())
-        self._say = say
+        self._report = report
         self._threads = ThreadPoolExecutor(PAGES_AT_ONCE, "kvctl-changes")
         self._is_troubled = False
         self._is_stopped = False
@@ -60,7 +59,7 @@ class ChangeStream:
         for item in self._run(self._reader.steps(), self._on_trouble):
             if self._is_troubled and isinstance(item, Cut):
                 self._is_troubled = False
-                self._say("kvctl: the cluster answers again")
+                self._report(Notice("the cluster answers again"))
             yield item
 
     def confirm(self, cut: Cut) -> None:
@@ -84,7 +83,7 @@ class ChangeStream:
     def _on_trouble(self, error: KvError) -> None:
         if not self._is_troubled:
             self._is_troubled = True
-            self._say(f"kvctl: waiting for the cluster: {error.detail}")
+            self._report(Notice(f"waiting for the cluster: {error.detail}"))
 
     def _run(self, steps: Steps[None], on_trouble: Callable[[KvError], None]) -> Iterator[Item]:
         answer: Outcomes | None = None

@@ -14,12 +14,17 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cli import exit_codes
-from kvstore.cli.backup.requests import IN_FLIGHT_MAX, cluster_of, records, redis_records, restore_step
-from kvstore.cli.backup.sources import Source, no_progress
-from kvstore.cli.failures import Failure
-from kvstore.cli.keys.item_lines import TTL_MS_MIN
-from kvstore.cli.progress import Progress
+from kvstore.backup.errors import CheckFailed, Misuse
+from kvstore.backup.events import Copied, Notice, OnEvent
+from kvstore.backup.full.sources import Source, no_progress
+from kvstore.backup.requests import (
+    IN_FLIGHT_MAX,
+    TTL_MS_MIN,
+    cluster_of,
+    records,
+    redis_records,
+    restore_step,
+)
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.core.backup.manifest import BackupFile, encode
@@ -47,14 +52,12 @@ class Restorer:
 
     The id of a restore from an archive ends with its moment, so that a later run can name it."""
 
-    def __init__(
-        self, driver: Driver, source: Source, progress: Progress, is_of_archive: bool = False
-    ) -> None:
+    def __init__(self, driver: Driver, source: Source, report: OnEvent, is_of_archive: bool = False) -> None:
         self._is_of_archive = is_of_archive
         self._driver = driver
         self._source = source
         self._manifest = source.manifest
-        self._progress = progress
+        self._report = report
 
     def run(self, stored: Iterable[Item], rate: float | None, preview: Iterable[bytes] = ()) -> None:
         """Restores the backup, at no more than `rate` MB/s. If this backup was restored here before, only
@@ -70,22 +73,20 @@ class Restorer:
         begun = self._begin()
         if begun["state"] == "open":
             if merged != own or not self._holds_same_keys(stored, leases):
-                raise Failure(
+                raise Misuse(
                     "this backup was restored here before, and the store has changed since: "
                     "nothing was restored",
-                    exit_codes.USAGE,
                     "restore it into a new cluster, or empty this one first",
                 )
-            self._progress.say(
-                "kvctl: this backup was restored before, and the store still matches it: nothing was changed"
+            self._report(
+                Notice("this backup was restored before, and the store still matches it: nothing was changed")
             )
             return
         if begun["state"] == "filling":
             if own not in (EMPTY, merged) and not begun.get("merges_users"):
-                raise Failure(
+                raise CheckFailed(
                     "this cluster has users or roles, and its release would drop those of the backup; "
                     "the store stays closed",
-                    exit_codes.CHECK_FAILED,
                     "upgrade the nodes and restore again, or restore into a cluster without users and roles; "
                     "`kvctl backup restore --abort` opens this one",
                 )
@@ -96,7 +97,7 @@ class Restorer:
         kept = [f"user {name}" for name in own.users if own.users[name] != in_backup.users.get(name)]
         kept += [f"role {name}" for name in own.roles if name not in in_backup.roles]
         if kept:
-            self._progress.say(f"kvctl: this cluster also keeps its own {', '.join(kept)}")
+            self._report(Notice(f"this cluster also keeps its own {', '.join(kept)}"))
 
     def _check_level(self, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
         own = self._level()
@@ -112,9 +113,8 @@ class Restorer:
         else:
             return
         if own < level:
-            raise Failure(
+            raise CheckFailed(
                 f"the backup {what} feature level {level}",
-                exit_codes.CHECK_FAILED,
                 "upgrade the nodes, run `kvctl cluster upgrade`, and restore again",
             )
 
@@ -136,9 +136,8 @@ class Restorer:
         except InvalidArgument as error:
             other = bytes.fromhex(error.fields.get("restore") or "")[16:]
             if moment := re.match(rb"[0-9-]{10}T[0-9:.]{12}Z", other):
-                raise Failure(
+                raise Misuse(
                     "a restore of another moment of an archive is under way, or was interrupted",
-                    exit_codes.USAGE,
                     f"to resume it, give --at {moment[0].decode()} and its archive; or end it with --abort",
                 ) from error
             raise
@@ -148,7 +147,7 @@ class Restorer:
             self._driver.call(restore_step(step, id=restore_id, rows=rows), None)
 
         def on_block(row_count: int, byte_count: int) -> None:
-            self._progress.add(row_count, byte_count)
+            self._report(Copied(row_count, byte_count))
             if rate is not None:
                 time.sleep(byte_count / (rate * 1e6))
 
@@ -208,9 +207,7 @@ def _users(rows: Iterable[list[Any]]) -> Directory:
     try:
         return EMPTY if record is None else directories.decode(record)
     except (ValueError, TypeError, msgspec.DecodeError) as error:
-        raise Failure(
-            f"the record of users and roles is damaged: {error}", exit_codes.CHECK_FAILED
-        ) from error
+        raise CheckFailed(f"the record of users and roles is damaged: {error}") from error
 
 
 def _summary(rows: Iterable[list[Any]]) -> tuple[int, int]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
@@ -13,11 +13,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.cli import exit_codes
-from kvstore.cli.backup import files, moments, scratch
-from kvstore.cli.backup.archive import Catalog, ChangeFile, Restorable
-from kvstore.cli.backup.sources import OnBlock, checked, no_progress
-from kvstore.cli.failures import Failure
+from kvstore.backup import scratch
+from kvstore.backup.archive import moments
+from kvstore.backup.archive.catalog import Catalog, Restorable
+from kvstore.backup.archive.layout import ChangeFile
+from kvstore.backup.errors import CheckFailed, checked
+from kvstore.backup.events import OnEvent, Trouble
+from kvstore.backup.full import files
+from kvstore.backup.full.sources import OnBlock, no_progress
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
 from kvstore.core.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
@@ -36,27 +39,25 @@ _decode = msgspec.msgpack.Decoder(Row).decode
 
 
 @contextmanager
-def opened(
-    directory: Path, time_ms: int | None, warn: Callable[[str], None], prefix: bytes = b""
-) -> Iterator[Moment]:
+def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes = b"") -> Iterator[Moment]:
     """Opens the last cut at or before this time, or the newest one, with the keys below `prefix`. All files
-    that it needs have then been read and are intact. Raises Failure."""
+    that it needs have then been read and are intact. Raises BackupError."""
     suspects = frozenset[Path]()
     told = set[str]()
     while True:
         catalog = checked(partial(Catalog, directory, suspects=suspects))
         catalog.require_moments()
         for problem in (each for each in catalog.problems if each not in told):
-            warn(problem)
+            report(Trouble(problem))
         told.update(catalog.problems)
-        found, until_ms = _choose(catalog, time_ms, warn)
+        found, until_ms = _choose(catalog, time_ms, report)
         with scratch.database(_SCHEMA) as tables:
             moment = Moment(tables, found, catalog.manifests[found.full], prefix)
             try:
                 moment.fold(until_ms)
             except (Corrupt, Unsupported) as error:
                 if moment.reading <= suspects:
-                    raise Failure(str(error), exit_codes.CHECK_FAILED) from error
+                    raise CheckFailed(str(error)) from error
                 # An older full backup, or a cut before the damage, may still serve.
                 suspects |= moment.reading
                 continue
@@ -64,16 +65,20 @@ def opened(
             return
 
 
-def _choose(catalog: Catalog, time_ms: int | None, warn: Callable[[str], None]) -> tuple[Restorable, int]:
+def _choose(catalog: Catalog, time_ms: int | None, report: OnEvent) -> tuple[Restorable, int]:
     if time_ms is None:
         return catalog.runs[-1][-1], catalog.runs[-1][-1].span.last_ms
     try:
         first, *others = moments.spans_for(catalog.spans, time_ms)
     except NotFound as error:
         step = f"see all moments: kvctl backup inspect {catalog.directory}"
-        raise Failure(error.detail, exit_codes.CHECK_FAILED, step) from None
+        raise CheckFailed(error.detail, step) from None
     if others:
-        warn("the follower's clock stepped back, and showed this time more than once: taking the first")
+        report(
+            Trouble(
+                "the follower's clock stepped back, and showed this time more than once: taking the first"
+            )
+        )
     found = [each for each in catalog.runs[first] if each.span.first_ms <= time_ms][-1]
     return found, min(time_ms, found.span.last_ms)
 

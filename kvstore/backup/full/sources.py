@@ -6,19 +6,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, Protocol, TypeVar
+from typing import IO, Protocol
 
-import click
-
-from kvstore.cli import exit_codes
-from kvstore.cli.backup import files
-from kvstore.cli.failures import Failure
+from kvstore.backup.errors import BackupError, CheckFailed, checked
+from kvstore.backup.full import files
 from kvstore.core.backup import stream
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
-from kvstore.errors import Corrupt, Unsupported
-
-_Read = TypeVar("_Read")
+from kvstore.errors import Corrupt
 
 OnBlock = Callable[[int, int], None]
 """Gets the row count and the bytes of each block that is read."""
@@ -55,7 +50,7 @@ class DirectorySource:
         return files.damage(self._directory, self.manifest, on_block)
 
 
-def _no_backup(directory: Path) -> Failure:
+def _no_backup(directory: Path) -> BackupError:
     found, step = "holds no backup" if directory.exists() else "does not exist", None
     if (directory / UNFINISHED).exists():
         found, step = "holds a backup that was not finished", f"finish it: kvctl backup create {directory}"
@@ -65,7 +60,7 @@ def _no_backup(directory: Path) -> Failure:
             f"is a folder of {len(inside)} backup(s)",
             f"name one, such as the last written: {newest}",
         )
-    return Failure(f"{directory} {found}", exit_codes.CHECK_FAILED, step)
+    return CheckFailed(f"{directory} {found}", step)
 
 
 class StreamSource:
@@ -101,12 +96,9 @@ def is_repeatable(path: Path | None) -> bool:
 
 @contextmanager
 def opened(path: Path | None) -> Iterator[Source]:
-    """Opens the backup at `path`, or on stdin if that is None. Raises Failure."""
+    """Opens the backup at `path`, or on stdin if that is None. Raises BackupError."""
     if path is None:
-        stdin = sys.stdin.buffer
-        if stdin.isatty():
-            raise click.UsageError("- reads the backup from stdin, which is a terminal: pipe the backup in")
-        yield checked(lambda: StreamSource(stdin))
+        yield checked(lambda: StreamSource(sys.stdin.buffer))
     elif path.is_dir() or not path.exists():
         yield checked(lambda: DirectorySource(path))
     else:
@@ -124,18 +116,10 @@ def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
                 yield from (row[0] for row in rows if isinstance(part, ShardFile))
 
 
-def checked(read: Callable[[], _Read]) -> _Read:
-    try:
-        return read()
-    except (Corrupt, Unsupported) as error:
-        raise Failure(str(error), exit_codes.CHECK_FAILED) from error
-
-
 def require_intact(damaged: list[str]) -> None:
     if damaged:
-        raise Failure(
+        raise CheckFailed(
             "\n  ".join(["damaged:", *damaged]),
-            exit_codes.CHECK_FAILED,
             "fetch it again, or use another backup",
         )
 

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from kvstore.cli.failures import Failure
+from kvstore.backup.errors import BackupError
 
 
 @contextmanager
@@ -18,4 +18,4 @@ def database(schema: str) -> Iterator[sqlite3.Connection]:
             yield tables
         except sqlite3.OperationalError as error:
             step = "set TMPDIR to a directory with more room (the default is /var/tmp)"
-            raise Failure(f"a temporary file cannot be written: {error}", next_step=step) from error
+            raise BackupError(f"a temporary file cannot be written: {error}", step) from error

@@ -1,143 +1,21 @@
-"""Reads the directory of `kvctl backup follow`: which files it has, and which moments they restore.
-
-    series-TIME/            an unbroken piece of the change stream
-        changes-N           files of changes, numbered from 1
-        full-N-M/           an ordinary backup. With the changes from file N on, it restores the cuts from
-                            file M on
-        open/               the file and the backup that are being written, as `changes-N` and `full-N`
-
-No file lists the others, so any subset of the files restores what it can. The follower may be running.
-`docs/internals/archive.md` explains the rules.
-"""
+"""Finds the moments that an archive restores, and its damage. The follower may be running."""
 
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from kvstore.cli import exit_codes
-from kvstore.cli.backup import files
-from kvstore.cli.backup.sources import OnBlock
-from kvstore.cli.failures import Failure
+from kvstore.backup.archive.layout import ChangeFile, Full, changes_in, fulls_in, open_fulls_in, series_in
+from kvstore.backup.errors import CheckFailed
+from kvstore.backup.full import files
+from kvstore.backup.full.sources import OnBlock
 from kvstore.core.backup import change_files
-from kvstore.core.backup.change_files import TRAILER_BYTES, Reader, Span
+from kvstore.core.backup.change_files import TRAILER_BYTES, Span
 from kvstore.core.backup.changes import Position
-from kvstore.core.backup.manifest import MANIFEST, Manifest
+from kvstore.core.backup.manifest import Manifest
 from kvstore.errors import Corrupt
-
-OPEN: Final = "open"
-SERIES_FORMAT: Final = "series-%Y%m%dT%H%M%SZ"
-_SERIES: Final = re.compile(r"series-[0-9]{8}T[0-9]{6}Z")
-_CHANGES: Final = re.compile(r"changes-([0-9]{10})")
-_FULL: Final = re.compile(r"full-([0-9]{10})-([0-9]{10})")
-_OPEN_FULL: Final = re.compile(r"full-([0-9]{10})")
-
-
-class ChangeFile(NamedTuple):
-    series: Path
-    number: int
-
-    @property
-    def path(self) -> Path:
-        return self.series / f"changes-{self.number:010}"
-
-    @property
-    def open_path(self) -> Path:
-        return self.series / OPEN / self.path.name
-
-    @property
-    def name(self) -> str:
-        return f"{self.series.name}/{self.path.name}"
-
-    @contextmanager
-    def reader(self, after: Position | None = None) -> Iterator[Reader]:
-        """Raises Corrupt, also if the file does not begin at `after`."""
-        # The follower may finish the file between two attempts.
-        for path in (self.path, self.open_path, self.path):
-            try:
-                file = path.open("rb")
-            except FileNotFoundError:
-                continue
-            with file:
-                reader = Reader(file, self.name)
-                header = reader.header
-                if (header.series, header.number) != (self.series.name, self.number):
-                    raise Corrupt(f"{self.name}: it was written as file {header.number} of {header.series}")
-                if after not in (None, header.after):
-                    raise Corrupt(f"{self.name}: it does not begin where the file before it ends")
-                yield reader
-                return
-        raise Corrupt(f"{self.name}: missing")
-
-
-class Full(NamedTuple):
-    series: Path
-    replays_from: int
-    restores_from: int
-
-    @property
-    def path(self) -> Path:
-        return self.series / f"full-{self.replays_from:010}-{self.restores_from:010}"
-
-    @property
-    def name(self) -> str:
-        return f"{self.series.name}/{self.path.name}"
-
-    def manifest(self) -> Manifest:
-        """Raises Corrupt unless all files are there, with their sizes."""
-        try:
-            found = files.read_manifest(self.path)
-            if lacking := files.incomplete(self.path, found):
-                raise Corrupt(f"{lacking[0]}: missing, or not of the size that the manifest gives")
-        except FileNotFoundError:
-            raise Corrupt(f"{self.name}/{MANIFEST}: missing") from None
-        except Corrupt as error:
-            raise Corrupt(f"{self.name}/{error}") from None
-        return found
-
-
-def is_archive(directory: Path) -> bool:
-    return bool(series_in(directory))
-
-
-def around(directory: Path) -> Path | None:
-    """The archive of which this directory is a series, if it is one."""
-    found = directory.resolve()
-    return found.parent if _SERIES.fullmatch(found.name) and fulls_in(found) else None
-
-
-def series_in(directory: Path) -> list[Path]:
-    """The oldest comes first, here and in the other lists."""
-    return [directory / found[0] for found in _matches(directory, _SERIES)]
-
-
-def fulls_in(series: Path) -> list[Full]:
-    return [Full(series, int(found[1]), int(found[2])) for found in _matches(series, _FULL)]
-
-
-def open_fulls_in(series: Path) -> dict[int, Path]:
-    return {int(found[1]): series / OPEN / found[0] for found in _matches(series / OPEN, _OPEN_FULL)}
-
-
-def open_full(first: ChangeFile) -> Path:
-    return first.series / OPEN / f"full-{first.number:010}"
-
-
-def changes_in(series: Path) -> list[ChangeFile]:
-    # Open files first, so that a file that is finished meanwhile is in one of the listings.
-    found = [*_matches(series / OPEN, _CHANGES), *_matches(series, _CHANGES)]
-    return [ChangeFile(series, number) for number in sorted({int(each[1]) for each in found})]
-
-
-def _matches(directory: Path, pattern: re.Pattern[str]) -> list[re.Match[str]]:
-    try:
-        return [found for name in sorted(os.listdir(directory)) if (found := pattern.fullmatch(name))]
-    except (FileNotFoundError, NotADirectoryError):
-        return []
 
 
 class Restorable(NamedTuple):
@@ -176,11 +54,11 @@ class Catalog:
     def require_moments(self) -> None:
         if len(clusters := {each.cluster_id for each in self.manifests.values()}) > 1:
             problem = f"{self.directory} mixes the series of {len(clusters)} clusters"
-            raise Failure(problem, exit_codes.CHECK_FAILED, "move each cluster's into a directory of its own")
+            raise CheckFailed(problem, "move each cluster's into a directory of its own")
         if not self.runs:
             reasons = self.problems or ["its first full backup is not finished"]
             problem = "\n  ".join([f"{self.directory} has no moment that can be restored:", *reasons])
-            raise Failure(problem, exit_codes.CHECK_FAILED)
+            raise CheckFailed(problem)
 
     def _add(self, series: Path) -> None:
         is_beginning = bool(open_fulls_in(series))

@@ -1,0 +1,40 @@
+"""What a backup, a restore, a follower or a mirror reports while it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+
+class Copied(NamedTuple):
+    """So many more keys and bytes are done."""
+
+    keys: int
+    bytes: int
+
+
+class Note(NamedTuple):
+    """A routine step, which a quiet run does not show."""
+
+    text: str
+
+
+class Notice(NamedTuple):
+    """Something that the operator should always see."""
+
+    text: str
+
+
+class Trouble(NamedTuple):
+    """Something is wrong, but the work goes on."""
+
+    text: str
+
+
+Event = Copied | Note | Notice | Trouble
+OnEvent = Callable[[Event], None]
+"""May be called from any thread."""
+
+
+def ignore(event: Event) -> None:
+    """The `OnEvent` of a caller that shows nothing."""

@@ -1,0 +1,1 @@
+"""A full backup: taking, keeping, reading and restoring it."""
