@@ -17,6 +17,8 @@ from chaos.faults.members import Resize
 from chaos.faults.nemesis import Nemesis
 from chaos.faults.network import NETWORK_NEMESES
 from chaos.faults.processes import NEMESES
+from chaos.faults.rot import SETTINGS as ROT_SETTINGS
+from chaos.faults.rot import FlipBits
 from chaos.targets.cluster import Cluster
 from chaos.targets.compose import ComposeCluster, can_compose
 from chaos.targets.local import LocalCluster, plant
@@ -36,7 +38,11 @@ _NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.
 """These change the same numbers, or prepare only the nodes that exist at the start."""
 _NOT_WITH_CORES = (*_BY_STRACE, Clock.kind, Grow.kind)
 """These take a machine for one process, or for one node."""
-_JOINING: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {Resize.kind: Resize, Grow.kind: Grow}
+_OF_LOCAL_NODES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
+    Resize.kind: Resize,
+    Grow.kind: Grow,
+    FlipBits.kind: FlipBits,
+}
 
 
 class Target:
@@ -55,6 +61,8 @@ class Target:
     ) -> None:
         self.cluster: Cluster
         options: dict[str, Any] = {"shards": shards, "etcd": port == "etcd", "redis": port == "redis"}
+        if FlipBits.kind in names:
+            options["settings"] = ROT_SETTINGS
         if kind == "compose":
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
         elif kind in NETWORKS:
@@ -83,9 +91,9 @@ class Target:
             elif name in COMPOSE_NEMESES:
                 assert isinstance(self.cluster, ComposeCluster), f"{name} needs the target compose"
                 made.append(COMPOSE_NEMESES[name](self.cluster, rng))
-            elif name in _JOINING:
-                assert isinstance(self.cluster, LocalCluster), "containers are added by their own tools"
-                made.append(_JOINING[name](self.cluster, rng))
+            elif name in _OF_LOCAL_NODES:
+                assert isinstance(self.cluster, LocalCluster), f"{name} needs processes of ours"
+                made.append(_OF_LOCAL_NODES[name](self.cluster, rng))
             elif name in MACHINE_NEMESES | CORE_NEMESES:
                 assert isinstance(self.cluster, LocalCluster), f"{name} needs processes of ours"
                 made.append((MACHINE_NEMESES | CORE_NEMESES)[name](self.cluster, rng))
@@ -117,12 +125,17 @@ def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
     if target == "compose":
         return {**_EVERYWHERE, **COMPOSE_NEMESES}
     own = {**_EVERYWHERE, **MACHINE_NEMESES, **CORE_NEMESES, Grow.kind: Grow}
-    return {**own, **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize})}
+    return {
+        **own,
+        **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize, FlipBits.kind: FlipBits}),
+    }
 
 
 def all_faults_of(target: str, cores: int | None = None) -> tuple[str, ...]:
-    """The nemeses of `--nemesis all`. `grow` is for a run of its own."""
-    return tuple(name for name in faults_of(target) if name != Grow.kind and _suits(name, cores))
+    """The nemeses of `--nemesis all`. `grow` and `flip-bits` are for runs of their own."""
+    return tuple(
+        name for name in faults_of(target) if name not in (Grow.kind, FlipBits.kind) and _suits(name, cores)
+    )
 
 
 def _suits(name: str, cores: int | None) -> bool:
@@ -174,6 +187,7 @@ def describe() -> str:
         ("of the machine (root; strace, loop devices, time namespaces, libfaketime)", MACHINE_NEMESES),
         ("of machines with several cores (--cores)", CORE_NEMESES),
         ("of the cluster's members (--target local)", {Resize.kind: Resize}),
+        ("of the nodes' files (--target local)", {FlipBits.kind: FlipBits}),
         ("of the cluster's size (--target local, hosts or netns)", {Grow.kind: Grow}),
         ("of the network (--target hosts or netns)", NETWORK_NEMESES),
         ("of containers (--target compose)", COMPOSE_NEMESES),

@@ -495,8 +495,14 @@ class Machine:
     def checkpoint(self, directory: str) -> SnapshotMeta:
         """Copies the tablet to a new `directory`. Blocks, and may run in a thread beside `apply`, which is
         why the returned meta is read from the copy. Raises: DiskFull, Fatal."""
+        applied = self.applied
         self._engine.checkpoint(directory)
-        return read_snapshot_meta(self._engine.engines, directory)
+        meta = read_snapshot_meta(self._engine.engines, directory)
+        if meta.index < applied:
+            raise Corrupt(
+                f"the files of {self._engine.directory} end at entry {meta.index}, expected {applied}"
+            )
+        return meta
 
     def clear_head_cache(self) -> None:
         if self._paused is None:

@@ -14,7 +14,7 @@ An engine raises `DiskFull` (nothing was written, and the call may be repeated) 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from kvstore.errors import DiskFailed
@@ -80,6 +80,11 @@ class Engine(Protocol):
         its parent must."""
         ...
 
+    def reload(self) -> Iterator[None]:
+        """Reads the files from the disk again, one in each step, because the operating system's cache would
+        hide their damage. Only for a tablet that is opened read-only."""
+        ...
+
     def byte_count(self) -> int:
         """The approximate size of the tablet on disk and in write buffers."""
         ...
@@ -96,7 +101,18 @@ class Engines(Protocol):
     """A key of `MARKER_FILES`."""
 
     def open(self, directory: str) -> Engine:
-        """Opens a tablet, or creates one if `directory` is absent or empty."""
+        """Opens a tablet, or creates one if `directory` holds no records. Opening deletes the files that the
+        tablet does not refer to. Raises: Corrupt, without a change, if it has records but is incomplete."""
+        ...
+
+    def open_read_only(self, directory: str) -> Engine:
+        """Opens a closed tablet without changing it, and without the shared cache. A damaged table fails only
+        the reads that need it."""
+        ...
+
+    def open_damaged(self, directory: str, scratch: str, warn: Callable[[str], None]) -> Engine:
+        """Like `open_read_only`, also if the list of the tablet's files is damaged. It writes only to the
+        empty directory `scratch`. `warn` is told if the records may not be the newest."""
         ...
 
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:

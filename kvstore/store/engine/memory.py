@@ -8,7 +8,7 @@ CRC32C of the rest, and the msgpack array `[key, value, key, value, ...]` in key
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
 import google_crc32c
@@ -97,6 +97,10 @@ class MemoryEngine:
                 raise DiskFull(f"no space for tablet {directory}") from error
             raise DiskFailed(f"cannot write tablet {explained(error)}") from error
 
+    def reload(self) -> Iterator[None]:
+        """Opening has read the only file."""
+        return iter(())
+
     def byte_count(self) -> int:
         return self._bytes
 
@@ -131,6 +135,12 @@ class MemoryEngines:
 
     def open(self, directory: str) -> MemoryEngine:
         return MemoryEngine(self, self._files, directory)
+
+    def open_read_only(self, directory: str) -> MemoryEngine:
+        return MemoryEngine(self, self._files, directory)
+
+    def open_damaged(self, directory: str, scratch: str, warn: Callable[[str], None]) -> MemoryEngine:
+        return self.open_read_only(directory)
 
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:
         pairs = load(self._files, directory)

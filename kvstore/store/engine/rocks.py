@@ -21,7 +21,7 @@ import logging
 import os
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import starmap
 from typing import Any, Final
@@ -42,6 +42,7 @@ _UNCOUNTED_FILES: Final = 10
 """RocksDB reserves this many of `max_open_files` for files that are not tables."""
 BUFFER_BYTES_MIN: Final = 16 * KIB
 """With a smaller share of the write buffers, a tablet would be flushed after every few writes."""
+_READ_ONLY_TABLES: Final = 10
 _LAST_LEVEL: Final = 6
 _LINK_TRIES: Final = 3
 _FEW: Final = 16
@@ -60,15 +61,19 @@ _FAILED_WRITE: Final = re.compile(
 
 
 class RocksEngine:
-    def __init__(self, engines: RocksEngines, directory: str, options: Options) -> None:
+    def __init__(
+        self, engines: RocksEngines, directory: str, options: Options, *, is_read_only: bool = False
+    ) -> None:
         self.engines = engines
         self.directory = directory
         # Typed as Any, because the binding's annotations allow non-bytes keys, which never occur in raw mode.
         self._database: Any
+        self._is_read_only = is_read_only
+        access = AccessType.read_only(False) if is_read_only else AccessType.read_write()
         try:
             # Unless the column family is named, the binding takes its options from the tablet's last run,
             # and replaces the shared cache by a private one and the bloom filter by none.
-            self._database = Rdict(directory, options, {"default": options})
+            self._database = Rdict(directory, options, {"default": options}, access)
         except Exception as error:
             raise _translated(error, f"cannot open tablet {directory}") from error
         self._database.set_write_options(engines.log_off)
@@ -206,9 +211,28 @@ class RocksEngine:
         self.flush()
         try:
             if not any(self.engines.link(self.directory, directory) for _ in range(_LINK_TRIES)):
+                # RocksDB's own checkpoint does not read the file CURRENT, and would hide its damage.
+                _check_complete(self.directory)
                 rocksdict.Checkpoint(self._database).create_checkpoint(directory)
+        except Fatal:
+            raise
         except Exception as error:
+            if f".sst: {os.strerror(errno.ENOENT)}" in str(error):
+                raise Corrupt(f"a table of {self.directory} is missing: {error}") from error
             raise _translated(error, f"cannot checkpoint tablet {self.directory}") from error
+
+    def reload(self) -> Iterator[None]:
+        buffer = bytearray(4 * MIB)
+        for table in self._database.live_files():
+            try:
+                with open(self.directory + table["name"], "rb", buffering=0) as file:
+                    if hasattr(os, "posix_fadvise"):
+                        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    while file.readinto(buffer):
+                        pass
+            except OSError as error:
+                raise _translated(error, f"cannot read {self.directory}{table['name']}") from error
+            yield
 
     def byte_count(self) -> int:
         names = ("rocksdb.total-sst-files-size", "rocksdb.cur-size-all-mem-tables")
@@ -219,7 +243,8 @@ class RocksEngine:
             self._database.close()
         except Exception as error:  # noqa: BLE001 - the binding has no narrower type
             # Closing flushes once more. A failure only slows the next start, which replays the Raft log.
-            log.warning("%s", _translated(error, f"cannot flush tablet {self.directory} at its end"))
+            if not self._is_read_only:
+                log.warning("%s", _translated(error, f"cannot flush tablet {self.directory} at its end"))
 
 
 class RocksEngines:
@@ -268,18 +293,44 @@ class RocksEngines:
             self._files.mkdirs(directory)
         except OSError as error:
             raise DiskFailed(f"cannot open tablet {explained(error)}") from error
+        if _has_tables(directory):
+            _check_complete(directory)
         return RocksEngine(self, directory, self._options())
+
+    def open_read_only(self, directory: str) -> RocksEngine:
+        _check_complete(directory)
+        # A table's blocks have the same cache keys in all its copies, so a shared cache would hide damage.
+        private = RocksEngines(self._files, block_cache_bytes=8 * MIB)
+        private.tables_max = _READ_ONLY_TABLES
+        options = private._options()
+        options.set_paranoid_checks(False)
+        return RocksEngine(private, directory, options, is_read_only=True)
+
+    def open_damaged(self, directory: str, scratch: str, warn: Callable[[str], None]) -> RocksEngine:
+        names = [name for name in os.listdir(directory) if re.fullmatch(r"\d+\.sst|MANIFEST-\d+", name)]
+        for name in names:
+            os.symlink(os.path.abspath(join(directory, name)), join(scratch, name))
+        try:
+            _check_complete(directory)
+            current = self._files.read(join(directory, "CURRENT"))
+        except Corrupt:
+            current = f"{max(names, key=lambda name: (len(name), name), default='')}\n".encode()
+        self._files.write_atomic(join(scratch, "CURRENT"), current)
+        with suppress(Corrupt):
+            return self.open_read_only(scratch)
+        warn("the list of the tablet's tables is lost: keys may be missing, outdated, or back after a delete")
+        try:
+            Rdict.repair(scratch, self._options())
+        except Exception as error:
+            raise _translated(error, f"cannot read tablet {directory}") from error
+        return self.open_read_only(scratch)
 
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:
         with self._only_reading(directory) as database:
             return [database.get(key) for key in keys]
 
     def verify(self, directory: str) -> bool:
-        try:
-            names = self._files.list(directory) if self._files.exists(directory) else []
-        except OSError as error:
-            raise DiskFailed(f"cannot read tablet {explained(error)}") from error
-        if not any(name.endswith(".sst") for name in names):
+        if not _has_tables(directory):
             return False
         with self._only_reading(directory) as database:
             cursor = database.iter()
@@ -321,7 +372,7 @@ class RocksEngines:
                     files.remove(join(directory, name))
             files.sync_dir(directory)
             files.sync_dir(parent(directory))
-        except (OSError, DiskFull, Fatal) as error:
+        except (OSError, ValueError, DiskFull, Fatal) as error:
             log.debug("tablet %s could not be linked: %s", source, error)
             files.remove_tree(directory)
             return False
@@ -329,6 +380,7 @@ class RocksEngines:
 
     @contextmanager
     def _only_reading(self, directory: str) -> Iterator[Any]:
+        _check_complete(directory)
         try:
             with closing(
                 Rdict(directory, self._options(), access_type=AccessType.read_only(False))
@@ -403,6 +455,29 @@ class RocksEngines:
         table.set_format_version(5)
         table.set_checksum_type(rocksdict.ChecksumType.xxh3())
         return table
+
+
+def _has_tables(directory: str) -> bool:
+    try:
+        return any(name.endswith(".sst") for name in os.listdir(directory))
+    except FileNotFoundError:
+        return False
+    except OSError as error:
+        raise DiskFailed(f"cannot read tablet {explained(error)}") from error
+
+
+def _check_complete(directory: str) -> None:
+    """Without the file CURRENT, RocksDB would create a new database and delete all tables as unused."""
+    try:
+        with open(join(directory, "CURRENT"), "rb") as file:
+            manifest = re.fullmatch(rb"(MANIFEST-\d+)\n", file.read())
+        if manifest is None:
+            raise Corrupt(f"{join(directory, 'CURRENT')} is damaged")
+        os.stat(join(directory, manifest[1].decode()))
+    except FileNotFoundError as error:
+        raise Corrupt(f"it is incomplete: {error.filename} is missing") from error
+    except OSError as error:
+        raise DiskFailed(f"cannot read tablet {explained(error)}") from error
 
 
 def _translated(error: Exception, what: str) -> Exception:

@@ -142,6 +142,9 @@ class SimRocksEngines(RocksEngines):
         self.opened[id(engine)] = engine
         return engine
 
+    def open_read_only(self, directory: str) -> RocksEngine:
+        return super().open_read_only(self.files.real(directory))
+
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:
         return super().read(self.files.real(directory), keys)
 
