@@ -50,6 +50,26 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has damaged replicas: rebuild them, and look at its disk"
 
+      - alert: KvstoreTabletDamaged
+        expr: kv_tablet_damaged > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot rebuild its damaged shard {{ $labels.shard }}: `kvctl doctor` says why"
+
+      - alert: KvstoreDamageFound
+        expr: increase(kv_tablet_damage_found_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged files: look at its disk"
+
+      - alert: KvstoreScrubOverdue
+        expr: kv_scrub_age_seconds > 2 * (kv_scrub_interval_seconds > 0) + 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not finish its scrubs: run `kvctl cluster verify`"
+
       - alert: KvstoreLogDiskSlow
         expr: |
           histogram_quantile(0.99, rate(kv_wal_fsync_duration_seconds_bucket[5m])) > 0.1

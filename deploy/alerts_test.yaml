@@ -140,6 +140,26 @@ tests:
           - {labels: '{alertname="KvstoreTransactionStuck", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreFilesRunOut"}', value: 1}
 
+  - name: damage that is repaired and that stays; scrubs that are late, on time and off
+    interval: 1m
+    input_series:
+      - {series: 'kv_tablet_damaged{instance="n1", shard="3"}', values: "1x100"}
+      - {series: 'kv_tablet_damaged{instance="n2", shard="4"}', values: "0x60 1 0x40"}
+      - {series: 'kv_tablet_damage_found_total{instance="n2"}', values: "0x60 1x40"}
+      - {series: 'kv_scrub_age_seconds{instance="n1"}', values: "200000x100"}
+      - {series: 'kv_scrub_age_seconds{instance="n2"}', values: "90000x100"}
+      - {series: 'kv_scrub_age_seconds{instance="n3"}', values: "200000x100"}
+      - {series: 'kv_scrub_interval_seconds{instance="n1"}', values: "86400x100"}
+      - {series: 'kv_scrub_interval_seconds{instance="n2"}', values: "86400x100"}
+      - {series: 'kv_scrub_interval_seconds{instance="n3"}', values: "0x100"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="KvstoreTabletDamaged", instance="n1"}', value: 1}
+          - {labels: '{alertname="KvstoreDamageFound", instance="n2"}', value: 1}
+          - {labels: '{alertname="KvstoreScrubOverdue", instance="n1"}', value: 1}
+
   - name: splits that stand still and that go on
     interval: 1m
     input_series:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvstore import __version__
 from kvstore.core.raft import messages as raft
 from kvstore.core.wal import record as wal
-from kvstore.core.wire import boot_messages, peer, snapshot_messages
+from kvstore.core.wire import boot_messages, peer, scrub_messages, snapshot_messages
 from kvstore.errors import Unsupported
 from kvstore.reserved import RESERVED
 from kvstore.store import commands, queries
@@ -180,8 +180,14 @@ LEVELS: Final = (
     ),
     Level(
         release="0.5.0",
+        messages=(
+            scrub_messages.ScrubRequest,
+            scrub_messages.ScrubReply,
+            snapshot_messages.SnapshotDamaged,
+        ),
         ops=commands.parts_of_level(4),
         queries=queries.names_of_level(4),
+        settings=("storage.scrub_s",),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
@@ -251,6 +257,11 @@ class Features:
     def may_reclaim(self) -> bool:
         """Whether the level allows compacting history without writes, and telling peers of a full disk."""
         return peer.ReclaimRequest not in self.messages
+
+    @property
+    def may_ask_scrubs(self) -> bool:
+        """Whether the level allows having other nodes scrub their tablets."""
+        return scrub_messages.ScrubRequest not in self.messages
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises Unsupported if the command uses a feature above the current level."""

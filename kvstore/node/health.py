@@ -86,7 +86,11 @@ class Health:
             self._leaders_known(),
             self._restored(),
             _warning("no_quarantine", self._damage()),
-            _warning("state_hash", node.state_hashes.findings()),
+            _warning(
+                "state_hash",
+                "; ".join(filter(None, (node.state_hashes.findings(), *node.scrubber.differences()))),
+            ),
+            *([_warning("damaged_tablets", damage)] if (damage := node.repair.describe()) else []),
             _warning("disk_space", self._disk_space()),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),

@@ -61,11 +61,16 @@ def scraper(
         for name, lag_s in node.followers.lags_s().items():
             metrics.follower_lag_seconds.of(name).value = lag_s
         fill_quotas(metrics, node)
+        findings = node.scrubber.findings
+        metrics.damage_found.of().value = host.tally.damage_found
+        metrics.scrub_age_seconds.of().value = max(map(findings.age_s, host.replicas.values()), default=0)
+        metrics.scrub_interval_seconds.of().value = node.config.storage.scrub_s
         metrics.forget_replicas()
         for replica in host.replicas.values():
             _fill_replica(metrics, replica)
-            mismatches = node.state_hashes.differing(replica)
-            metrics.state_hash_mismatches.of(str(replica.shard)).value = len(mismatches)
+            metrics.tablet_damaged.of(str(replica.shard)).value = int(replica.damage is not None)
+            mismatches = len(node.state_hashes.differing(replica)) or int(findings.of(replica).differs)
+            metrics.state_hash_mismatches.of(str(replica.shard)).value = mismatches
         metrics.state_hash_comparisons.of().value = node.state_hashes.compared_count
 
     return fill

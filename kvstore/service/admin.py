@@ -28,6 +28,7 @@ from kvstore.service.cluster_state import (
     ShardRow,
     Transferred,
     UpgradeRow,
+    VerifyRow,
 )
 from kvstore.service.context import Context
 from kvstore.types import META_SHARD, NodeId, ShardId
@@ -127,6 +128,11 @@ class Admin:
         authorize_shard(self._backend, context, shard)
         self._check_living(shard)
         return await self._control.rebuild(shard, node, context.deadline)
+
+    async def verify(self, context: Context, shard: ShardId, run: int | None = None) -> VerifyRow:
+        authorize_shard(self._backend, context, shard)
+        self._check_living(shard)
+        return await self._control.verify(shard, run, context.deadline)
 
     def _check_living(self, shard: ShardId) -> None:
         shard_map = self._backend.router.shard_map

@@ -30,6 +30,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
 from kvstore.node.replication.status import newest_leaders
+from kvstore.node.scrub.comparison import compare
 from kvstore.service.cluster_state import (
     AddedNodeRow,
     KeptHistoryRow,
@@ -40,12 +41,24 @@ from kvstore.service.cluster_state import (
     ReclaimRow,
     RecoveryRow,
     TornRow,
+    VerifyRow,
 )
 from kvstore.service.machines import reclaimed_row
 from kvstore.service.node_view import NodeView, replica_count
-from kvstore.types import NodeId, ReplicaId, ShardId, by_machine, incarnation_of, node_of
+from kvstore.types import (
+    Incarnation,
+    NodeId,
+    ReplicaId,
+    ShardId,
+    by_machine,
+    incarnation_of,
+    node_of,
+    replica_id,
+)
 
 TRANSFER_POLL_S: Final = 0.02
+VERIFY_WAIT_S = 2.0
+VERIFY_POLL_S = 0.05
 REBUILD_POLL_S: Final = 0.1
 
 
@@ -223,6 +236,31 @@ class ClusterControl:
                 raise failure
             await sleep(self._runtime, REBUILD_POLL_S)
 
+    async def verify(self, shard: ShardId, run: int | None, deadline: float) -> VerifyRow:
+        """Begin or continue to compare the shard's replicas, and wait a moment for the result."""
+        self._require_member()
+        node, runtime = self._node, self._runtime
+        if not node.features.may_ask_scrubs:
+            raise node.features.too_early("verifying replicas")
+        until = runtime.now() + min(VERIFY_WAIT_S, (deadline - runtime.now()) / 2)
+        statuses = await node.status.ask_all()
+        if (led := newest_leaders(statuses).get(shard)) is not None:
+            replicas = list(led.voters)
+        else:
+            # Which copies are intact matters most when the shard has lost its majority.
+            held = (pair for each in statuses.values() for pair in (*each.damaged, *(each.hosted or ())))
+            replicas = [replica for each, replica in held if each == shard]
+            replicas += [
+                replica_id(each, Incarnation(0)) for each in node.router.desired_nodes.get(shard, ())
+            ]
+        voters = sorted({node_of(each): each for each in sorted(replicas, key=incarnation_of)}.values())
+        if not voters:
+            raise NoLeader(f"no replica of shard {shard} is known", retry_after=1)
+        run = runtime.rng.getrandbits(53) if run is None else run
+        while (rows := await compare(node.scrubs, shard, voters, run)) is None and runtime.now() < until:
+            await sleep(runtime, VERIFY_POLL_S)
+        return VerifyRow(shard, run, rows)
+
     # ---- recovery --------------------------------------------------------------------------------
 
     async def recover(self, step: Recover, deadline: float) -> RecoveryRow:
@@ -276,8 +314,8 @@ def pending_on(node: NodeId, led: LedShard, status: StatusReply | None) -> Repli
 
 
 def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) -> None:
-    """Check that the replica's own node reports it as out of service. Only then may it be replaced. `status`
-    is that node's report, or None if it did not answer.
+    """Check that the replica's own node reports it as damaged or lost. Only then may it be replaced.
+    `status` is that node's report, or None if it did not answer.
 
     Raises: Unavailable, if the node cannot be asked; InvalidArgument, if the replica is healthy."""
     node = node_of(replica)
@@ -287,5 +325,5 @@ def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) ->
         )
     if status.hosted is None:
         raise Unavailable(f"node {node} is not ready yet", retry_after=1)
-    if (led.shard, replica) in status.hosted:
+    if (led.shard, replica) in status.hosted and led.shard not in status.damaged_tablets:
         raise InvalidArgument(f"{node} holds a healthy replica of shard {led.shard}: {replica}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.node.moves.progress import Move
+from kvstore.node.scrub.comparison import VerifiedReplica
 from kvstore.types import NodeId, ReplicaId, ShardId
 
 
@@ -58,6 +59,13 @@ class RebuildRow(msgspec.Struct, frozen=True):
     """The new replica that replaces the lost one."""
     role: str
     """`learner` while the new replica is being copied, `follower` once it votes."""
+
+
+class VerifyRow(msgspec.Struct, frozen=True):
+    shard: ShardId
+    run: int
+    """While `replicas` is null, repeat the request with this number, at any node and within 20 s."""
+    replicas: list[VerifiedReplica] | None
 
 
 class Trouble(msgspec.Struct, frozen=True):

@@ -37,9 +37,11 @@ from kvstore.core.wire.cache_messages import (
     CacheIdentity,
     CacheRequest,
 )
+from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
+    SnapshotDamaged,
     SnapshotFile,
     SnapshotGone,
     SnapshotManifest,
@@ -141,6 +143,9 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.SubscribersRequest(7, 99, 2, 5),
     peer.SubscribersReply(7, 99, 2, 5, 8, True, ((0, b"news", 2), (1, b"n*", 0))),
     peer.SiblingReadiness("member: opening tablets"),
+    ScrubRequest(3, SHARD, A, 99, True, INDEX, False),
+    ScrubReply(3, INDEX, b"digest", "damage", "problem"),
+    SnapshotDamaged(SHARD),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]
@@ -168,6 +173,7 @@ GROWN: list[peer.PeerMessage] = [
         sizes=((SHARD, 1 << 20),),
         seal_refusal=(SHARD, "the end of a backup"),
         measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
+        damaged_tablets=(SHARD,),
         standby=("paris", 1_800_000_000_000),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),

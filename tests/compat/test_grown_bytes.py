@@ -57,3 +57,15 @@ def test_raft_messages_of_the_third_release_name_no_promise() -> None:
     )
     [envelope] = decode(bytes.fromhex(frame))
     assert (envelope.defers_apply, envelope.promise_ms) == (True, None)
+
+
+def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:
+    frame = (
+        "79fd572591dc0012140c91980705a46e312f3192a46e312f31a46e322f33909192a46e322f33cd012ccd012c29919207"
+        "a46e322f33919207a46e312f31010202a5302e332e309192aa6469736b5f7370616365ab6e6561726c792066756c6c91"
+        "9407ce00011170ce00100000cd038491a26e31059107919207ce001000009207b374686520656e64206f662061206261"
+        "636b757092cb41d65a0bc00000009193a76b765f6b65797381a57368617264a137cb404480000000000092a570617269"
+        "73cf000001a3185c5000"
+    )
+    [status] = decode(bytes.fromhex(frame))
+    assert (status.standby[0], status.damaged_tablets) == ("paris", ())

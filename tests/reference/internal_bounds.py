@@ -100,6 +100,10 @@ node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
 base.runtime.gathering: WRITES_MIN
+node.repair.salvage: NAMED_MAX
+node.scrub.exchange: RUNNING_MAX
+node.scrub.reading: REST_S_MAX
+node.scrub.repair: LAG_ENTRIES_MAX
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
 node.splits.copy: UNFLUSHED_RECORDS_MAX
@@ -187,6 +191,7 @@ core.wal.reclaim: READ_BYTES_MAX
 core.wal.recovery: INVENTORY_BYTES_MAX
 core.wal.segment: IDENTITY_BYTES_MAX
 core.wire.peer: FRAME_BYTES_MAX
+core.wire.scrub_messages: DETAIL_CHARS_MAX
 core.wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
 """
 

@@ -53,6 +53,7 @@ from kvstore.service.cluster_state import (
     Routes,
     ShardRow,
     TornRow,
+    VerifyRow,
 )
 from kvstore.service.node_view import Survey
 from kvstore.store import StoreLimits, commands, queries
@@ -518,6 +519,9 @@ class StubCluster:
     def rebuild(self, shard: ShardId, node: NodeId, deadline: float) -> Promise[RebuildRow]:
         self.rebuilds.append((shard, node))
         return _known(RebuildRow(shard, node, ReplicaId(f"{node}/2"), self.rebuild_role))
+
+    def verify(self, shard: ShardId, run: int | None, deadline: float) -> Promise[VerifyRow]:
+        return _known(VerifyRow(shard, run or 1, None))
 
     def recover(self, step: Recover, deadline: float) -> Promise[RecoveryRow]:
         self.recoveries.append(step)

@@ -202,6 +202,11 @@ class Storage(SettingsGroup, frozen=True):
     reserve_bytes: Annotated[
         int, Meta(ge=MIB, le=GIB), "bytes that the log reserves for cleaning up when the disk is full"
     ] = 8 * MIB
+    scrub_s: Annotated[
+        float,
+        Meta(ge=0, le=86_400 * 365),
+        "seconds after which a tablet is read again in the background, to find damage; 0: never",
+    ] = 86_400.0
 
 
 class Snapshot(SettingsGroup, frozen=True):

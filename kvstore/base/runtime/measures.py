@@ -67,5 +67,6 @@ class Tally:
     """Commands that this node proposed and whose entry was overwritten by another leader."""
     entries_applied: int = 0
     reads_served: int = 0
+    damage_found: int = 0
     commit_seconds: Histogram = field(default_factory=lambda: Histogram(REQUEST_BOUNDS_S))
     apply_seconds: Histogram = field(default_factory=lambda: Histogram(DISK_BOUNDS_S))

@@ -7,27 +7,23 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.cli import exit_codes, output
+from kvstore.cli import exit_codes
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys import item_lines
 from kvstore.cli.keys.kv import key_of
 from kvstore.cli.stopped_node import engines_of, warn_of_other_cores
-from kvstore.client.item import Item
 from kvstore.errors import DiskFull, Fatal
 from kvstore.files import OsFiles, explained
-from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, is_queue_key
 from kvstore.types import ShardId, shard_name
 
 if TYPE_CHECKING:
-    from kvstore.store.engine.interface import Engine
     from kvstore.store.format.records import Meta
 
 _DIRECTORY = click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False))
@@ -66,17 +62,19 @@ def export(_settings: Settings, directory: str, name: str, prefix: str) -> None:
     they are stored, only if PREFIX begins with _etcd/, _redis/ or _kvstore/queues/.
 
     The values may be older or newer than the cluster's, and `kvctl import` overwrites: filter the lines.
+    If the replica is damaged, the lost ranges of keys are named on stderr, and the exit code is 7.
 
     \b
     Examples:
       kvctl aside export /var/lib/kvstore/n1 0-1 order/ > orders.jsonl
     """
+    from kvstore.cli.cluster import tablet_export
+
     path = _named(directory, name)
     with _explaining_errors():
-        meta = _meta(path)
-        with closing(engines_of(OsFiles(), [path]).open(str(path))) as engine:
-            for fields in _lines(engine, meta, key_of(prefix)):
-                output.line(fields)
+        if not any(path.glob("*.sst")):
+            _meta(path)
+        tablet_export.export(path, key_of(prefix), has_log=False)
 
 
 @aside.command("drop", short_help="Delete them for good.")
@@ -155,27 +153,3 @@ def _meta(path: Path) -> Meta:
     if packed is None:
         raise Fatal(f"{path} holds no complete tablet")
     return records.Meta.unpack(packed)
-
-
-def _lines(engine: Engine, meta: Meta, prefix: bytes) -> Iterator[dict[str, Any]]:
-    """A key's lease may be in another shard, so its time to live is not known."""
-    from kvstore.store.format import keys, records
-    from kvstore.store.kv import ops
-
-    hidden = (LOCKS, ELECTIONS, *(each for each in (ETCD, REDIS) if not prefix.startswith(each)))
-    for record_key, record in engine.scan(keys.HEAD + prefix, keys.HEAD_END):
-        key, found = record_key[1:], ops.Item(*records.item(record))
-        if not key.startswith(prefix):
-            return
-        if not key.startswith(hidden) and (prefix.startswith(QUEUES) or not is_queue_key(key)):
-            item = Item(
-                key=key,
-                value=found.value or b"",
-                revision=found.revision,
-                create_revision=found.create_revision,
-                version=found.version,
-                lease=None if found.lease is None else found.lease.decode("utf-8", "backslashreplace"),
-                ttl_s=None if found.deadline_ms is None else max(1, found.deadline_ms - meta.clock_ms) / 1000,
-                content_type=found.content_type,
-            )
-            yield {name: each for name, each in item_lines.fields_of(item, None).items() if each is not None}

@@ -1,4 +1,4 @@
-"""`kvctl quarantine lift` and `lost`: offline repair of a stopped node's data directory.
+"""`kvctl quarantine lift`, `lost` and `export`: offline repair of a stopped node's data directory.
 
 A node quarantines a replica whose data on disk it cannot trust: the replica then neither votes nor
 acknowledges writes. A tablet is the database that holds one replica's keys.
@@ -100,6 +100,40 @@ def lost(settings: Settings, directory: str, is_sure: bool) -> None:
         settings.hint("nothing is missing")
     elif not is_sure:
         settings.hint("nothing is changed yet: add --yes")
+
+
+@quarantine.command("export", short_help="Write the readable keys of a damaged replica.")
+@_DIRECTORY
+@click.argument("shard")
+@click.argument("prefix", default="")
+def export(_settings: Settings, directory: str, shard: str, prefix: str) -> None:
+    """Write the keys of SHARD that begin with PREFIX and can still be read to stdout, in the format of
+    `kvctl export`. Use it if the shard has no intact copy. DIR is the data directory of a stopped node, and
+    is not changed. If it has several tablets of the shard, give the name of one as SHARD.
+
+    The ranges of keys that are lost are named on stderr, and the exit code is then 7. Locks and elections are
+    left out. The records of the etcd and Redis ports and of queues are written, as they are stored, only if
+    PREFIX begins with _etcd/, _redis/ or _kvstore/queues/.
+
+    \b
+    Examples:
+      kvctl quarantine export /var/lib/kvstore/n1 3 > saved.jsonl
+    """
+    from kvstore.cli.cluster import tablet_export
+    from kvstore.cli.keys.kv import key_of
+    from kvstore.node.disk.tablets import directory_of
+    from kvstore.node.repair import offline
+
+    warn_of_other_cores(directory)
+    with open_data_directory(directory) as (files, held):
+        tablets = sorted(Path(directory, "tablets").glob("*-*-*"))
+        found = [each for each in tablets if shard in (each.name, each.name.partition("-")[0])]
+        if len(found) != 1:
+            names = ", ".join(each.name for each in found or tablets) or "none"
+            code = exit_codes.USAGE if found else exit_codes.NOT_FOUND
+            raise Failure(f"expected one tablet of shard {shard!r}, but {directory} has {names}", code)
+        logs = {directory_of(each): each for each in offline.read_log(files, held).replicas.values()}
+        tablet_export.export(found[0], key_of(prefix), logs.get(found[0].name), has_log=True)
 
 
 def _row(finding: Examination, *, is_lifted: bool) -> dict[str, Any]:

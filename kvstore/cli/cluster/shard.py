@@ -124,12 +124,12 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
     settings.hint(f"shard {shard_id}: {to} leads" if leader else "requested")
 
 
-@shard.command("rebuild", short_help="Replace a quarantined or lost replica.")
+@shard.command("rebuild", short_help="Replace a damaged or lost replica.")
 @click.argument("shard_id", metavar="SHARD")
 @click.argument("node_id", metavar="NODE")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
 def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> None:
-    """Replace NODE's quarantined or lost replica of SHARD (a number, or meta) with a copy of the leader's.
+    """Replace NODE's damaged or lost replica of SHARD (a number, or meta) with a copy of the leader's.
     The new replica becomes a voter once it has caught up. The damaged one is then removed.
 
     Refused if NODE's replica is healthy, or if too few of the other replicas are up. Once accepted, the

@@ -16,9 +16,11 @@ from msgspec import Meta
 from kvstore.core.raft.messages import Message
 from kvstore.core.wire.boot_messages import BootState, Id16
 from kvstore.core.wire.cache_messages import CacheRequest
+from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
+    SnapshotDamaged,
     SnapshotGone,
     SnapshotManifest,
     SnapshotManifestRequest,
@@ -253,6 +255,8 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Only in the reply to a request that wants them."""
     standby: tuple[Text, int] | None = None
     """If the sender leads shards of a standby: the name of its source, and the Unix time of its last cut."""
+    damaged_tablets: tuple[ShardId, ...] = ()
+    """The shards whose replica is in `hosted` although its tablet is damaged."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -559,6 +563,9 @@ PeerMessage = (
     | SnapshotChunkRequest
     | SnapshotChunk
     | SnapshotGone
+    | SnapshotDamaged
+    | ScrubRequest
+    | ScrubReply
     | Refusal
     | StatusRequest
     | StatusReply

@@ -62,3 +62,9 @@ class SnapshotGone(msgspec.Struct, frozen=True, array_like=True, tag=17):
     term: Term
     """Index and term as in the request; both 0 if the request named the snapshot by its id."""
     snapshot: bytes
+
+
+class SnapshotDamaged(msgspec.Struct, frozen=True, array_like=True, tag=122):
+    """A checksum of the fetched snapshot is wrong. Its sender drops it, and scrubs its own tablet."""
+
+    shard: ShardId

@@ -3,7 +3,7 @@
     DIR/identity     which node and cluster the directory belongs to (`boot/identity.py`)
     DIR/wal/         the log (`kvstore.core.wal`)
     DIR/tablets/     one directory per replica
-    DIR/snapshots/   checkpoints being sent; emptied at each start
+    DIR/snapshots/   checkpoints being sent or scrubbed; emptied at each start
     DIR/aside/       replicas that a recovery has superseded (`repair/aside.py`)
 
 The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
@@ -28,6 +28,8 @@ from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import FOUND_BY_FSCK, REMEDIES, Files, explained, join
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.store.engine.interface import Engine, Engines, kinds_of
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
 from kvstore.store.machine import Machine, read_snapshot_meta
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
 
@@ -101,6 +103,10 @@ class Tablets:
         check_kind(self._files, path, self._engines.kind)
         return self._engines.open(path)
 
+    def open_read_only(self, path: str) -> Engine:
+        check_kind(self._files, path, self._engines.kind)
+        return self._engines.open_read_only(path)
+
     def _is_present(self, replica: RecoveredReplica) -> bool:
         directory = directory_of(replica)
         return directory is not None and self._files.exists(self.path(directory))
@@ -156,11 +162,11 @@ class Tablets:
     def untracked(self, recovered: Recovered) -> list[Key]:
         """Return the replicas that have a tablet with content, although the log does not mention them. The
         unfinished halves of a split have none yet."""
-        keys = ((_key_of(name), self.path(name)) for name in self._files.list(self.tablets))
+        found = ((_key_of(name), self.path(name)) for name in self._files.list(self.tablets))
         return sorted(
             {
                 key
-                for key, path in keys
+                for key, path in found
                 if key and key[1] and not _is_known(key, recovered) and self._is_used(path)
             }
         )
@@ -208,12 +214,13 @@ class Tablets:
             raise Corrupt(f"the log holds entries of shard {shard} but not how it was created")
         if needs_tablet(replica) and not self._is_present(replica):
             raise Corrupt(f"tablet {directory} is gone")
-        try:
+        if engine is None:
+            # Look before opening: a tablet that has lost its newest state would delete the tables of it.
+            with _opening(directory):
+                applied = self._stored_index(self.path(directory))
+            check_fit(applied, replica)
+        with _opening(directory):
             machine = make_machine(engine or self.open_engine(self.path(directory)))
-        except Corrupt as error:
-            raise Corrupt(f"tablet {directory} does not open: {error}") from error
-        except DiskFull as error:
-            raise DiskFailed(f"{error}: {REMEDIES[errno.ENOSPC]}") from error
         self._check_or_bootstrap(machine, replica)
         me = replica_id(self._me, incarnation)
         core = Core(me, settings, restored(replica, machine.snapshot_meta()), rng, observe(shard))
@@ -223,12 +230,31 @@ class Tablets:
             core.order_first_campaign((voters.index(me) - shard) % len(voters))
         return OpenedReplica(shard, me, core, machine, directory)
 
+    def _stored_index(self, path: str) -> int:
+        """Return the applied index of a closed tablet, or 0 if it was never flushed."""
+        check_kind(self._files, path, self._engines.kind)
+        # Without the engine's marker file, `verify` tells an incomplete tablet from a new one.
+        if not kinds_of(self._files, path) and not self._engines.verify(path):
+            return 0
+        (meta,) = self._engines.read(path, [keys.META])
+        return 0 if meta is None else Meta.unpack(meta).applied
+
     @staticmethod
     def _check_or_bootstrap(machine: Machine, replica: RecoveredReplica) -> None:
         assert replica.created is not None
         check_fit(machine.applied, replica)
         if machine.is_empty:
             machine.bootstrap(replica.created.configuration)
+
+
+@contextmanager
+def _opening(directory: str) -> Iterator[None]:
+    try:
+        yield
+    except Corrupt as error:
+        raise Corrupt(f"tablet {directory} does not open: {error}") from error
+    except DiskFull as error:
+        raise DiskFailed(f"{error}: {REMEDIES[errno.ENOSPC]}") from error
 
 
 def check_fit(applied: int, replica: RecoveredReplica) -> None:

@@ -164,6 +164,9 @@ class Balancer:
         self._router.learn_sealed(max(status.sealed for status in statuses.values()))
         shard_map, led = self._router.shard_map, newest_leaders(statuses)
         observed = self._observe(led, statuses)
+        for shard in sorted({shard for status in statuses.values() for shard in status.damaged_tablets}):
+            # A damaged replica would give a leadership straight back.
+            self._handed_over[shard] = self._host.runtime.now()
         auto_shards = self._auto_shards(shard_map, observed)
         if self._map.splits != self._splits_seen[0] or not self._is_splitting():
             self._splits_seen = self._map.splits, self._host.runtime.now()

@@ -62,6 +62,8 @@ class Moves:
         self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
+        self.are_intact: Callable[[ShardId, Sequence[ReplicaId]], bool] = lambda shard, staying: True
+        """See `scrub/last_copies.py`."""
         host.register({peer.CreateRefused: self._on_refused})
 
     def start(self) -> None:
@@ -104,12 +106,22 @@ class Moves:
         if replica.me in change.removed:
             self._hand_over(replica, change, desired or ())
             return False
+        if self._risks_last_copy(replica, change, desired or ()):
+            return False
         try:
             self.propose(replica, change)
         except KvError as error:
             log.info("shard=%d cannot change its members yet: %s", replica.shard, error)
             return False
         return bool(change.learners)
+
+    def _risks_last_copy(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> bool:
+        voters = replica.core.configuration.voters
+        drops_copy = not change.voters and any(
+            each in voters and self.is_live(replica, each) for each in change.removed
+        )
+        staying = [each for each in voters if node_of(each) in desired]
+        return drops_copy and len(staying) < 3 and not self.are_intact(replica.shard, staying)
 
     def _track(self, replica: Replica, learner: ReplicaId) -> None:
         core, now = replica.core, self._host.runtime.now()

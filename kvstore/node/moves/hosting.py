@@ -70,6 +70,8 @@ class Hosting:
         process never opened it."""
         self.is_open = False
         """Whether the log has been recovered. Until then, no replica may be created or destroyed."""
+        self.make_way: Callable[[Replica], bool] = lambda replica: False
+        """Called when a replica in service is to get a successor. True if it has quarantined the replica."""
         host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
 
     def ending(self) -> Iterator[Replica]:
@@ -81,7 +83,7 @@ class Hosting:
         if node_of(message.replica) != self._host.me or not self.is_open:
             return
         hosted = self._host.replicas.get(shard)
-        if hosted is not None and hosted.incarnation < incarnation:
+        if hosted is not None and hosted.incarnation < incarnation and not self.make_way(hosted):
             log.info("shard=%d replica=%s exists here: %s is refused", shard, hosted.me, message.replica)
             self._host.send_control(node, peer.CreateRefused(shard, message.replica))
             if self._host.features.may_move:

@@ -123,7 +123,8 @@ class QuotaGate:
             try:
                 self._is_counting = meters.count_page()
             except Fatal as error:
-                self._host.halt(replica, f"read failed: {error}")
+                replica.read_failed(error)
+                self._host.mark_dirty(replica)
             if self._is_counting:
                 self._runtime.call_later(COUNT_PAUSE_S, self._count)
                 return

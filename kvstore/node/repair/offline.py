@@ -42,6 +42,8 @@ _NOT_THERE: Final = re.compile(
     r"|tablet is at \d+, below the snapshot at \d+ it came from"
 )
 """Quarantine reasons that an unmounted disk can cause, as opposed to real damage."""
+_INCOMPLETE: Final = re.compile(r"it is incomplete: |\.(sst|ldb): No such file")
+"""Those of a tablet that was copied in part."""
 
 
 class Examination(NamedTuple):
@@ -84,7 +86,7 @@ def examine(files: Files, engines: Engines, directory: DataDirectory) -> list[Ex
     """Check for each quarantined replica whether its log and tablet are intact. Changes nothing.
 
     Raises: Fatal, if a file cannot be read."""
-    recovered = _read_log(files, directory)
+    recovered = read_log(files, directory)
     return [
         _examine(files, engines, directory, recovered, key)
         for key, replica in sorted(recovered.replicas.items())
@@ -131,7 +133,7 @@ def _check_log(recovered: Recovered, key: Key) -> None:
 
 def _may_be_mistaken(reason: str) -> bool:
     if _NOT_OPENED.match(reason):
-        return obstacle_in(reason) is not None
+        return obstacle_in(reason) is not None or _INCOMPLETE.search(reason) is not None
     return _NOT_THERE.fullmatch(reason) is not None
 
 
@@ -143,7 +145,7 @@ def lift(files: Files, directory: DataDirectory, examinations: Collection[Examin
     wal, _ = _open_log(files, directory)
     wal.forget_marks(keys)
     wal.close()
-    again = _read_log(files, directory).replicas
+    again = read_log(files, directory).replicas
     assert all(again[key].quarantined is None for key in keys), "a quarantine record is left"
 
 
@@ -153,12 +155,12 @@ def lift(files: Files, directory: DataDirectory, examinations: Collection[Examin
 def lacks_log(files: Files, directory: DataDirectory) -> bool:
     """Whether a member's whole log is missing. `missing` can then name only the replicas with which the node
     was founded, and a node that joined later has none."""
-    return directory.identity.is_member and _read_log(files, directory).is_new
+    return directory.identity.is_member and read_log(files, directory).is_new
 
 
 def missing(files: Files, engines: Engines, directory: DataDirectory) -> dict[Key, str]:
     """Return the replicas whose log or tablet is missing, each with a description of what is missing."""
-    recovered = _read_log(files, directory)
+    recovered = read_log(files, directory)
     identity = directory.identity
     if recovered.is_new and identity.accepted is not None and identity.is_member:
         tablets = Tablets(files, directory.path, identity.node, engines)
@@ -194,7 +196,7 @@ def give_up(files: Files, directory: DataDirectory, lost: dict[Key, str]) -> Non
 # ---- the log -----------------------------------------------------------------------------------------
 
 
-def _read_log(files: Files, directory: DataDirectory) -> Recovered:
+def read_log(files: Files, directory: DataDirectory) -> Recovered:
     recovered, *_ = recover(files, join(directory.path, "wal"), directory.identity.directory)
     return recovered
 

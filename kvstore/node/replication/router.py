@@ -251,9 +251,12 @@ class Router:
             call.fail(Unavailable("this node stops: ask another", retry_after=0))
 
     def local(self, shard: ShardId) -> Replica | None:
-        """The local replica if it is a voter. A learner may not have the shard's data yet."""
+        """The local replica if it is a voter. A learner may not have the shard's data yet, and a damaged
+        follower leaves reads to the leader."""
         replica = self._host.replicas.get(shard)
-        return replica if replica is not None and replica.core.is_voter else None
+        if replica is None or not replica.core.is_voter:
+            return None
+        return replica if replica.damage is None or replica.led_term is not None else None
 
     def hosts(self, replica: Replica) -> bool:
         """Whether the replica is still in service on this node."""
@@ -330,6 +333,7 @@ class Router:
             and not call.is_unlogged
             and replica is not None
             and replica.core.is_voter
+            and replica.damage is None
             and not self._leaders.has_stale_leader(replica)
             and not self._is_out_of_space(replica)
         ):

@@ -105,6 +105,7 @@ class Status:
             self._seal_refusal(),
             self.measure() if with_measures else None,
             standby=last_cut(led),
+            damaged_tablets=tuple(shard for shard, each in self._host.replicas.items() if each.damage),
         )
 
     def ask_all(

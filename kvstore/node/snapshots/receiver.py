@@ -2,8 +2,8 @@
 
 The directory becomes a replica's database only when `SnapshotHost` records it in the log (pitfall 36 in
 docs/pitfalls.md). So this code never touches live data, and a crash leaves only an unused directory. Each
-chunk is verified against the manifest before it is written, and all files and directories are synced before
-`on_complete`.
+chunk is verified against the manifest before it is written. That proves only that it is what the sender has
+read, so the synced directory is verified as a database too, before `on_complete`.
 
 A fetch tolerates reconnects and lost, duplicated or reordered frames. A newer offer supersedes an older
 fetch. If the sender drops the snapshot, the fetched chunks are kept until the next offer, and files that are
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 
@@ -22,6 +22,7 @@ import google_crc32c
 
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Timer, Transport
+from kvstore.base.runtime.turns import detach
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.core.wire import peer
 from kvstore.core.wire.snapshot_messages import (
@@ -32,7 +33,9 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
+from kvstore.errors import DiskFull, Fatal, Unavailable
 from kvstore.files import Files, is_full, join, parent
+from kvstore.node.scrub.reading import is_damage
 from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
     TransferPace,
@@ -121,7 +124,10 @@ class Fetch:
 class SnapshotReceiver:
     """Fetches snapshots. `on_complete(shard, meta, directory)` hands over a finished directory.
     `on_failed(shard, reason)` reports an abandoned fetch, whose directory is removed. The leader repeats its
-    offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false."""
+    offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false.
+
+    `verify(directory, is_wanted)` raises Fatal or DiskFull unless it could read everything.
+    `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum."""
 
     def __init__(
         self,
@@ -133,7 +139,12 @@ class SnapshotReceiver:
         on_failed: Callable[[ShardId, str], None] = lambda shard, reason: None,
         yielding: Yielding | None = None,
         is_needed: Callable[[ShardId, SnapshotMeta], bool] = lambda shard, meta: True,
+        *,
+        verify: Callable[[str, Callable[[], bool]], Awaitable[object]],
+        on_damaged: Callable[[ShardId, NodeId], None],
     ) -> None:
+        self._verify = verify
+        self._report_damage = on_damaged
         self._is_needed = is_needed
         self._runtime = runtime
         self._transport = transport
@@ -270,6 +281,7 @@ class SnapshotReceiver:
         log.warning("shard=%d chunk %d of %s arrived damaged", fetch.shard, chunk_id[1], file.name)
         if fetch.damaged >= self._settings.damaged_max:
             self._fail(fetch, f"node {fetch.source} sent {fetch.damaged} damaged chunks")
+            self._report_damage(fetch.shard, fetch.source)
             return
         fetch.missing.append(chunk_id)
         self._pump()
@@ -347,8 +359,19 @@ class SnapshotReceiver:
         self._run(
             fetch,
             lambda: _sync(self._files, fetch.directory, names),
-            lambda: self._finished(fetch),
+            lambda: detach(self._verify_and_finish(fetch)),
         )
+
+    async def _verify_and_finish(self, fetch: Fetch) -> None:
+        try:
+            await self._verify(fetch.directory, lambda: not fetch.is_over)
+        except (Unavailable, DiskFull, Fatal) as error:
+            if not fetch.is_over:
+                self._fail(fetch, f"the copy from node {fetch.source} cannot be read: {error}")
+                if is_damage(error):
+                    self._report_damage(fetch.shard, fetch.source)
+        if not fetch.is_over:
+            self._finished(fetch)
 
     def _finished(self, fetch: Fetch) -> None:
         del self._fetches[fetch.shard]
@@ -400,8 +423,8 @@ class SnapshotReceiver:
         now = self._runtime.now()
         for fetch in list(self._fetches.values()):
             if fetch.is_finishing:
-                continue
-            if not self._is_needed(fetch.shard, fetch.meta):
+                self._keep_alive(fetch, now)
+            elif not self._is_needed(fetch.shard, fetch.meta):
                 self.cancel(fetch.shard)
             elif now - fetch.progress_at > self._settings.stall_s:
                 self._fail(fetch, f"no progress for {self._settings.stall_s:g} s")
@@ -418,11 +441,9 @@ class SnapshotReceiver:
                 self._ask_manifest(fetch)
             return
         if fetch.waits_for_pace:
-            # The fetch is waiting for our own rate limit, so this time does not count as a stall. Request the
-            # manifest now and then, or the sender would drop the snapshot as unused.
+            # The fetch is waiting for our own rate limit, so this time does not count as a stall.
             fetch.progress_at = min(now, fetch.progress_at + self._sweep_s)
-            if now - fetch.manifest_asked_at >= self._settings.keep_s / 4:
-                self._ask_manifest(fetch)
+            self._keep_alive(fetch, now)
             return
         late = [chunk_id for chunk_id, asked_at in fetch.asked.items() if now - asked_at >= timeout_s]
         if late:
@@ -430,6 +451,11 @@ class SnapshotReceiver:
         for chunk_id in late:
             del fetch.asked[chunk_id]
             fetch.missing.appendleft(chunk_id)
+
+    def _keep_alive(self, fetch: Fetch, now: float) -> None:
+        """Request the manifest now and then, or the sender would drop the snapshot and the log after it."""
+        if now - fetch.manifest_asked_at >= self._settings.keep_s / 4:
+            self._ask_manifest(fetch)
 
     def _note_progress(self, fetch: Fetch) -> None:
         fetch.progress_at = self._runtime.now()

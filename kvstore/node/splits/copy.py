@@ -154,7 +154,8 @@ class Copy:
             self.failure = error
             if isinstance(error, Corrupt):
                 # The halves were just written, so the damaged block must be the parent's.
-                self._host.halt(self.parent, f"read failed: {error}")
+                self.parent.read_failed(error)
+                self._host.mark_dirty(self.parent)
         self.end()
         self._on_step(self)
 

@@ -98,6 +98,13 @@ class LocalSplits:
 
     def _advance(self, parent: Replica, incarnation: Incarnation) -> None:
         copy = self.copies.get(parent.shard)
+        if (
+            copy is None
+            and parent.damage is not None
+            and (parent.has_failed_read or parent.machine.seal is None)
+        ):
+            self._report(parent.shard, "its tablet is damaged")
+            return
         # A copy must not fill the disk while the parent serves. After the seal, it must finish regardless.
         if parent.machine.seal is None and (why := self._lacks_room(self._bytes_to_copy(parent, copy))):
             self._report(parent.shard, why)

@@ -1,8 +1,8 @@
-"""The routes that list shards, transfer their leadership, and move or rebuild their replicas."""
+"""The routes that list shards, transfer their leadership, and move, verify or rebuild their replicas."""
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -11,7 +11,7 @@ from kvstore.errors import NotFound
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.service.admin import check_shard
-from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred
+from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred, VerifyRow
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 
@@ -26,6 +26,10 @@ class Rebuild(msgspec.Struct, forbid_unknown_fields=True):
 class MoveReplica(msgspec.Struct, forbid_unknown_fields=True):
     source: NodeId = msgspec.field(name="from")
     to: NodeId
+
+
+class Verify(msgspec.Struct, forbid_unknown_fields=True):
+    run: Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)] | None = None
 
 
 class Shards(TypedDict):
@@ -70,7 +74,7 @@ async def transfer(exchange: Exchange, encoded_shard: str) -> None:
     errors=(404, 429, 503, 504),
 )
 async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
-    """Replace a quarantined or lost replica by a new copy on the same node."""
+    """Replace a damaged or lost replica by a new copy on the same node."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Rebuild, 'an object with "node", whose replica is lost')
     row = await exchange.service.admin.rebuild(exchange, shard_id, body.node)
@@ -90,6 +94,21 @@ async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
     body = exchange.body(MoveReplica, 'an object with "from" and "to", two nodes')
     row = await exchange.service.admin.move(exchange, shard_id, body.source, body.to)
     exchange.reply(row, 200 if row.is_done else 202)
+
+
+@routes.add(
+    "POST",
+    "/v1/shards/{id}/verify",
+    body=Verify,
+    answers={200: ("The state of each voter.", VerifyRow), 202: ("Under way.", VerifyRow)},
+    errors=(404, 501, 503, 504),
+)
+async def shard_verify(exchange: Exchange, encoded_shard: str) -> None:
+    """Read the shard's replicas completely, verify their checksums, and compare them at one log index."""
+    shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
+    body = exchange.body(Verify, 'an empty object, or one with the "run" of an earlier answer')
+    row = await exchange.service.admin.verify(exchange, shard_id, body.run)
+    exchange.reply(row, 202 if row.replicas is None else 200)
 
 
 def shard_in_path(exchange: Exchange, encoded: str) -> ShardId:

@@ -27,6 +27,7 @@ FILES_SHARE_MAX = 0.8
 QUOTA_SHARE_MAX = 0.9
 BACKUP_AHEAD_S_MAX = 3600.0
 STANDBY_LAG_S = 30.0
+SCRUB_GRACE_S = 3600.0
 NAMED_MAX = 5
 RECLAIM_LEVEL = 3
 METRICS: Final = (
@@ -36,6 +37,9 @@ METRICS: Final = (
     "kv_quota_limit",
     "kv_quota_used",
     "kv_raft_replication_lag_entries",
+    "kv_scrub_age_seconds",
+    "kv_scrub_interval_seconds",
+    "kv_tablet_damage_found_total",
     "kv_wal_fsync_duration_seconds",
     "process_max_fds",
     "process_open_fds",
@@ -200,6 +204,32 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
         step = "replace the replica that differs from the others: docs/operations/repair.md"
         return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
+
+
+def _scrubs(_before: ClusterSample, now: ClusterSample) -> Finding:
+    if damaged := _troubles(now, "damaged_tablets"):
+        step = "check the disk; if the replica keeps voting, see docs/operations/repair.md"
+        return Finding("scrubs", FAILED, f"damaged tablets: {_first_few(damaged)}", step)
+    if failing := [node for node, metrics in now.metrics() if metrics.total("kv_tablet_damage_found_total")]:
+        found = f"damage was found since the last start of {_first_few(failing)}"
+        return Finding(
+            "scrubs", WARNING, found, "check the disk: SMART, kernel log; the node's log has the file"
+        )
+    ages_s, late = [], []
+    for node, metrics in now.metrics():
+        if interval_s := metrics.total("kv_scrub_interval_seconds"):
+            ages_s.append(metrics.total("kv_scrub_age_seconds"))
+            if ages_s[-1] > 2 * interval_s + SCRUB_GRACE_S:
+                late.append(f"{node} for {ages_s[-1] / 3600:,.1f} h")
+    if late:
+        step = (
+            "scrubs pause on a full disk, and the log names other reasons; run one now: kvctl cluster verify"
+        )
+        return Finding("scrubs", WARNING, f"tablets were not scrubbed: {_first_few(late)}", step)
+    age = (
+        f"no tablet has gone unscrubbed for over {max(ages_s) / 3600:,.1f} h" if ages_s else "no node scrubs"
+    )
+    return Finding("scrubs", OK, f"no damage is known; {age}")
 
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
@@ -435,6 +465,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "leaders_known",
         "restored",
         "state_hash",
+        "damaged_tablets",
         "put_aside",
         "certificates",
         "core_down",
@@ -455,6 +486,7 @@ _CHECKS: Final[dict[Callable[[ClusterSample, ClusterSample], Finding], tuple[str
     _serving: ("troubles",),
     _replicas: ("troubles",),
     _state_hashes: ("troubles",),
+    _scrubs: ("metrics", "troubles"),
     _copies: (),
     _put_aside: ("troubles",),
     _splits: (),

@@ -216,6 +216,7 @@ CASES: dict[str, Case] = {
     "admin.transfer": Case("admin", lambda s, c: s.admin.transfer(c, SHARD, N2)),
     "admin.move": Case("admin", lambda s, c: s.admin.move(c, SHARD, N2, NodeId("n4"))),
     "admin.rebuild": Case("admin", lambda s, c: s.admin.rebuild(c, SHARD, N2)),
+    "admin.verify": Case("admin", lambda s, c: s.admin.verify(c, SHARD)),
     "activities.current": Case(ANY_USER, lambda s, c: s.activities.current(c)),
     "quotas.all": Case("admin", lambda s, c: s.quotas.all(c)),
     "quotas.put": Case("admin", lambda s, c: s.quotas.put(c, "q", Quota("app/"))),

@@ -175,8 +175,8 @@ def test_a_failed_write_of_a_half_harms_neither_parent_nor_node(error: int, is_s
     check_end(script, written)
 
 
-def test_a_damaged_block_that_the_copy_meets_halts_the_parent() -> None:
-    script, _ = started()
+def test_a_damaged_block_that_the_copy_meets_has_the_parent_rebuilt_before_it_splits() -> None:
+    script, written = started()
 
     def damaged(*_range: bytes) -> None:
         raise Corrupt("a wrong checksum")
@@ -185,9 +185,12 @@ def test_a_damaged_block_that_the_copy_meets_halts_the_parent() -> None:
         order(script)
         script.run_until(lambda: step_at(script, N3) is Step.COPYING, 10.0, "the copy begins")
         script.replica(N3).machine.engine.scan = damaged
-        script.run_until(lambda: bool(script.damaged()), 1.0, "the parent is halted")
-    assert script.damaged() == {N3: {SHARD: "read failed: a wrong checksum"}}
+        script.run_until(lambda: script.replica(N3).damage == "a wrong checksum", 1.0, "the damage is noted")
     assert step_at(script, N3) is None
+    script.wait_for_splits(2)
+    assert script.damaged() == {}
+    assert script.values(N3, written) == written
+    script.check()
 
 
 # ---- the seal and the election

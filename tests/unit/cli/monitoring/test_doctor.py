@@ -71,6 +71,25 @@ def is_unchecked(finding: Finding) -> bool:
     return finding.found.startswith("not checked")
 
 
+@pytest.mark.parametrize(
+    ("now", "state", "found"),
+    [
+        (survey("kv_scrub_interval_seconds 86400\nkv_scrub_age_seconds 7200\n"), OK, "2.0 h"),
+        (survey("kv_scrub_interval_seconds 86400\nkv_scrub_age_seconds 360000\n"), WARNING, "n1 for 100.0 h"),
+        (survey("kv_scrub_interval_seconds 0\nkv_scrub_age_seconds 360000\n"), OK, "no node scrubs"),
+        (
+            survey("# TYPE kv_tablet_damage_found_total counter\nkv_tablet_damage_found_total 1\n"),
+            WARNING,
+            "n1",
+        ),
+        (survey(**trouble("damaged_tablets")), FAILED, "n2: it is so"),
+    ],
+)
+def test_damage_and_the_age_of_scrubs_are_shown(now: ClusterSample, state: str, found: str) -> None:
+    finding = findings(now, now)["scrubs"]
+    assert (finding.state, found in finding.found) == (state, True)
+
+
 def test_a_split_that_copies_is_shown_and_is_no_problem() -> None:
     now = survey(shards=5, shards_wanted=8, splitting=[0, 1], waiting=[WAITS + "the copy on n2"])
     assert findings(now, now)["splits"] == (
@@ -297,7 +316,7 @@ def unchecked(now: ClusterSample) -> set[str]:
 
 
 def test_no_check_passes_for_lack_of_answers() -> None:
-    by_figures = {"lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
+    by_figures = {"scrubs", "lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
     assert unchecked(survey(n2=NodeScrape(None, "refused"))) == by_figures
     silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
     assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}

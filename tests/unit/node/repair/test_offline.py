@@ -112,12 +112,12 @@ def test_a_replica_that_was_only_out_of_reach_comes_back_with_all_its_promises(
     node: Stopped, reason: str
 ) -> None:
     with offline.stopped_node(node.files, "/data") as held:
-        before = offline._read_log(node.files, held).replicas[KEY]
+        before = offline.read_log(node.files, held).replicas[KEY]
     node.log(Quarantined(*KEY, reason))
     assert node.examine() == (KEY, "n1/1", reason, 1, 9, 6, None)
     node.lift()
     with offline.stopped_node(node.files, "/data") as held:
-        assert offline._read_log(node.files, held).replicas[KEY] == before
+        assert offline.read_log(node.files, held).replicas[KEY] == before
         assert offline.examine(node.files, node.engines, held) == []
 
 

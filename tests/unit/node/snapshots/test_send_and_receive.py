@@ -9,6 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
+from kvstore.base.runtime.promises import gather
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.raft.messages import Configuration, SnapshotMeta
 from kvstore.core.wire.peer import PeerMessage, decode, encode
@@ -103,6 +104,8 @@ class Transfer:
             on_complete=lambda *arguments: self.completed.append(arguments),
             on_failed=lambda shard, reason: self.failed.append(reason),
             yielding=self.yielding.get(FOLLOWER),
+            verify=lambda directory, is_wanted: gather([]),
+            on_damaged=lambda shard, node: None,
         )
         self.wire.nodes[FOLLOWER] = self._to_receiver
         self.target = str(tmp_path / "tablets" / "7-1-aa")

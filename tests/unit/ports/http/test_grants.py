@@ -61,6 +61,7 @@ ADMIN_ROUTES = {
     "shard": ("/v1/shards/0", None),
     "transfer": ("/v1/shards/0/transfer", {"to": "n2"}),
     "rebuild": ("/v1/shards/0/rebuild", {"node": "n2"}),
+    "shard_verify": ("/v1/shards/0/verify", {}),
     "shard_move": ("/v1/shards/0/move", {"from": "n1", "to": "n2"}),
     "backup": ("/v1/backup", None),
     "backup_page": ("/v1/backup/0?revision=0", None),

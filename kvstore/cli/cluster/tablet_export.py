@@ -1,0 +1,79 @@
+"""Writes the keys of a tablet that no node has open, also of a damaged one, as `kvctl export` does."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.failures import Failure
+from kvstore.cli.keys import item_lines
+from kvstore.cli.stopped_node import engines_of
+from kvstore.client.item import Item
+from kvstore.core.wal import RecoveredReplica
+from kvstore.files import OsFiles
+from kvstore.node.repair.salvage import with_log
+from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, is_queue_key
+from kvstore.store.engine import walks
+from kvstore.store.format import keys, records
+from kvstore.store.kv import ops
+
+
+def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *, has_log: bool) -> None:
+    """With `has_log`, the newest writes are in the log of `replica`, which is None if that is lost.
+
+    Raises: Failure after the last readable key, if anything is missing; Fatal, DiskFull, OSError."""
+    problems: list[str] = []
+
+    def warn(problem: str) -> None:
+        problems.append(problem)
+        output.warn(problem)
+
+    def on_lost(start: bytes, stop: bytes) -> None:
+        after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"
+        warn(f"lost: the keys {after} {'to the last' if stop == end else f'and before {repr(stop[1:])[1:]}'}")
+
+    first = keys.HEAD + prefix
+    stem = first.rstrip(b"\xff")
+    end, count, stored_count = stem[:-1] + bytes([stem[-1] + 1]), 0, 0
+    if has_log and (replica is None or replica.damage is not None):
+        warn("the replica's log is damaged or lost, so the last writes may be missing")
+    with (
+        TemporaryDirectory() as scratch,
+        closing(engines_of(OsFiles(), [path]).open_damaged(str(path), scratch, warn)) as stored,
+    ):
+        engine, clock_ms = with_log(stored, replica, warn)
+        for record_key, record in walks.readable(engine, first, end, on_lost):
+            key = record_key[1:]
+            if (key.startswith((ETCD, REDIS)) or is_queue_key(key)) and not prefix.startswith(
+                (ETCD, REDIS, QUEUES)
+            ):
+                stored_count += 1
+            elif not key.startswith((LOCKS, ELECTIONS)):
+                output.line(_fields(key, ops.Item(*records.item(record)), clock_ms))
+                count += 1
+    if stored_count:
+        output.warn(
+            f"{stored_count} records of queues and of the etcd and Redis ports are left out: see --help"
+        )
+    if problems:
+        raise Failure(
+            f"{count} keys are exported, but not all", exit_codes.CHECK_FAILED, "take the rest from a backup"
+        )
+
+
+def _fields(key: bytes, found: ops.Item, clock_ms: int) -> dict[str, Any]:
+    """A key's lease may be in another shard, so its time to live is not known."""
+    item = Item(
+        key=key,
+        value=found.value or b"",
+        revision=found.revision,
+        create_revision=found.create_revision,
+        version=found.version,
+        lease=None if found.lease is None else found.lease.decode("utf-8", "backslashreplace"),
+        ttl_s=None if found.deadline_ms is None else max(1, found.deadline_ms - clock_ms) / 1000,
+        content_type=found.content_type,
+    )
+    return {name: each for name, each in item_lines.fields_of(item, None).items() if each is not None}

@@ -1,0 +1,77 @@
+"""`kvctl cluster verify`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.cli import exit_codes
+from kvstore.cli.cluster.responses import as_object
+from kvstore.cli.command import Command
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.client import api_calls
+from kvstore.errors import NotFound, OutcomeUnknown, Unavailable
+
+if TYPE_CHECKING:
+    from kvstore.client.blocking.driver import Driver
+
+REQUEST_S = 15.0
+"""Default of --timeout, which bounds each request. The command takes as long as the data needs."""
+FEATURE_LEVEL = 4
+_NEXT_STEPS = {
+    "differs": "replace the replica that differs: docs/operations/repair.md",
+    "damaged": "check the disk; `kvctl doctor` shows whether the rebuild is done, or what it waits for",
+    "unchecked": "see `kvctl doctor`, then run this again",
+}
+
+
+@click.command(cls=Command)
+@click.argument("shards", metavar="[SHARD]...", nargs=-1)
+def verify(settings: Settings, shards: tuple[str, ...]) -> None:
+    """Read every voting replica completely, verify its checksums, and compare the replicas of each shard at
+    one log index. Without SHARD, a number or `meta`, all shards are verified, one after another. The cluster
+    keeps serving, with up to a third less speed.
+
+    A damaged replica is then rebuilt automatically, if the others are an intact majority. One that differs is
+    only reported. Exits 7 unless all replicas were read, are intact and agree.
+
+    \b
+    Examples:
+      kvctl cluster verify
+      kvctl cluster verify 3 meta -o json
+    """
+    level = as_object(settings.fetch("GET", "/v1/cluster"), "/v1/cluster").get("feature_level", 0)
+    if level < FEATURE_LEVEL:
+        found = f"this needs feature level {FEATURE_LEVEL}, but the cluster has {level}"
+        raise Failure(found, exit_codes.FAILURE, "once all nodes are upgraded: kvctl cluster upgrade")
+    listed = as_object(settings.fetch("GET", "/v1/shards"), "/v1/shards")["shards"]
+    known = {str(each): each for each in (*(row["id"] for row in listed), "meta")}
+    if unknown := [each for each in shards if each not in known]:
+        raise Failure(f"there is no shard {unknown[0]!r}", exit_codes.USAGE, "kvctl shard ls")
+    with closing(settings.driver(REQUEST_S, is_long=True)) as driver:
+        rows = [
+            {"shard": known[shard], **row}
+            for shard in dict.fromkeys(shards or known)
+            for row in _verified(driver, shard)
+        ]
+    settings.show_rows("replicas", rows, ("shard", "node", "state", "index", "detail"))
+    states = [row["state"] for row in rows]
+    if bad := [state for state in _NEXT_STEPS if state in states]:
+        counts = ", ".join(f"{states.count(state)} {state}" for state in bad)
+        raise Failure(f"of {len(rows)} replicas: {counts}", exit_codes.CHECK_FAILED, _NEXT_STEPS[bad[0]])
+    settings.hint(f"all {len(rows)} replicas are intact, and those of each shard agree")
+
+
+def _verified(driver: Driver, shard: str) -> list[dict[str, Any]]:
+    route, run = f"/v1/shards/{shard}/verify", None
+    while True:
+        try:
+            found = as_object(driver.call(api_calls.fetch("POST", route, {"run": run}), None), route)
+        except (NotFound, Unavailable, OutcomeUnknown) as error:
+            return [{"node": None, "state": "unchecked", "index": None, "detail": error.detail}]
+        if found["replicas"] is not None:
+            return list(found["replicas"])
+        run = found["run"]

@@ -1,0 +1,132 @@
+"""Scrubs that one node asks of others, before a repair or for `kvctl cluster verify`.
+
+The asking node repeats its request until the reply has a result, so lost messages only cost time.
+
+To compare replicas, each takes a checkpoint wherever it is. The asking node picks an index that none has
+passed, and each applies its log up to there to its checkpoint, in memory. So no write waits for a comparison.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.core.raft.messages import Entry
+from kvstore.core.wire.scrub_messages import DETAIL_CHARS_MAX, ScrubReply, ScrubRequest
+from kvstore.errors import Unavailable
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.questions import Questions
+from kvstore.node.replication.replica import Replica
+from kvstore.node.scrub import reading
+from kvstore.node.scrub.scrubber import Scrubber
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of
+
+log = logging.getLogger(__name__)
+
+ANSWER_S: Final = 1.0
+ASK_TRIES: Final = 3
+POLL_S: Final = 0.05
+UNASKED_S: Final = 20.0
+"""A scrub and its result are dropped after this long without a request."""
+CATCH_UP_S: Final = 30.0
+"""How long a scrub waits for the index of the comparison, and for the log to reach it."""
+RUNNING_MAX: Final = 4
+"""Further scrubs begin with a later request."""
+
+
+@dataclass
+class _Job:
+    asked_at: float
+    goal: LogIndex | None = None
+    reply: ScrubReply = field(default_factory=partial(ScrubReply, 0))
+
+
+class ScrubExchange:
+    def __init__(self, host: Host, scrubber: Scrubber) -> None:
+        self._host = host
+        self._scrubber = scrubber
+        self._questions = Questions[ScrubReply]()
+        self._jobs: dict[tuple[str, int], _Job] = {}
+        """By the tablet's directory and the run."""
+        self._running_count = 0
+        host.register({ScrubRequest: self._on_request, ScrubReply: self._questions.on_reply})
+
+    async def ask(
+        self, shard: ShardId, replicas: Sequence[ReplicaId], run: int, **fields: Any
+    ) -> Mapping[ReplicaId, ScrubReply]:
+        """Return how far the scrubs of replicas on distinct nodes are. `fields` are those of the request."""
+        host, replies = self._host, dict[NodeId, ScrubReply]()
+        for _ in range(ASK_TRIES):
+            asked = {node: each for each in replicas if (node := node_of(each)) not in replies}
+            if any(node == host.me or host.transport.is_connected(node) for node in asked):
+                number, answered = self._questions.collect(asked, replies)
+                host.runtime.call_later(ANSWER_S, answered.resolve, replies)
+                for node, replica in asked.items():
+                    host.send_control(node, ScrubRequest(number, shard, replica, run, **fields))
+                await answered
+        silence = ScrubReply(0, problem="its node does not answer")
+        return {each: replies.get(node_of(each), silence) for each in replicas}
+
+    def _on_request(self, node: NodeId, request: ScrubRequest) -> None:
+        host = self._host
+        replica = host.replicas.get(request.shard)
+        if replica is not None and replica.me == request.replica:
+            reply, damage = self._advance(replica, request), replica.damage or ""
+        elif host.damaged_replicas.get(request.shard) == request.replica:
+            reply, damage = ScrubReply(0), host.damaged[request.shard]
+        else:
+            reply, damage = ScrubReply(0, problem="the replica is not in service"), ""
+        host.send_control(node, replace(reply, id=request.id, damage=damage[:DETAIL_CHARS_MAX]))
+
+    def _advance(self, replica: Replica, request: ScrubRequest) -> ScrubReply:
+        now, key = self._host.runtime.now(), (replica.directory, request.run)
+        self._jobs = {each: job for each, job in self._jobs.items() if self._is_asked_for(job)}
+        job = self._jobs.get(key)
+        if job is None:
+            if self._running_count >= RUNNING_MAX or replica.damage is not None:
+                return ScrubReply(0)
+            job = self._jobs[key] = _Job(now)
+            detach(self._run(job, replica, request.compares))
+        job.asked_at = now
+        if job.goal is None and request.index is not None and job.reply.index is not None:
+            job.goal = max(request.index, job.reply.index)
+            job.reply = ScrubReply(0, job.goal)
+        if request.differs is not None and job.reply.digest:
+            self._scrubber.findings.of(replica).differs = request.differs
+            self._scrubber.findings.save()
+            if request.differs:
+                log.critical("%s", "; ".join(self._scrubber.differences()))
+        return job.reply
+
+    def _is_asked_for(self, job: _Job) -> bool:
+        return self._host.runtime.now() - job.asked_at < UNASKED_S
+
+    async def _run(self, job: _Job, replica: Replica, compares: bool) -> None:
+        entries_after = partial(self._entries_to_goal, job, replica) if compares else None
+        self._running_count += 1
+        try:
+            is_wanted = partial(self._is_asked_for, job)
+            digest = await self._scrubber.scrub(replica, reading.URGENT, is_wanted, entries_after)
+            job.reply = ScrubReply(0, job.goal, digest)
+        except Unavailable as error:
+            job.reply = ScrubReply(0, problem=error.detail[:DETAIL_CHARS_MAX])
+        self._running_count -= 1
+
+    async def _entries_to_goal(self, job: _Job, replica: Replica, applied: LogIndex) -> Sequence[Entry]:
+        core, runtime = replica.core, self._host.runtime
+        # Not `applied`: the checkpoint may have records that an unfinished entry has written ahead.
+        job.reply, deadline = ScrubReply(0, core.commit), runtime.now() + CATCH_UP_S
+        while job.goal is None or core.commit < job.goal:
+            if runtime.now() > deadline:
+                raise Unavailable(f"the replicas have not reached a common index in {CATCH_UP_S:.0f} s")
+            await sleep(runtime, POLL_S)
+        if applied < min(core.log.base_index, job.goal):
+            raise Unavailable("its log was compacted before the replicas had a common index")
+        return core.log.between(applied, job.goal) if applied < job.goal else ()

@@ -1,0 +1,64 @@
+"""The file `scrubs`: when each tablet was last scrubbed, and what is known to be wrong with it.
+
+It keeps a restart from hiding damage, or from postponing scrubs. Without it every tablet is scrubbed soon.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from kvstore.base.runtime.promises import warn_on_error
+from kvstore.files import Files, join, read_atomic
+from kvstore.node.boot.sealed import seal, unseal
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+
+log = logging.getLogger(__name__)
+
+FILE: Final = "scrubs"
+MAGIC: Final = b"KVSC"
+
+
+class Finding(msgspec.Struct, array_like=True):
+    since_s: float
+    """The Unix time of the last scrub. Before the first, that at which the tablet was first seen."""
+    is_scrubbed: bool = False
+    damage: str | None = None
+    differs: bool = False
+    """In the last comparison, the tablet's records were not those of a majority."""
+
+
+def packed(by_directory: dict[str, Finding]) -> bytes:
+    return seal(MAGIC, msgspec.msgpack.encode(by_directory))
+
+
+class Findings:
+    def __init__(self, host: Host, files: Files, data: str) -> None:
+        self._host = host
+        self._files = files
+        self._path = join(data, FILE)
+        self._by_directory: dict[str, Finding] = {}
+        with suppress(OSError):
+            if files.exists(self._path) and (body := unseal(MAGIC, read_atomic(files, self._path))):
+                self._by_directory = msgspec.msgpack.decode(body, type=dict[str, Finding])
+
+    def of(self, replica: Replica) -> Finding:
+        """The caller may change the result, and then calls `save`."""
+        if replica.directory not in self._by_directory:
+            self._by_directory[replica.directory] = Finding(self._host.runtime.wall_s())
+        return self._by_directory[replica.directory]
+
+    def age_s(self, replica: Replica) -> float:
+        """A scrub that is dated in the future counts as old, so that a wrong clock cannot stop the scrubs."""
+        return abs(self._host.runtime.wall_s() - self.of(replica).since_s)
+
+    def save(self) -> None:
+        self._by_directory = {each.directory: self.of(each) for each in self._host.replicas.values()}
+        content, done = packed(self._by_directory), warn_on_error(log, f"{self._path} could not be written")
+        self._host.runtime.in_thread(
+            lambda: self._files.write_atomic(self._path, content), done, lane="files"
+        )

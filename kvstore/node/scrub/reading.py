@@ -1,0 +1,78 @@
+"""Reads a checkpoint or a fetched snapshot completely, in short steps with rests between them.
+
+The steps run in a thread, because they wait for the disk. They also hold the GIL, so they must be short.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from functools import partial
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from kvstore.base.runtime.promises import in_thread, sleep
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.raft.messages import Entry
+from kvstore.errors import Corrupt, Fatal, Unavailable
+from kvstore.node.disk.tablets import Tablets
+from kvstore.store.engine import walks
+from kvstore.store.engine.interface import Engine
+from kvstore.store.engine.overlay import Overlay
+from kvstore.store.format import keys
+from kvstore.store.machine import Machine
+
+LANE: Final = "scrub"
+URGENT, BACKGROUND = 2, 50
+"""How many times as long as a step the rest after it is."""
+REST_S_MAX: Final = 0.2
+"""On a busy node most of a step's time is spent waiting for the event loop, which needs no rest."""
+
+Reading = Generator[bytes | None, None, None]
+"""Yields None after each step, and its result at the end."""
+
+
+def is_damage(error: BaseException) -> bool:
+    """Whether the error of a read is the tablet's fault, and not, say, a full disk or a wrong permission."""
+    return type(error) in (Corrupt, Fatal)
+
+
+async def paced(runtime: Runtime, reading: Reading, rest_times: int, is_wanted: Callable[[], bool]) -> bytes:
+    """Runs a reading, and returns its result. Raises: its errors; Unavailable, once it is not wanted."""
+    while is_wanted():
+        began_at = runtime.now()
+        result: bytes | None = await in_thread(runtime, partial(next, reading), lane=LANE)
+        if result is not None:
+            return result
+        await sleep(runtime, min(REST_S_MAX, rest_times * (runtime.now() - began_at)))
+    await in_thread(runtime, reading.close, lane=LANE)
+    raise Unavailable("the scrub was interrupted")
+
+
+def checksums(tablets: Tablets, path: str) -> Reading:
+    """Verifies the engine's checksums. The result is empty."""
+    with closing(tablets.open_read_only(path)) as engine:
+        yield from engine.reload()
+        for _ in walks.pages(engine):
+            yield None
+    yield b""
+
+
+def digest(tablets: Tablets, path: str, entries: Sequence[Entry]) -> Reading:
+    """Verifies the checksums too. The result is a hash of all records, as they would be after `entries`."""
+    content = sha256()
+    with closing(tablets.open_read_only(path)) as stored:
+        yield from stored.reload()
+        engine: Engine = Overlay(stored)
+        machine = Machine(engine)
+        while entries:
+            entries = entries[len(machine.apply_slice(entries[:64], wants_results=False)) :]
+            yield None
+        for page in walks.pages(engine):
+            # Each founder has encoded the first configuration itself, as its release did.
+            compared = (pair for pair in page if pair[0] != keys.CONFIGURATION)
+            content.update(b"".join(map(msgspec.msgpack.encode, compared)))
+            yield None
+    yield content.digest()

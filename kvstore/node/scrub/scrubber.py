@@ -1,0 +1,149 @@
+"""Scrubs this node's tablets: one after another in the background, and at once when there is a reason.
+
+A scrub reads a checkpoint, with a cache of its own. So it sees what a snapshot or the next start would see,
+and the replica may change or go meanwhile. Damage only sets `Replica.damage`; `repair.py` acts on it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+from kvstore.base.runtime.promises import in_thread, warn_on_error
+from kvstore.base.runtime.turns import detach
+from kvstore.core.raft.messages import Entry
+from kvstore.errors import DiskFull, Fatal, Unavailable
+from kvstore.files import Files, join
+from kvstore.node.disk.tablets import Tablets
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.scrub import reading
+from kvstore.node.scrub.findings import Findings
+from kvstore.types import LogIndex, ShardId, shard_name
+
+log = logging.getLogger(__name__)
+
+CHECK_TICKS: Final = 20
+SOON_S: Final = 600.0
+"""The wait before the first scrub of a tablet, and after one that could not be finished."""
+
+
+class Scrubber:
+    def __init__(self, host: Host, tablets: Tablets, files: Files, data: str, interval_s: float) -> None:
+        self._host = host
+        self._tablets = tablets
+        self._files = files
+        self._interval_s = interval_s
+        self.findings = Findings(host, files, data)
+        self._running: dict[ShardId, object] = {}
+        """For each shard, the identity of the scrub that this node has started by itself."""
+        self._suspected: set[ShardId] = set()
+        self._tried_at: dict[ShardId, float] = {}
+
+    def adopt(self, replica: Replica) -> None:
+        """Call this for each replica that was opened. Known damage stands until a scrub finds none."""
+        replica.damage = self.findings.of(replica).damage
+        if replica.damage is not None:
+            self.suspect(replica)
+
+    def suspect(self, replica: Replica) -> None:
+        """Scrub the replica now, and quickly."""
+        if replica.shard not in self._suspected:
+            self._suspected.add(replica.shard)
+            detach(self._run(replica, reading.URGENT))
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        host = self._host
+        if host.ticks.count % CHECK_TICKS:
+            return
+        for replica in host.replicas.values():
+            if replica.damage != self.findings.of(replica).damage:
+                self._save(replica)
+        if self._interval_s and not self._running and host.me not in host.full_nodes:
+            due = max(filter(self._is_due, host.replicas.values()), key=self.findings.age_s, default=None)
+            if due is not None:
+                detach(self._run(due, reading.BACKGROUND))
+
+    def _is_due(self, replica: Replica) -> bool:
+        soon_s, tried_at = min(SOON_S, self._interval_s), self._tried_at.get(replica.shard)
+        wait_s = self._interval_s if self.findings.of(replica).is_scrubbed else soon_s
+        is_rested = tried_at is None or self._host.runtime.now() - tried_at >= soon_s
+        return is_rested and self.findings.age_s(replica) >= wait_s
+
+    async def _run(self, replica: Replica, rest_times: int) -> None:
+        host, shard = self._host, replica.shard
+        this = self._running[shard] = object()
+
+        def is_wanted() -> bool:
+            # A checkpoint keeps replaced tables on the disk, and a slow scrub would keep them for long.
+            has_room = rest_times == reading.URGENT or host.me not in host.full_nodes
+            return has_room and self._running.get(shard) is this
+
+        try:
+            await self.scrub(replica, rest_times, is_wanted)
+        except Unavailable as error:
+            log.info("shard=%d was not scrubbed: %s", shard, error.detail)
+        if self._running.get(shard) is this:
+            del self._running[shard]
+            self._suspected.discard(shard)
+            self._tried_at[shard] = host.runtime.now()
+
+    async def scrub(
+        self,
+        replica: Replica,
+        rest_times: int,
+        is_wanted: Callable[[], bool],
+        entries_after: Callable[[LogIndex], Awaitable[Sequence[Entry]]] | None = None,
+    ) -> bytes:
+        """Scrub a replica that is in service, and update its `damage`. With `entries_after`, which gets the
+        checkpoint's index, return the digest of an intact tablet after these entries.
+
+        Raises: Unavailable, if the scrub ended without a result."""
+        runtime, tablets, machine = self._host.runtime, self._tablets, replica.machine
+        path = join(tablets.snapshots, tablets.fresh_name(replica.shard, replica.incarnation))
+        known, damage, result = replica.damage, None, b""
+
+        def is_current() -> bool:
+            is_hosted = self._host.replicas.get(replica.shard) is replica and not self._host.is_stopped
+            return is_hosted and replica.machine is machine
+
+        try:
+            meta = await in_thread(runtime, partial(machine.checkpoint, path), lane="store")
+            if entries_after is None:
+                steps = reading.checksums(tablets, path)
+            else:
+                steps = reading.digest(tablets, path, await entries_after(meta.index))
+            result = await reading.paced(runtime, steps, rest_times, lambda: is_current() and is_wanted())
+        except (DiskFull, Fatal) as error:
+            if not reading.is_damage(error):
+                raise Unavailable(str(error)) from error
+            damage = str(error).replace(path, tablets.path(replica.directory))
+        finally:
+            removed = warn_on_error(log, f"checkpoint {path} could not be removed")
+            runtime.in_thread(partial(self._files.remove_tree, path), removed, lane=reading.LANE)
+        if not is_current():
+            raise Unavailable("the replica was replaced")
+        if damage is not None:
+            replica.note_damage(damage)
+        elif known is not None and not replica.has_failed_read:
+            log.warning("shard=%d replica=%s is intact again", replica.shard, replica.me)
+            replica.damage = None
+        finding = self.findings.of(replica)
+        finding.since_s, finding.is_scrubbed = runtime.wall_s(), True
+        self._save(replica)
+        return result
+
+    def _save(self, replica: Replica) -> None:
+        self.findings.of(replica).damage = replica.damage
+        self.findings.save()
+
+    def differences(self) -> list[str]:
+        return [
+            f"shard {shard_name(shard)}: `kvctl cluster verify` has found that the records of tablet "
+            f"{replica.directory} are not those of a majority"
+            for shard, replica in self._host.replicas.items()
+            if self.findings.of(replica).differs
+        ]

@@ -1,0 +1,19 @@
+"""Bit rot in real files, during moves, splits and backups."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from chaos.run import OK
+from chaos.targets.local import PROJECT
+
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
+
+
+def test_the_cluster_returns_to_three_intact_copies(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "chaos", "run", "--nemesis", "flip-bits,resize,split", "--shards", "2"]
+    command += ["--think", "150", "--minutes", "2", "--directory", str(tmp_path)]
+    done = subprocess.run(command, cwd=PROJECT, check=False, stdout=subprocess.PIPE, text=True)
+    assert done.returncode == OK, done.stdout
