@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import Self
 
-from kvstore.backup.events import Notice, OnEvent, ignore
+from msgspec.structs import replace
+
+from kvstore.backup.events import Notice, OnEvent, Trouble, ignore
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
 from kvstore.client.exchange import Reply
@@ -20,6 +25,9 @@ from kvstore.errors import KvError, NotFound, Unsupported
 
 REPORT_S = 1.0
 """The longest time between two reports. One also follows each `confirm`."""
+SKEW_S = 3.0
+"""A clock that differs from the cluster's by more is reported."""
+SKEW_AGAIN_S = 3600.0
 
 
 class ChangeStream:
@@ -30,9 +38,11 @@ class ChangeStream:
 
     def __init__(self, driver: Driver, name: str, position: Position, report: OnEvent = ignore) -> None:
         self._driver = driver
-        self._reader = Reader(name, position, lambda: datetime.now(UTC).timestamp())
+        self._reader = Reader(name, position, _now_s)
         self._report = report
         self._threads = ThreadPoolExecutor(PAGES_AT_ONCE, "kvctl-changes")
+        self._skew_ms = 0
+        self._no_skew_warning_until = 0.0
         self._is_troubled = False
         self._is_stopped = False
         self._stopped = Latch()
@@ -60,7 +70,7 @@ class ChangeStream:
             if self._is_troubled and isinstance(item, Cut):
                 self._is_troubled = False
                 self._report(Notice("the cluster answers again"))
-            yield item
+            yield replace(item, skew_ms=self._skew_ms) if isinstance(item, Cut) else item
 
     def confirm(self, cut: Cut) -> None:
         """Call once everything up to the cut is stored. The history before it is then no longer pinned."""
@@ -108,7 +118,7 @@ class ChangeStream:
             Kind.REPEATABLE if request.method == "PUT" else Kind.READ,
             request.method,
             request.target,
-            _packed_body,
+            partial(self._dated_body, _now_s()) if request.target == "/v1/changes" else _packed_body,
             body=request.body,
             headers=(api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK),
         )
@@ -116,6 +126,28 @@ class ChangeStream:
             return self._driver.call(call, None)
         except KvError as error:
             return error
+
+    def _dated_body(self, sent_s: float, reply: Reply) -> bytes:
+        """Also compares the clocks. The node has dated its answer between `sent_s` and now."""
+        body = _packed_body(reply)
+        with suppress(ValueError):
+            # The date is rounded down to seconds, and a node renews it once a second.
+            node_s = parsedate_to_datetime(reply.headers.get("date", "")).timestamp() + 1
+            skew_s = min(max(node_s, sent_s), _now_s()) - node_s
+            self._skew_ms = round(skew_s * 1000) if abs(skew_s) > SKEW_S else 0
+        if self._skew_ms and time.monotonic() >= self._no_skew_warning_until:
+            self._no_skew_warning_until = time.monotonic() + SKEW_AGAIN_S
+            problem = f"this machine's clock is {skew_text(self._skew_ms)}, and it dates the cuts"
+            self._report(Trouble(f"{problem}: synchronize the clocks"))
+        return body
+
+
+def skew_text(skew_ms: int) -> str:
+    return f"about {abs(skew_ms) / 1000:,.0f} s {'ahead of' if skew_ms > 0 else 'behind'} the cluster's"
+
+
+def _now_s() -> float:
+    return datetime.now(UTC).timestamp()
 
 
 def _packed_body(reply: Reply) -> bytes:

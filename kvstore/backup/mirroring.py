@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.errors import BackupError, CheckFailed, TargetError
 from kvstore.backup.events import Notice, OnEvent
@@ -21,7 +23,7 @@ from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
 from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, StreamLost
+from kvstore.core.backup.changes import Cut, Diverged, Item, Keys, Leases, Position, Records, StreamLost
 from kvstore.core.backup.manifest import LEASES, BackupFile, ShardFile
 from kvstore.core.backup.mirror import Feeder, Step, position_of
 from kvstore.core.backup.pace import Pace
@@ -44,12 +46,14 @@ class Mirror:
     def run(self) -> NoReturn:
         """Raises BackupError, or an error of the source. Outlasts outages once both have answered."""
         claim = self._first_step()
-        lost: str | None = None
+        lost: StreamLost | None = None
         while True:
             claimed = self._claim(claim)
             position, cut_ms = None if lost else claimed.get("position"), claimed.get("cut_ms", 0)
             if not position and cut_ms:
-                why = lost or "a shard of the standby has lost data with its majority"
+                why = "a shard of the standby has lost data with its majority"
+                if lost:
+                    why = f"the mirror cannot go on from the standby's cut: {lost.detail}"
                 if not self._may_recopy:
                     raise _needs_copy(why, cut_ms)
                 self._say(why)
@@ -62,7 +66,9 @@ class Mirror:
                 else:
                     self._copy_and_follow(feeder, claim["source_id"])
             except StreamLost as error:
-                lost = f"the mirror cannot go on from the standby's cut: {error.detail}"
+                lost = error
+                if isinstance(error, Diverged):
+                    self._mark_diverged(self._claim(claim))
             except StandbyRefused as error:
                 if error.fields.get("reason") != "superseded":
                     raise TargetError(error) from error
@@ -103,6 +109,14 @@ class Mirror:
                     raise TargetError(error) from error
                 first_seen_ms = seen_ms
             time.sleep(AGAIN_S / 2)
+
+    def _mark_diverged(self, claimed: dict[str, Any]) -> None:
+        """Commits the standby's cut once more, with a position from which no later mirror resumes."""
+        if claimed.get("position"):
+            position = replace(position_of(claimed["position"]), is_diverged=True)
+            # A standby of release 0.4 does not tell when its cut ended.
+            cut = Cut(claimed["cut_ms"], claimed.get("until_ms") or _now_ms(), position)
+            self._feed(Feeder(claimed["id"], claimed["epoch"], is_full=False), [cut])
 
     def _copy_and_follow(self, feeder: Feeder, source_id: str) -> None:
         self._say("taking a full copy")

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.changes import Diverged, ShardPosition
+from kvstore.core.backup.reader import history_request
 from kvstore.errors import KvError
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
@@ -50,6 +52,21 @@ def release(driver: Driver, shard: int, backup_id: str | None) -> None:
         with suppress(KvError):
             target = codec.query(f"/v1/backup/{shard}/keepalive", id=backup_id)
             driver.call(ApiCall(Kind.REPEATABLE, "DELETE", target, codec.content), None)
+
+
+def check_history(driver: Driver, cluster_id: str, shards: Iterable[ShardPosition]) -> None:
+    """Raises Diverged if the cluster was set back to a state before these positions."""
+    if request := history_request(cluster_id, shards):
+        call = ApiCall(
+            Kind.READ,
+            request.method,
+            request.target,
+            codec.document,
+            request.body,
+            (api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK),
+        )
+        if driver.call(call, None)["diverged"]:
+            raise Diverged
 
 
 def records(driver: Driver) -> Iterator[list[Any]]:

@@ -24,13 +24,14 @@ from kvstore.errors import (
     Unavailable,
     Unsupported,
 )
-from kvstore.node.backup.cut import CutPoint, cut
+from kvstore.node.backup.cut import cut
 from kvstore.node.meta.cluster_map import IN_BACKUPS
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
 from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
 from kvstore.rules.access.grants import ADMIN
+from kvstore.service import timelines
 from kvstore.service.admin import authorize_shard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -64,6 +65,8 @@ class CutShard(msgspec.Struct, frozen=True):
     id: ShardId
     revision: int
     clock_ms: int
+    timeline: int = 0
+    """Names the history that the revision belongs to. It is 0 below feature level 4."""
 
 
 class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -103,8 +106,7 @@ class Backups:
     ) -> Cut:
         """Raises: Unsupported, if the store has keys that the caller's newest format cannot hold."""
         context.caller.use(ADMIN)
-        points, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
-        shards = [CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())]
+        shards, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
         if self._backend.view.feature_level() < RESERVED[ETCD].level:
             return Cut(shards, missing=missing)
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
@@ -145,7 +147,7 @@ class Backups:
 
     async def _pinned_cut(
         self, deadline: float, is_partial: bool, backup_id: bytes | None
-    ) -> tuple[dict[ShardId, CutPoint], list[int | str]]:
+    ) -> tuple[list[CutShard], list[int | str]]:
         """Returns the cut, and the shards that it leaves out."""
         router, runtime = self._router, self._backend.runtime
 
@@ -174,7 +176,12 @@ class Backups:
             # A shard splits only if the cut takes so long that its pin expires.
             with suppress(ShardSealed):
                 points = await cut(router, runtime, serving, deadline, is_partial=bool(missing))
-                return points, [*missing, "meta"] if lacks_meta else missing
+                ids = await timelines.current(self._backend, sorted(points), deadline)
+                shards = [
+                    CutShard(shard, point.revision, point.clock_ms, timeline)
+                    for (shard, point), timeline in zip(sorted(points.items()), ids, strict=True)
+                ]
+                return shards, [*missing, "meta"] if lacks_meta else missing
 
     async def keep_alive(
         self, context: Context, shard: ShardId, revision: int, backup_id: bytes | None = None

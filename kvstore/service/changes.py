@@ -9,6 +9,8 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.core.backup.messages import (
     FOLLOWER_NAME,
@@ -16,17 +18,21 @@ from kvstore.core.backup.messages import (
     CutRequest,
     Follower,
     FollowerList,
+    HistoryAnswer,
+    HistoryRequest,
     KeysPage,
     KeysRequest,
     LeasesPage,
     LeasesRequest,
     Report,
+    ShardCut,
 )
 from kvstore.errors import Compacted, DiskFull, InvalidArgument, NotFound, ShardSealed, Unsupported
 from kvstore.node.backup.running_cut import running_cut
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
 from kvstore.rules.access.grants import ADMIN
+from kvstore.service import timelines
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.kv.queries import Revision
@@ -48,8 +54,21 @@ class Changes:
 
     async def cut(self, context: Context, request: CutRequest) -> CutAnswer:
         self._check(context, request)
-        shards = await running_cut(self._router, self._backend.runtime, context.deadline)
+        shards = await self._named_cut(context.deadline)
         return CutAnswer(shards, (await self._read(context, META_SHARD, Revision())).newest)
+
+    async def _named_cut(self, deadline: float) -> list[ShardCut]:
+        while True:
+            shards = await running_cut(self._router, self._backend.runtime, deadline)
+            with suppress(ShardSealed):
+                ids = await timelines.current(self._backend, (each.id for each in shards), deadline)
+                return [replace(each, timeline=own) for each, own in zip(shards, ids, strict=True)]
+
+    async def history(self, context: Context, request: HistoryRequest) -> HistoryAnswer:
+        self._check(context, request)
+        if len({shard for shard, _, _ in request.points}) < len(request.points):
+            raise InvalidArgument("$.points names a shard more than once")
+        return HistoryAnswer(await timelines.diverged(self._backend, request.points, context.deadline))
 
     async def keys(self, context: Context, shard: ShardId, request: KeysRequest) -> KeysPage:
         """Raises: Compacted, RevisionInFuture."""
@@ -90,7 +109,9 @@ class Changes:
         followers = self._backend.view.followers
         pins = {ShardId(shard): revision for shard, revision in report.pins}
         if pins and not await has_existed(self._router, max(pins), context.deadline):
-            raise Compacted(f"there is no shard {max(pins)}: the cluster was restored or recovered")
+            raise Compacted(
+                f"there is no shard {max(pins)}: the cluster was restored or recovered", diverged=True
+            )
         # A full disk must not keep a backup from being taken. A later report enrols the follower.
         with suppress(DiskFull):
             await followers.enrol(name, context.deadline)

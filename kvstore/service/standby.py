@@ -62,6 +62,8 @@ class MirrorProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The Unix time of the last whole cut; 0 if there is none."""
     position: bytes = b""
     """That cut's position. Empty if the standby needs a full copy."""
+    until_ms: int = 0
+    """That cut has no write that began after this Unix time."""
 
 
 class Promotion(msgspec.Struct, frozen=True):
@@ -102,7 +104,7 @@ class Standbys:
         if found is None or cut is None:
             return MirrorProgress(found is not None, ledger.id, ledger.epoch)
         position = cut.position if _are_whole(found) else b""
-        return MirrorProgress(True, ledger.id, ledger.epoch, cut.facts.time_ms, position)
+        return MirrorProgress(True, ledger.id, ledger.epoch, cut.facts.time_ms, position, cut.facts.until_ms)
 
     async def feed(self, context: Context, step: MirrorFeed) -> MirrorProgress:
         """Stage a batch of rows. With a cut, also commit it and show it to readers. The caller must have had

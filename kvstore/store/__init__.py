@@ -33,7 +33,7 @@ for _module in (
     *("majority_loss.apply", "majority_loss.queries", "splits.apply"),
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
-    *("stream.ops", "stream.queries", "stream.rows"),
+    *("stream.ops", "stream.queries", "stream.rows", "stream.timelines"),
     *("standby.apply", "standby.queries"),
     *("quotas.ops", "quotas.queries", "redis.queries"),
     "queues.apply",

@@ -53,6 +53,7 @@ from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
 from kvstore.store.standby.state import Standby
+from kvstore.store.stream import timelines
 from kvstore.store.stream.queries import JournalQuery
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
@@ -287,7 +288,10 @@ class Machine:
         if self._heads.is_cold and len(record_keys := mvcc.heads_of(payloads)) > 1:
             yield from batch.fetch_heads(record_keys)
         full_at = batch.work + batch.slice_work
+        batch.term = self._meta.applied_term
         for entry, payload in zip(entries, payloads, strict=True):
+            if entry.term != batch.term and batch.seal is None:
+                timelines.end_term(batch)
             batch.term = entry.term
             answers: list[CommandResult] = []
             if payload is not None:

@@ -35,13 +35,17 @@ def current() -> dict[str, str]:
     return {"header": pack(0, HEADER).hex(), **items, "trailer": trailer(SPAN).hex()}
 
 
-def golden() -> dict[str, bytes]:
-    return {name: bytes.fromhex(text) for name, text in map(str.split, GOLDEN.read_text().splitlines())}
+def golden(path: Path = GOLDEN) -> dict[str, bytes]:
+    return {name: bytes.fromhex(text) for name, text in map(str.split, path.read_text().splitlines())}
 
 
-def test_the_bytes_are_written_and_read_as_ever() -> None:
+def test_the_bytes_are_written_as_ever() -> None:
     assert current() == {name: content.hex() for name, content in golden().items()}
-    content = b"".join(golden().values())
+
+
+@pytest.mark.parametrize("name", [GOLDEN.name, "archive_bytes_0.4.txt"])
+def test_the_bytes_of_every_release_are_read(name: str) -> None:
+    content = b"".join(golden(GOLDEN.with_name(name)).values())
     reader = Reader(BytesIO(content), "f")
     assert (reader.header, list(reader.items())) == (HEADER, list(ITEMS.values()))
     assert span_in(content[-TRAILER_BYTES:]) == SPAN

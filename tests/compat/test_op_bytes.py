@@ -11,6 +11,7 @@ from kvstore.store import MemoryEngines, commands, ops
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
+from kvstore.store.stream.timelines import BeginTimeline
 from kvstore.store.txn import ops as txn_commands
 from tests.compat.op_samples import OPS, STANDBY_OPS, golden
 from tests.support.sim_files import SimFiles
@@ -29,11 +30,17 @@ EVENT_OPS: dict[str, commands.Op] = {
     "events-keys": Write(1, 0, {}, {b"_redis/{db%d}/k123456name" % n: (b"\0v", 1) for n in (0, 1)}, []),
     "events-expire": ExpireAndNotify(1, 100),
 }
+TIMELINE_OPS: dict[str, commands.Op] = {
+    "timeline-begin": BeginTimeline(7),
+    "timeline-again": BeginTimeline(8),
+}
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    return applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS) | applied(EVENT_OPS)
+    return (
+        applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS) | applied(EVENT_OPS) | applied(TIMELINE_OPS)
+    )
 
 
 def applied(sample: dict[str, commands.Op]) -> dict[str, str]:

@@ -45,6 +45,7 @@ from kvstore.store.restore.queries import FindRestore
 from kvstore.store.standby.queries import FindStandby, UsedLeases
 from kvstore.store.stream.queries import ChangedLeases, Commits
 from kvstore.store.stream.rows import ChangedRows
+from kvstore.store.stream.timelines import FindTimeline
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -89,6 +90,7 @@ SENT = [
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
     (Commits(None), ("commits", None)),
+    (FindTimeline(7), ("timeline", 7)),
     (ChangedLeases(None, b"l"), ("lease_changes", None, b"l")),
     (ChangedRows(1, 0, 1, [2], []), ("changed_rows", 1, 0, 1, [2], [])),
 ]

@@ -54,4 +54,5 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
     assert {kind for kind, rule in RULES.items() if rule != NEITHER} - kinds == {
         keys.RESTORE,
         keys.FOLLOWER_PINS,
+        keys.TIMELINES,
     }

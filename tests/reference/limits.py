@@ -157,6 +157,11 @@ GROUPS = {
             "without a majority that has room, writes that add data get 507 `disk-full`",
         ),
         ("the id of a backup", "store.restore.ops:BACKUP_ID_BYTES_MAX", "400 `invalid-argument`"),
+        (
+            "timelines that a shard remembers",
+            "store.stream.timelines:TIMELINES_MAX",
+            "a backup or mirror on an older one needs a new full copy",
+        ),
         ("continuous backups and mirrors", "node.backup.followers:FOLLOWERS_MAX", "400 `invalid-argument`"),
         ("cores of a machine", "base.config.settings:CORES_MAX", "the setting is refused"),
         ("those that `cores: auto` uses", "base.config.settings:AUTO_CORES_MAX", "the others stay idle"),

@@ -551,6 +551,7 @@ def _is_repeatable(op: commands.Op) -> bool:
         return op[0] not in (lease_commands.GRANT, lease_commands.GRANT_TO)
     repeatable = ("kvstore.store.locks.ops", "kvstore.store.restore.ops", "kvstore.store.etcd.restore")
     repeatable += ("kvstore.store.redis.restore", "kvstore.store.stream.ops", "kvstore.store.standby.ops")
+    repeatable += ("kvstore.store.stream.timelines",)
     return subject in repeatable or op[0] in REPEATABLE_TXN_OPS
 
 

@@ -17,6 +17,7 @@ from kvstore.backup import scratch
 from kvstore.backup.archive import moments
 from kvstore.backup.archive.catalog import Catalog, Restorable
 from kvstore.backup.archive.layout import ChangeFile
+from kvstore.backup.change_stream import skew_text
 from kvstore.backup.errors import CheckFailed, checked
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.backup.full import files
@@ -61,6 +62,11 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
                 # An older full backup, or a cut before the damage, may still serve.
                 suspects |= moment.reading
                 continue
+            if skew_ms := moment.cut.skew_ms:
+                true = moments.text_of(moment.cut.time_ms - skew_ms)
+                report(
+                    Trouble(f"the follower's clock was {skew_text(skew_ms)}, by which this moment is {true}")
+                )
             yield moment
             return
 

@@ -31,10 +31,10 @@ from kvstore.backup.events import Note, OnEvent, Trouble, ignore
 from kvstore.backup.full import files
 from kvstore.backup.full.copying import Copier, write_directory
 from kvstore.backup.full.folder import LOCK
-from kvstore.backup.requests import cluster_of
+from kvstore.backup.requests import check_history, cluster_of
 from kvstore.client.blocking.driver import Driver
 from kvstore.core.backup.change_files import GAP_MS_MAX
-from kvstore.core.backup.changes import Cut, Position, Records, StreamLost
+from kvstore.core.backup.changes import Cut, Diverged, Position, Records, StreamLost
 from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.core.backup.pace import Pace
 from kvstore.core.backup.reader import is_passing
@@ -135,6 +135,9 @@ class Follower:
                         self._follow(stream, first, position)
             except StreamLost as error:
                 lost = error.detail
+                if isinstance(error, Diverged):
+                    # Only the last series is ever resumed, so an empty one ends it for all later runs.
+                    writing.new_series(self._directory)
                 time.sleep(AGAIN_S)
             except KvError as error:
                 if not is_passing(error):
@@ -188,9 +191,9 @@ class Follower:
         unfinished = self._copier(driver).begin()
         position = Position.of_backup(unfinished)
         with ChangeStream(driver, self._name, position, self._report) as stream:
-            for series in layout.series_in(self._directory):
-                writing.abandon(series)
             first = ChangeFile(writing.new_series(self._directory), 1)
+            for series in layout.series_in(self._directory)[:-1]:
+                writing.abandon(series)
             self._report(Note(f"following {self._cluster} as {self._name}, into {first.series}"))
             OsFiles().mkdirs(str(layout.open_full(first)))
             files.write_unfinished(layout.open_full(first), unfinished)
@@ -252,7 +255,7 @@ class Follower:
         elif last_ms is not None and cut.time_ms - last_ms > GAP_MS_MAX:
             self._warn(f"there are no moments to restore from {text_of(last_ms)} to {text_of(cut.time_ms)}")
         if self._full is not None and self._full.has_ended():
-            self._end_full(self._full, writer)
+            self._end_full(self._full, cut, writer)
         elif self._full is None and self._is_full_due():
             self._begin_full(writer)
         is_old = time.monotonic() - self._file_began_at >= self._options.file_every_s
@@ -298,14 +301,19 @@ class Follower:
         # With the same id each time, a backup takes over the pins of an interrupted one.
         return Copier(driver, pace, ignore, is_partial=False, backup_id=self._name)
 
-    def _end_full(self, full: _FullBackup, writer: ChangeWriter) -> None:
+    def _end_full(self, full: _FullBackup, cut: Cut, writer: ChangeWriter) -> None:
         if full.manifest is None:
             self._stop_full()
             writing.remove_full(layout.open_full(full.first))
             self._put_off_full(full.problem)
             return
         restores_from = full.first.number
-        if not _begins_at(full.first, Position.of_backup(full.manifest)):
+        if not _begins_at(full.first, full.manifest):
+            # Once the stream has passed the backup's cut in the same history, it also notices its loss.
+            position = Position.of_backup(full.manifest)
+            check_history(full.driver, position.cluster_id, position.shards)
+            if not cut.position.has_reached(position):
+                return
             # The next file's cuts begin after this cut was handed to us, and so after the backup has ended.
             self._next_file(writer)
             restores_from = writer.file.number
@@ -337,7 +345,7 @@ class _FullBackup:
         self.first = first
         self.manifest: Manifest | None = None
         self.problem = "it failed"
-        self._driver = driver
+        self.driver = driver
         self._is_stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(copier,), name="kvctl-full", daemon=True)
         self._thread.start()
@@ -345,16 +353,20 @@ class _FullBackup:
     def _run(self, copier: Callable[[Driver], Copier]) -> None:
         path = layout.open_full(self.first)
         try:
-            while not (path / MANIFEST).exists():
+            manifest = files.read_manifest(path) if (path / MANIFEST).exists() else None
+            if manifest is not None and not _begins_at(self.first, manifest):
+                # A finished manifest has no timelines, so this backup may be of another history.
+                files.remove(path, manifest)
+                manifest = None
+            while manifest is None:
                 try:
-                    write_directory(path, lambda: copier(self._driver), self._report, False)
+                    manifest = write_directory(path, lambda: copier(self.driver), self._report, False)
                 except KvError as error:
                     may_pass = isinstance(error, Compacted) or is_passing(error)
                     if not may_pass or self._is_stopped.wait(AGAIN_S):
                         raise
                     self._report(Trouble(f"the full backup was interrupted: {error.detail}; trying again"))
-            manifest = files.read_manifest(path)
-            if damaged := files.damage(path, manifest, self._end_if_stopped):
+            if damaged := files.damage(path, files.read_manifest(path), self._end_if_stopped):
                 raise Corrupt(f"it did not read back intact: {damaged[0]}")
             self.manifest = manifest
         except (KvError, Corrupt, OSError) as error:
@@ -369,7 +381,7 @@ class _FullBackup:
 
     def stop(self) -> None:
         self._is_stopped.set()
-        self._driver.close()
+        self.driver.close()
         self._thread.join()
 
 
@@ -384,8 +396,10 @@ def _writer_of(series: Path) -> list[tuple[str, str, str]]:
     return []
 
 
-def _begins_at(file: ChangeFile, position: Position) -> bool:
+def _begins_at(file: ChangeFile, manifest: Manifest) -> bool:
     """If the stream began at a backup's cut, it has listed the leases and records, and all its cuts count."""
-    with suppress(Corrupt), file.reader(position):
-        return True
+    with suppress(Corrupt), file.reader() as reader:
+        after = reader.header.after
+        timelines = manifest.timelines or {each.shard: each.timeline for each in after.shards}
+        return after == Position.of_backup(replace(manifest, timelines=timelines))
     return False

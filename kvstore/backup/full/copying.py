@@ -19,13 +19,22 @@ from kvstore.backup.errors import BackupError, Misuse, checked
 from kvstore.backup.events import Copied, Notice, OnEvent
 from kvstore.backup.full import files
 from kvstore.backup.full.files import PartFile, PartWriter
-from kvstore.backup.requests import IN_FLIGHT_MAX, has_etcd, new_backup_id, page, records, release
+from kvstore.backup.requests import (
+    IN_FLIGHT_MAX,
+    check_history,
+    has_etcd,
+    new_backup_id,
+    page,
+    records,
+    release,
+)
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.changes import ShardPosition
 from kvstore.core.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.core.backup.pace import Pace
-from kvstore.errors import Compacted
+from kvstore.errors import Compacted, RevisionInFuture
 
 KEEPALIVE_S = 30.0
 """Interval between the requests that keep the backup's revisions from being compacted. After each request, a
@@ -81,6 +90,7 @@ class Copier:
             BackupFile(RECORDS),
             shards,
             cut.get("missing", []),
+            timelines={row["id"]: row["timeline"] for row in cut["shards"] if row.get("timeline")},
         )
 
     def copy(self, unfinished: Manifest, open_part: OpenPart) -> Manifest:
@@ -94,6 +104,7 @@ class Copier:
         shards = []
         while self._unread:
             shards.append(self._copy_shard(self._unread[0], open_part, unfinished.format))
+            check_history(self._driver, unfinished.cluster_id, [ShardPosition.of(shards[-1], unfinished)])
             release(self._driver, self._unread.popleft().shard, self._id)
         return replace(unfinished, leases=leases, records=kept, shards=shards)
 
@@ -204,10 +215,10 @@ def write_directory(
         raise refuse(f"has an unfinished backup that only a run {way} --partial resumes")
     try:
         manifest = copier.copy(unfinished or begin(), open_part)
-    except Compacted:
+    except (Compacted, RevisionInFuture):
         if unfinished is None:
             raise
-        report(Notice("the revisions of the interrupted backup were compacted: starting over"))
+        report(Notice("the revisions of the interrupted backup were compacted or lost: starting over"))
         files.remove(directory, unfinished)
         manifest = copier.copy(begin(), open_part)
     files.write_manifest(directory, manifest)

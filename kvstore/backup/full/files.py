@@ -105,7 +105,7 @@ def dated(found: Manifest, name: str) -> Manifest:
 
 
 def write_unfinished(directory: Path, unfinished: Manifest) -> None:
-    OsFiles().write_atomic(str(directory / UNFINISHED), manifest.encode(unfinished))
+    OsFiles().write_atomic(str(directory / UNFINISHED), manifest.encode(unfinished, with_timelines=True))
 
 
 def write_manifest(directory: Path, finished: Manifest) -> None:

@@ -14,13 +14,21 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.manifest import Manifest
+from kvstore.core.backup.manifest import Manifest, ShardFile
 from kvstore.core.placement.hashing import SHARDS_MAX, ShardMap
 from kvstore.errors import Compacted
+from kvstore.types import ShardId
 
 
 class StreamLost(Compacted):
     """The stream cannot go on from this position. The consumer must begin again with a full copy."""
+
+
+class Diverged(StreamLost):
+    """The cluster's history no longer leads through the position. Without timelines this shows only until
+    the revisions have caught up, so the consumer must remember it."""
+
+    title = "the cluster has lost changes that were copied: it was set back, restored or recovered"
 
 
 class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
@@ -33,6 +41,12 @@ class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
     """Later revisions that the cut also has, ascending: the rest of transactions that it has elsewhere."""
     lease_mark: int | None = None
     """How far the shard's leases are known. None if they must be listed."""
+    timeline: int = 0
+    """The history that the revisions belong to (`store/stream/timelines.py`). 0 below feature level 4."""
+
+    @classmethod
+    def of(cls, part: ShardFile, manifest: Manifest) -> ShardPosition:
+        return cls(part.shard, part.revision, part.clock_ms, timeline=manifest.timelines.get(part.shard, 0))
 
     @property
     def revision_max(self) -> int:
@@ -45,13 +59,30 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     shards: tuple[ShardPosition, ...]
     records_digest: bytes = b""
+    is_diverged: bool = False
+    """A reader has met `Diverged` here, so no other may resume."""
 
     @classmethod
     def of_backup(cls, manifest: Manifest) -> Position:
         """The position at a backup's cut. The manifest may be unfinished; the backup must not be partial."""
         assert not manifest.missing, "a partial backup cannot be followed"
-        shards = (ShardPosition(part.shard, part.revision, part.clock_ms) for part in manifest.shards)
+        shards = (ShardPosition.of(part, manifest) for part in manifest.shards)
         return cls(manifest.cluster_id, tuple(shards))
+
+    def origins(self, shards: list[int]) -> list[ShardPosition | None]:
+        """`shards` are all shards of another cut. Returns the position of each, or of its ancestor; None if
+        this position has neither."""
+        known = {each.shard: each for each in self.shards}
+        parent_of = ShardMap(len(shards) - shards[0], shards[0]).parent_of
+
+        def origin(shard: int | None) -> ShardPosition | None:
+            return None if shard is None else known.get(shard) or origin(parent_of(ShardId(shard)))
+
+        return [origin(shard) for shard in shards]
+
+    def has_reached(self, other: Position) -> bool:
+        origins = zip(self.shards, other.origins([each.shard for each in self.shards]), strict=True)
+        return all(origin and origin.revision_max <= own.revision for own, origin in origins)
 
     def clocks(self) -> Callable[[bytes], int]:
         """Returns a function from a key to the clock of its shard. Clocks continue across splits."""
@@ -117,6 +148,8 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag=4):
     begun_ms: int
     time_ms: int
     position: Position
+    skew_ms: int = 0
+    """How far the reader's clock was ahead of the cluster's. 0 if they agreed within a few seconds."""
 
 
 Item = Keys | Leases | Records | Cut

@@ -53,6 +53,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     missing: list[int | str] = []
     """The shards that a partial backup lacks: numbers, or "meta". Releases without partial backups refuse
     the field."""
+    timelines: dict[int, int] = {}
+    """The history that each shard's revision belongs to, if the cluster names it. Only a backup that can be
+    resumed stores it, because earlier releases refuse the field."""
 
     @property
     def parts(self) -> list[BackupFile]:
@@ -71,9 +74,10 @@ class _Format(msgspec.Struct):
     format: int
 
 
-def encode(manifest: Manifest) -> bytes:
+def encode(manifest: Manifest, *, with_timelines: bool = False) -> bytes:
     """Return the JSON, followed by a line with its SHA-256."""
-    text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    stored = manifest if with_timelines else msgspec.structs.replace(manifest, timelines={})
+    text = msgspec.json.format(msgspec.json.encode(stored), indent=2)
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n"
 
 

@@ -28,6 +28,8 @@ class ShardCut(msgspec.Struct, frozen=True):
     """Names the present state of the shard's leases."""
     leases_changed_at: int
     """The leases are unchanged since any mark at or above this one."""
+    timeline: int = 0
+    """Names the history that the revisions belong to. It is 0 below feature level 4."""
 
 
 class CutAnswer(msgspec.Struct, frozen=True):
@@ -76,6 +78,16 @@ class LeasesPage(msgspec.Struct, frozen=True, omit_defaults=True):
     ended: list[bytes] = []
     next: bytes | None = None
     """The `after` of the next page."""
+
+
+class HistoryRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
+    points: Annotated[list[tuple[Number, Number, Number]], msgspec.Meta(max_length=4096)]
+    """Each is a shard, with its timeline and its highest revision at a cut."""
+
+
+class HistoryAnswer(msgspec.Struct, frozen=True):
+    diverged: list[int]
+    """The shards whose history lacks their point: they were set back to an earlier state."""
 
 
 class Report(CutRequest, frozen=True, forbid_unknown_fields=True):

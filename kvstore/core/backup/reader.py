@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import quote
 
@@ -17,10 +17,22 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition, StreamLost
+from kvstore.core.backup.changes import (
+    Cut,
+    Diverged,
+    Item,
+    Keys,
+    Leases,
+    Position,
+    Records,
+    ShardPosition,
+    StreamLost,
+)
 from kvstore.core.backup.messages import (
     CutAnswer,
     CutRequest,
+    HistoryAnswer,
+    HistoryRequest,
     KeysPage,
     KeysRequest,
     LeasesPage,
@@ -28,9 +40,7 @@ from kvstore.core.backup.messages import (
     Report,
     ShardCut,
 )
-from kvstore.core.placement.hashing import ShardMap
-from kvstore.errors import Compacted, DiskFull, KvError, OutcomeUnknown, RevisionInFuture
-from kvstore.types import ShardId
+from kvstore.errors import Compacted, DiskFull, KvError, NotFound, OutcomeUnknown, RevisionInFuture
 
 CUT_S: Final = 1.0
 RETRY_S: Final = 0.5
@@ -97,13 +107,19 @@ class Reader:
 
     def steps(self) -> Steps[None]:
         """Never ends. Raises: StreamLost, and any error that a retry cannot mend."""
+        if self._position.is_diverged:
+            raise Diverged
         time_ms = 0
         while True:
             begun_s = self._now_s()
             request = CutRequest(self._position.cluster_id)
             [cut] = yield from _ask([_request("POST", "/v1/changes", request)], CutAnswer)
             self._newest = {each.id: each.revision for each in cut.shards}
-            starts = _starts(self._position, cut)
+            starts, page_count = _starts(self._position, cut), self._page_count
+            if any(at.timeline != end.timeline for at, end in zip(starts, cut.shards, strict=True)):
+                yield from self._check_history(self._position)
+                # A cluster that was set back may have lost only leases or records, which no timeline shows.
+                starts, self._meta_revision = [replace(each, lease_mark=None) for each in starts], None
             marks = yield from self._leases(starts, cut)
             if marks is None:
                 unlisted = tuple(replace(each, lease_mark=None) for each in self._position.shards)
@@ -114,12 +130,28 @@ class Reader:
             time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
             yield from self._keys(starts, cut)
             shards = (
-                ShardPosition(each.id, each.revision, each.clock_ms, tuple(each.ahead), marks[each.id])
+                ShardPosition(
+                    each.id, each.revision, each.clock_ms, tuple(each.ahead), marks[each.id], each.timeline
+                )
                 for each in cut.shards
             )
             self._position = Position(request.cluster_id, tuple(shards), digest)
+            if self._page_count != page_count:
+                # The cluster may have been set back between the cut and a page.
+                yield from self._check_history(self._position)
             yield Cut(int(begun_s * 1000), time_ms, self._position)
             yield Wait(min(CUT_S, max(0.0, begun_s + CUT_S - self._now_s())))
+
+    @staticmethod
+    def _check_history(position: Position) -> Steps[None]:
+        if request := history_request(position.cluster_id, position.shards):
+            try:
+                [answer] = yield from _ask([request], HistoryAnswer)
+            except NotFound as error:
+                # The cluster was set back to a release without timelines.
+                raise Diverged from error
+            if answer.diverged:
+                raise Diverged
 
     def _leases(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[dict[int, int] | None]:
         """Returns the new marks, or None if all leases must be listed."""
@@ -237,18 +269,18 @@ def is_passing(error: KvError) -> bool:
 
 def _starts(position: Position, cut: CutAnswer) -> list[ShardPosition]:
     """Where each of the cut's shards is read from. A child continues the history of its parent."""
-    known = {each.shard: each for each in position.shards}
-    sealed = cut.shards[0].id
-    shard_map = ShardMap(len(cut.shards) - sealed, sealed)
     starts = []
-    for end in cut.shards:
-        shard: ShardId | None = ShardId(end.id)
-        while shard is not None and shard not in known:
-            shard = shard_map.parent_of(shard)
-        if shard is None or known[shard].revision_max > end.revision:
-            raise StreamLost(f"shard {end.id} has lost changes: the cluster was restored or recovered")
-        starts.append(known[shard] if shard == end.id else replace(known[shard], lease_mark=None))
+    for at, end in zip(position.origins([each.id for each in cut.shards]), cut.shards, strict=True):
+        if at is None or at.revision_max > end.revision:
+            raise Diverged
+        starts.append(at if at.shard == end.id else replace(at, lease_mark=None))
     return starts
+
+
+def history_request(cluster_id: str, shards: Iterable[ShardPosition]) -> Request | None:
+    """Its answer is a `HistoryAnswer`. Returns None if no shard has a timeline."""
+    points = [(each.shard, each.timeline, each.revision_max) for each in shards if each.timeline]
+    return _request("POST", "/v1/changes/history", HistoryRequest(cluster_id, points)) if points else None
 
 
 def _request(method: str, target: str, body: CutRequest) -> Request:
@@ -263,7 +295,9 @@ def _ask(requests: list[Request], kind: type[_Answer], *, once: bool = False) ->
         for request, outcome in zip(unanswered, outcomes, strict=True):
             if isinstance(outcome, bytes):
                 answers[request] = msgspec.msgpack.decode(outcome, type=kind)
-            elif isinstance(outcome, Compacted | RevisionInFuture):
+            elif isinstance(outcome, RevisionInFuture) or outcome.fields.get("diverged"):
+                raise Diverged from outcome
+            elif isinstance(outcome, Compacted):
                 raise StreamLost(_why_lost(outcome)) from outcome
             elif once or not is_passing(outcome):
                 raise outcome

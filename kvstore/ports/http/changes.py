@@ -9,6 +9,8 @@ from kvstore.core.backup.messages import (
     CutAnswer,
     CutRequest,
     FollowerList,
+    HistoryAnswer,
+    HistoryRequest,
     KeysPage,
     KeysRequest,
     LeasesPage,
@@ -26,7 +28,7 @@ routes = Routes()
 
 @routes.add("POST", "/v1/changes", body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:])
 async def changes_cut(exchange: Exchange) -> None:
-    """Take a cut of all shards that splits no transaction. It writes nothing, and delays no request."""
+    """Take a cut of all shards that splits no transaction. It changes no key, and delays no request."""
     exchange.reply(await exchange.service.changes.cut(exchange, exchange.body(CutRequest, "a CutRequest")))
 
 
@@ -46,6 +48,20 @@ async def changed_leases(exchange: Exchange, encoded_shard: str) -> None:
     """Read the leases of one shard that have changed, or a page of all. In JSON, bytes are base64."""
     shard, request = parse_shard(encoded_shard), exchange.body(LeasesRequest, "a LeasesRequest")
     exchange.reply(await exchange.service.changes.leases(exchange, shard, request))
+
+
+@routes.add(
+    "POST",
+    "/v1/changes/history",
+    body=HistoryRequest,
+    body_limit="txn_bytes_max",
+    answers={200: ("", HistoryAnswer)},
+    errors=(410, 413, 501, 503, 504),
+)
+async def changes_history(exchange: Exchange) -> None:
+    """Check that an earlier cut is still part of the cluster's history."""
+    request = exchange.body(HistoryRequest, "a HistoryRequest")
+    exchange.reply(await exchange.service.changes.history(exchange, request))
 
 
 @routes.add("GET", "/v1/followers", answers={200: ("", FollowerList)}, errors=(501,))

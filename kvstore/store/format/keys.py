@@ -11,6 +11,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
 | `mb` | the same, for backups that have an id |
 | `mf` | the same, for followers of the change stream |
+| `mi` | the ids of the shard's history (`stream/timelines.py`) |
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `mt`, `mu` | the state of a standby's shard, and the ledger of its cuts (`standby/state.py`) |
@@ -47,6 +48,7 @@ LIMITS: Final = b"ml"
 PINS: Final = b"mh"
 NAMED_PINS: Final = b"mb"
 FOLLOWER_PINS: Final = b"mf"
+TIMELINES: Final = b"mi"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"
 SEAL: Final = b"ms"

@@ -70,6 +70,7 @@ RULES: Final[dict[bytes, Rule]] = {
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),
     keys.FOLLOWER_PINS: BOTH,
+    keys.TIMELINES: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
     # Neither child inherits these records: it writes its own.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM), NEITHER),

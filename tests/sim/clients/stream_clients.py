@@ -68,7 +68,10 @@ def full_backup(script: Script, at: NodeId = N1) -> tuple[Position, Copy]:
         assert page["next"] is None, "the test has too many keys"
         copy.rows |= {row[0]: row for row in page["items"]}
         ask("DELETE", f"/v1/backup/{shard['id']}/keepalive?id=b")
-    positions = tuple(ShardPosition(each["id"], each["revision"], each["clock_ms"]) for each in shards)
+    positions = tuple(
+        ShardPosition(each["id"], each["revision"], each["clock_ms"], timeline=each["timeline"])
+        for each in shards
+    )
     return Position(script.process(at).node.boot.identity.cluster_id.hex(), positions), copy
 
 

@@ -15,6 +15,7 @@ from kvstore.store.journal import Journal
 from kvstore.store.kv import history
 from kvstore.store.machine import Machine
 from kvstore.store.splits import halves
+from kvstore.store.stream import timelines
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/backup/test_change_stream.py::"
@@ -104,4 +105,15 @@ def split_drops_follower_pins() -> Iterator[None]:
 )
 def follower_pins_fill_the_disk() -> Iterator[None]:
     with patch.object(Machine, "has_follower_pins", lambda self: False):
+        yield
+
+
+@planted(
+    0,
+    "a timeline goes on in the next term",
+    shown_by="tests/sim/stories/backup/test_timelines.py::test_a_page_of_another_history_completes_no_cut",
+    sign="spliced",
+)
+def timeline_never_ends() -> Iterator[None]:
+    with patch.object(timelines, "end_term", lambda batch: None):
         yield

@@ -69,6 +69,7 @@ ADMIN_ROUTES = {
     "backup_release": ("/v1/backup/0/keepalive?id=b", None),
     "changes_cut": ("/v1/changes", {"cluster_id": ""}),
     "changed_keys": ("/v1/changes/0/keys", {"cluster_id": "", "revision": 1, "until": 1}),
+    "changes_history": ("/v1/changes/history", {"cluster_id": "", "points": []}),
     "changed_leases": ("/v1/changes/0/leases", {"cluster_id": ""}),
     "followers": ("/v1/followers", None),
     "report_follower": ("/v1/followers/a", {"cluster_id": ""}),

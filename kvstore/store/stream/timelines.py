@@ -1,0 +1,80 @@
+"""Timelines tell two histories of a shard apart, although both have the same revisions, terms and indexes.
+
+A timeline is a random id for the log of one leader. It is written when a cut first needs one, and ends with
+that leader's term. A node that is set back to a snapshot of its disk restarts, and so writes only in a new
+term. The shard then either lacks a reader's timeline, or has ended it below the reader's revision.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.ops import BaseOp, Packed, Positive, Runs, Spec, applies
+from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.results import OK, Fields, Ok, Result
+from kvstore.store.write_batch import WriteBatch
+
+BEGIN_TIMELINE: Final = 81
+TIMELINES_MAX: Final = 256
+"""A shard forgets older ones."""
+
+_Timelines = list[tuple[int, int | None]]
+"""Each id with its last revision, oldest first. The timeline of the present term has None."""
+_decode = msgspec.msgpack.Decoder(_Timelines).decode
+
+
+class TimelineResult(Ok):
+    current: int
+
+
+class BeginTimeline(BaseOp[TimelineResult], frozen=True, tag=BEGIN_TIMELINE):
+    """Gives the present term this timeline, unless it has one."""
+
+    SPEC = Spec(level=4, runs=Runs.ALWAYS)
+    id: Positive
+
+
+@applies(BeginTimeline)
+def _apply_begin(batch: WriteBatch, op: BeginTimeline) -> Result:
+    known = _unpack(batch.get(keys.TIMELINES))
+    if not _current(known):
+        known.append((op.id, None))
+        batch.writes[keys.TIMELINES] = msgspec.msgpack.encode(known[-TIMELINES_MAX:])
+    return TimelineResult(OK, _current(known)).as_list()
+
+
+def end_term(batch: WriteBatch) -> None:
+    """Call before the first entry of each term is applied."""
+    known = _unpack(batch.get(keys.TIMELINES))
+    if current := _current(known):
+        batch.writes[keys.TIMELINES] = msgspec.msgpack.encode([*known[:-1], (current, batch.revision)])
+
+
+class TimelineAnswer(Fields):
+    current: int
+    """0 if the present term has no timeline."""
+    reached: int | None
+    """The last revision of the timeline that was asked for. None if the shard does not know it."""
+
+
+@since_level(4)
+class FindTimeline(Query[TimelineAnswer], frozen=True, tag="timeline"):
+    id: Unsigned
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        known = _unpack(engine.get(keys.TIMELINES))
+        ends = (meta.revision if end is None else end for each, end in reversed(known) if each == self.id)
+        return TimelineAnswer(_current(known), next(ends, None)).as_list()
+
+
+def _unpack(record: bytes | None) -> _Timelines:
+    return [] if record is None else _decode(record)
+
+
+def _current(known: _Timelines) -> int:
+    return known[-1][0] if known and known[-1][1] is None else 0
