@@ -11,10 +11,13 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from hashlib import sha256
 from heapq import merge
 from itertools import groupby
 from sqlite3 import Connection
 from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from kvstore.backup import scratch
 from kvstore.backup.errors import checked
@@ -30,11 +33,14 @@ from kvstore.reserved import RESERVED
 
 _SCHEMA: Final = """
     CREATE TABLE saved (key BLOB PRIMARY KEY, value BLOB, content_type TEXT, lease TEXT, deadline_s REAL);
+    CREATE TABLE live (key BLOB PRIMARY KEY, digest BLOB, revision INTEGER, deadline_s REAL) WITHOUT ROWID;
     CREATE TABLE plan (key BLOB PRIMARY KEY, kind TEXT, revision INTEGER) WITHOUT ROWID;
     CREATE TABLE leases (id TEXT PRIMARY KEY, is_alive INTEGER) WITHOUT ROWID;
 """
 NAMED_MAX: Final = 5
 """Keys of each kind that a summary names."""
+DEADLINE_SLACK_S: Final = 3.0
+"""Deadlines this close count as equal: different clocks give them, and backups are dated to a second."""
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 1 << 20
 
@@ -48,6 +54,8 @@ class Choices(NamedTuple):
     delete_new: bool
     rate: float | None
     """In MB/s."""
+    skew_ms: int = 0
+    """How far the clock that dated the backup was ahead."""
 
 
 @contextmanager
@@ -66,6 +74,24 @@ class _Saved(NamedTuple):
     lease: str | None
     deadline_s: float | None
     """Unix time."""
+
+
+class _Live(NamedTuple):
+    key: bytes
+    digest: bytes
+    revision: int
+    deadline_s: float | None
+
+    def is_like(self, then: _Saved) -> bool:
+        if self.digest != _digest(then):
+            return False
+        if self.deadline_s is None or then.deadline_s is None:
+            return self.deadline_s == then.deadline_s
+        return abs(self.deadline_s - then.deadline_s) <= DEADLINE_SLACK_S
+
+
+def _digest(item: _Saved | Item) -> bytes:
+    return sha256(msgspec.msgpack.encode([item.value, item.content_type, item.lease])).digest()
 
 
 class Tally:
@@ -96,20 +122,27 @@ class Reverter:
         """Reads all of the backup. Raises Corrupt."""
         self._tables.executemany("INSERT INTO saved VALUES (?, ?, ?, ?, ?)", self._saved_in(source))
         saved = map(_Saved._make, self._tables.execute("SELECT * FROM saved ORDER BY key"))
-        scan = self._client.scan(prefix=self._choices.prefix, with_ttl=True, timeout=self._timeout_s)
-        live = (item for item in scan if not item.key.startswith(PROTECTED))
-        both: Iterator[_Saved | Item] = merge(saved, live, key=lambda each: each.key)
+        self._tables.executemany("INSERT INTO live VALUES (?, ?, ?, ?)", self._scan())
+        live = map(_Live._make, self._tables.execute("SELECT * FROM live ORDER BY key"))
+        both: Iterator[_Saved | _Live] = merge(saved, live, key=lambda each: each.key)
         for key, group in groupby(both, lambda each: each.key):
             found: dict[type, Any] = {type(each): each for each in group}
-            then, now = found.get(_Saved), found.get(Item)
+            then, now = found.get(_Saved), found.get(_Live)
             kind = self._kind_of(then, now)
             self.planned.add(kind, key)
             if kind in WRITES:
                 self._tables.execute("INSERT INTO plan VALUES (?, ?, ?)", (key, kind, now and now.revision))
 
+    def _scan(self) -> Iterator[_Live]:
+        """Read it without pauses, because a time to live counts from the arrival of its page."""
+        for item in self._client.scan(prefix=self._choices.prefix, with_ttl=True, timeout=self._timeout_s):
+            if not item.key.startswith(PROTECTED):
+                deadline_s = None if item.ttl_s is None else _now_s() + item.ttl_s
+                yield _Live(item.key, _digest(item), item.revision, deadline_s)
+
     def _saved_in(self, source: Source) -> Iterator[_Saved]:
         manifest = source.manifest
-        moment_s = datetime.fromisoformat(manifest.created).timestamp()
+        moment_s = datetime.fromisoformat(manifest.created).timestamp() - self._choices.skew_ms / 1000
         for part in (manifest.leases, manifest.records):
             for _ in source.rows_of(part, no_progress):
                 pass
@@ -125,13 +158,11 @@ class Reverter:
                     yield _Saved(key, value, content_type, lease and lease.decode(), deadline_s)
         source.finish()
 
-    def _kind_of(self, then: _Saved | None, now: Item | None) -> str:
+    def _kind_of(self, then: _Saved | None, now: _Live | None) -> str:
         if then is None:
             return "delete" if self._choices.delete_new else "keep_new"
         if now is not None:
-            # Two deadlines count as equal: they are readings of different clocks.
-            before = (then.value, then.content_type, then.lease, then.deadline_s is None)
-            if before == (now.value, now.content_type, now.lease, now.ttl_s is None):
+            if now.is_like(then):
                 return "same"
             if self._choices.only_missing:
                 return "keep_changed"

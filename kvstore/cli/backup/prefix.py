@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from kvstore.backup.archive.folding import Moment
 from kvstore.backup.full.reverting import PROTECTED, WRITES, Choices, Tally, compared
 from kvstore.backup.full.sources import Source
 from kvstore.cli import exit_codes, output
@@ -60,6 +61,8 @@ def revert(
         raise click.UsageError(
             "with a partial backup, --delete-new would delete the keys of the missing shards"
         )
+    if isinstance(source, Moment):
+        choices = choices._replace(skew_ms=source.cut.skew_ms)
     with settings.client(is_long=True) as client, ExitStack() as stack:
         cluster = client.fetch("GET", "/v1/cluster", timeout=timeout_s)
         if cluster["id"] != manifest.cluster_id:

@@ -111,6 +111,20 @@ def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypat
     assert (kv.get("u/alive").lease, 0 < kv.get("u/long").ttl_s <= 500) == ("alive", True)
 
 
+def test_a_key_that_differs_in_anything_but_its_value_is_set_back(run, kv, tmp_path, monkeypatch):
+    monkeypatch.setattr(reverting, "DEADLINE_SLACK_S", 600)
+    run("lease", "grant", "1h", "--id", "w")
+    changes = [{"ttl": 3000}, {"ttl": 90_000}, {}, {"lease": "w"}, {"ttl": 50_000, "content_type": "a/b"}]
+    for number in range(6):
+        kv.put(f"u/{number}", "v", ttl=50_000)
+    run("backup", "create", str(tmp_path))
+    for number, change in enumerate(changes):
+        kv.put(f"u/{number}", "v", **change)
+    assert counts(revert(run, str(tmp_path), "--yes")) == {"overwritten": 5, "same": 1}
+    assert all(49_000 < item.ttl_s < 51_000 for item in kv.scan(with_ttl=True))
+    assert counts(revert(run, str(tmp_path), "--yes")) == {"same": 6}
+
+
 def test_reserved_keys_are_named_and_never_written(run, kv, cluster, tmp_path):
     cluster.put_policy("p", {"by": "user", "rate": "1/hour"})
     run("backup", "create", str(tmp_path))
