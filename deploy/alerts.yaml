@@ -128,7 +128,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the backup or mirror {{ $labels.follower }} is behind or has stopped: see its log, or `kvctl cluster followers --retire` it"
+          summary: "the backup or mirror {{ $labels.follower }} can restore no recent moment: see its log, or `kvctl cluster followers --retire` it"
 
       # Seen at the standby's site, so it also fires if the source's site is lost with its Prometheus.
       - alert: KvstoreStandbyLags

@@ -72,9 +72,9 @@ class ChangeStream:
                 self._report(Notice("the cluster answers again"))
             yield replace(item, skew_ms=self._skew_ms) if isinstance(item, Cut) else item
 
-    def confirm(self, cut: Cut) -> None:
+    def confirm(self, cut: Cut, *, is_restorable: bool = True) -> None:
         """Call once everything up to the cut is stored. The history before it is then no longer pinned."""
-        self._reader.confirm(cut)
+        self._reader.confirm(cut, is_restorable=is_restorable)
         self._report_due.set()
 
     def stop(self) -> None:

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.archive import folding, following
+from kvstore.backup.archive import folding, following, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.following import Follower, Options
 from kvstore.backup.full.sources import no_progress
@@ -56,6 +56,9 @@ class Script:
         """Cuts: the present one, the first that a stream can begin at, and the last that is durable."""
         self.time_ms = lambda number: EPOCH_MS + 1000 * number
         self.fulls_at = set()
+        self.restorable = []
+        """The cuts that were reported as restorable."""
+        self.created = "2023-11-14T22:13:20+00:00"
         script, start_full, on_cut = self, Follower._start_full, Follower._on_cut
 
         def start_and_wait(follower, first):
@@ -72,7 +75,11 @@ class Script:
         monkeypatch.setattr(following, "ChangeStream", lambda _, name, position, say: _Stream(self, position))
         monkeypatch.setattr(following, "Copier", lambda *_, **__: _Copier(self))
         monkeypatch.setattr(following, "ms_of", lambda now: self.time_ms(self.now))
-        monkeypatch.setattr(following, "GRACE_S", 0)
+        monkeypatch.setattr(retention, "GRACE_S", 0)
+        verify = retention.Retention._verify
+        monkeypatch.setattr(
+            retention.Retention, "_verify", lambda own, full, waits: verify(own, full, waits=True)
+        )
         monkeypatch.setattr(following, "AGAIN_S", 0)
         monkeypatch.setattr(Follower, "_start_full", start_and_wait)
         monkeypatch.setattr(Follower, "_on_cut", end_every_third_file)
@@ -123,7 +130,8 @@ class _Stream:
         yield Keys(0, 0, [[b"of no cut", b"v", None, None, None]])
         raise _End
 
-    def confirm(self, cut):
+    def confirm(self, cut, is_restorable):
+        self.script.restorable += [self.at] * is_restorable
         self.script.confirmed = cut.position.shards[0].revision
 
 
@@ -133,7 +141,7 @@ class _Copier:
 
     def begin(self):
         shard = ShardFile("shard-0", shard=0, revision=self.script.now, clock_ms=0)
-        created = "2023-11-14T22:13:20+00:00"
+        created = self.script.created
         return Manifest(
             1, "0.4.0", "shop", self.script.id, created, BackupFile(LEASES), BackupFile(RECORDS), [shard]
         )

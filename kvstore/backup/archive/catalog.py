@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +42,8 @@ class Catalog:
         """The intact full backups."""
         self.runs: list[list[Restorable]] = []
         """The files of each of `spans`."""
+        self.overlaps: set[tuple[Full, Full]] = set()
+        """Successive backups, of which the earlier also leads to the first moment of the later."""
         self.bytes = 0
         self._on_block = on_block
         self._suspects = suspects
@@ -59,6 +62,13 @@ class Catalog:
             reasons = self.problems or ["its first full backup is not finished"]
             problem = "\n  ".join([f"{self.directory} has no moment that can be restored:", *reasons])
             raise CheckFailed(problem)
+
+    def distrust(self, full: Full, problem: str) -> None:
+        """Takes out the moments that this backup serves."""
+        self.problems.append(problem)
+        others, self.runs = [each for run in self.runs for each in run if each.full != full], []
+        for each in others:
+            self._append(each)
 
     def _add(self, series: Path) -> None:
         is_beginning = bool(open_fulls_in(series))
@@ -80,6 +90,7 @@ class Catalog:
             ready = [full for full in usable if full.restores_from <= file.number]
             if span is not None and ready:
                 self._append(Restorable(file, span, ready[-1]))
+                self.overlaps.update(pairwise(ready[-2:]))
             if not is_whole:
                 usable = []
         if listed and expected <= (needed := max(listed[-1].replays_from, listed[-1].restores_from - 1)):

@@ -20,7 +20,7 @@ from kvstore.backup.archive.layout import ChangeFile
 from kvstore.backup.change_stream import skew_text
 from kvstore.backup.errors import CheckFailed, checked
 from kvstore.backup.events import OnEvent, Trouble
-from kvstore.backup.full import files
+from kvstore.backup.full import files, holds
 from kvstore.backup.full.sources import OnBlock, no_progress
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
@@ -30,7 +30,7 @@ from kvstore.store.queues.layout import hold_in
 
 BLOCK_ROWS: Final = 500
 BLOCK_BYTES: Final = 1 << 20
-_SCHEMA: Final = """
+SCHEMA: Final = """
     CREATE TABLE changed (key BLOB PRIMARY KEY, row BLOB);
     CREATE TABLE leases (id BLOB PRIMARY KEY, row BLOB) WITHOUT ROWID;
 """
@@ -52,7 +52,7 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
             report(Trouble(problem))
         told.update(catalog.problems)
         found, until_ms = _choose(catalog, time_ms, report)
-        with scratch.database(_SCHEMA) as tables:
+        with holds.held(found.full.path), scratch.database(SCHEMA) as tables:
             moment = Moment(tables, found, catalog.manifests[found.full], prefix)
             try:
                 moment.fold(until_ms)

@@ -22,8 +22,9 @@ from msgspec.structs import replace
 
 from kvstore.backup.archive import layout, writing
 from kvstore.backup.archive.catalog import Catalog
-from kvstore.backup.archive.layout import ChangeFile
+from kvstore.backup.archive.layout import ChangeFile, Full
 from kvstore.backup.archive.moments import ms_of, text_of
+from kvstore.backup.archive.retention import Retention
 from kvstore.backup.archive.writing import ChangeWriter
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.errors import BackupError, Misuse, checked
@@ -44,8 +45,6 @@ from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 FEATURE_LEVEL: Final = 3
 FILE_BYTES: Final = 64 << 20
 """A file of changes ends at the first cut beyond this size."""
-GRACE_S: Final = 3600.0
-"""How long a new full backup exists before it displaces an old one; at most half the time between two."""
 STEP_MS: Final = 1000
 """A cut that is dated further ahead shows that the clock has stepped back."""
 AGAIN_S: Final = 2.0
@@ -62,6 +61,11 @@ class Options(NamedTuple):
     """In MB/s, for full backups."""
 
 
+class _Base(NamedTuple):
+    full: Full
+    manifest: Manifest
+
+
 class Follower:
     """The caller holds the directory's lock. `connect` makes a driver."""
 
@@ -72,10 +76,11 @@ class Follower:
         self._options = options
         self._connect = connect
         self._report = report
+        self._retention = Retention(directory, options.keep, options.full_every_s, report)
         self._name = self._cluster = ""
         self._full: _FullBackup | None = None
-        self._last_full: Manifest | None = None
-        """The newest full backup that the stream continues."""
+        self._last_full: _Base | None = None
+        """The newest full backup that the stream continues. Without one, no new cut can be restored."""
         self._no_full_until = self._file_began_at = self._heard_at = 0.0
         self._records: Records | None = None
         self._last_ms: int | None = None
@@ -84,7 +89,7 @@ class Follower:
         """Ends only by an exception."""
         with closing(self._connect()) as driver:
             self._identify(driver)
-            self._prune()
+            self._prune(may_wait=True)
             try:
                 self._follow_through_outages(driver)
             except OSError as error:
@@ -175,7 +180,9 @@ class Follower:
         for problem in catalog.problems:
             self._warn(problem)
         newest = catalog.runs[-1][-1] if catalog.runs else None
-        self._last_full = catalog.manifests[newest.full] if newest and newest.file == last else None
+        self._last_full = None
+        if newest and newest.file == last:
+            self._last_full = _Base(newest.full, catalog.manifests[newest.full])
         for number, path in layout.open_fulls_in(last.series).items():
             if self._full is None and number <= last.number + 1:
                 self._start_full(last._replace(number=number))
@@ -188,6 +195,7 @@ class Follower:
         self._identify(driver)
         if lost:
             self._warn(f"{lost}. Starting a new full backup; the moments so far are kept")
+        self._prune(may_wait=True)
         unfinished = self._copier(driver).begin()
         position = Position.of_backup(unfinished)
         with ChangeStream(driver, self._name, position, self._report) as stream:
@@ -213,7 +221,7 @@ class Follower:
                         if isinstance(item, Records):
                             self._records = item
                         elif isinstance(item, Cut):
-                            stream.confirm(item)
+                            stream.confirm(item, is_restorable=self._last_full is not None)
                             self._on_cut(item, writer)
                             if item.time_ms > ms_of(datetime.now(UTC)) + STEP_MS:
                                 # A stream's times never fall. Those of a new one are true again.
@@ -266,23 +274,25 @@ class Follower:
         writer.begin_next()
         self._file_began_at = time.monotonic()
         self._prune()
+        full = self._last_full and self._last_full.full
+        if full and (full in self._retention.damaged or not full.leads_to(writer.file)):
+            self._warn(f"{full.name} or its changes are damaged or missing. Starting a new full backup")
+            self._last_full = None
 
-    def _prune(self) -> None:
-        grace_s = min(GRACE_S, self._options.full_every_s / 2)
-        for full in checked(lambda: writing.prune(self._directory, self._options.keep, grace_s)):
-            self._report(Note(f"deleted {full.name} and its changes"))
+    def _prune(self, *, may_wait: bool = False) -> None:
+        checked(lambda: self._retention.prune(may_wait=may_wait))
 
     def _is_full_due(self) -> bool:
         if time.monotonic() < self._no_full_until:
             return False
         if self._last_full is None:
             return True
-        age = datetime.now(UTC) - datetime.fromisoformat(self._last_full.created)
+        age = datetime.now(UTC) - datetime.fromisoformat(self._last_full.manifest.created)
         return abs(age.total_seconds()) >= self._options.full_every_s
 
     def _begin_full(self, writer: ChangeWriter) -> None:
         free = OsFiles().free_bytes(str(self._directory))
-        if self._last_full is not None and free < (needed := self._last_full.bytes + FILE_BYTES):
+        if self._last_full is not None and free < (needed := self._last_full.manifest.bytes + FILE_BYTES):
             self._put_off_full(
                 f"it needs {needed / 1e6:,.0f} MB, and {self._directory} has {free / 1e6:,.0f}"
             )
@@ -319,12 +329,13 @@ class Follower:
             restores_from = writer.file.number
         published = writing.publish_full(full.first, restores_from)
         self._stop_full()
-        self._last_full = full.manifest
+        self._last_full = _Base(published, full.manifest)
         self._report(Note(f"finished {published.name}: {full.manifest.keys:,} keys"))
 
     def _put_off_full(self, reason: str) -> None:
         self._no_full_until = time.monotonic() + min(FULL_AGAIN_S, self._options.full_every_s)
-        self._warn(f"no new full backup for now: {reason}. The changes are still recorded")
+        useless = "" if self._last_full else ", but cannot be restored without one"
+        self._warn(f"no new full backup for now: {reason}. The changes are still recorded{useless}")
 
     def _stop_full(self) -> None:
         if self._full is not None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -82,6 +82,19 @@ class Full(NamedTuple):
     @property
     def name(self) -> str:
         return f"{self.series.name}/{self.path.name}"
+
+    @property
+    def first_changes(self) -> list[ChangeFile]:
+        """The files that lead to its first moment."""
+        return [ChangeFile(self.series, each) for each in range(self.replays_from, self.restores_from + 1)]
+
+    def leads_to(self, last: ChangeFile) -> bool:
+        """Whether no file is missing from this backup, or from the changes up to `last`."""
+        with suppress(Corrupt):
+            self.manifest()
+            found = {file.number for file in changes_in(self.series)}
+            return found.issuperset(range(self.replays_from, last.number + 1))
+        return False
 
     def manifest(self) -> Manifest:
         """Raises Corrupt unless all files are there, with their sizes."""

@@ -1,4 +1,4 @@
-"""Writes an archive's files of changes, finishes them after a crash, and deletes what is no longer kept.
+"""Writes an archive's files of changes, finishes them after a crash, and deletes them.
 
 A file leaves `open/` by a rename, after it has been synced, and never changes afterwards.
 """
@@ -21,7 +21,7 @@ from kvstore.core.backup.manifest import MANIFEST
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 
-_OF_A_BACKUP: Final = re.compile(r"(manifest|unfinished)\.json(\.tmp)?|leases|records|shard-[0-9]+")
+OF_A_BACKUP: Final = re.compile(r"(manifest|unfinished)\.json(\.tmp)?|leases|records|shard-[0-9]+")
 
 
 class ChangeWriter:
@@ -145,39 +145,12 @@ def abandon(series: Path) -> None:
     for path in layout.open_fulls_in(series).values():
         remove_full(path)
     if not layout.fulls_in(series):
-        _drop(series, None)
+        drop(series, None)
 
 
-def prune(directory: Path, keep: int, grace_s: float) -> list[Full]:
-    """Deletes everything before the newest `keep` intact full backups, and returns the deleted backups.
-
-    A backup counts only with the files of changes that lead to its first moment, and only once it is
-    `grace_s` old. A copy of the directory that began before it was finished does not have it, and needs the
-    time to fetch the one before it."""
-    all_series, now_s = layout.series_in(directory), datetime.now(UTC).timestamp()
-    fulls = [full for series in all_series for full in layout.fulls_in(series)]
-    counted = []
-    for full in fulls:
-        with suppress(Corrupt):
-            full.manifest()
-            is_old = abs(now_s - (full.path / MANIFEST).stat().st_mtime) >= grace_s
-            needed = range(full.replays_from, full.restores_from + 1)
-            if is_old and all(ChangeFile(full.series, number).path.exists() for number in needed):
-                counted.append(full)
-    if len(counted) < keep:
-        return []
-    oldest = counted[-keep]
-    for series in all_series[: all_series.index(oldest.series)]:
-        _drop(series, None)
-    _drop(oldest.series, oldest.replays_from)
-    return [full for full in fulls[: fulls.index(oldest)] if not full.path.exists()]
-
-
-def _drop(series: Path, before: int | None) -> None:
-    """Backups go first, so that an interruption leaves none whose changes are missing."""
-    for full in layout.fulls_in(series):
-        if before is None or full.replays_from < before:
-            remove_full(full.path)
+def drop(series: Path, before: int | None) -> None:
+    """Deletes the files of changes before a number, or the whole series. Delete their backups first, so that
+    an interruption leaves none whose changes are missing."""
     for file in layout.changes_in(series):
         if before is None or file.number < before:
             file.path.unlink(missing_ok=True)
@@ -193,7 +166,7 @@ def remove_full(path: Path) -> None:
     """Leaves files that are no part of a backup."""
     with suppress(FileNotFoundError):
         (path / MANIFEST).unlink(missing_ok=True)
-        for name in filter(_OF_A_BACKUP.fullmatch, os.listdir(path)):
+        for name in filter(OF_A_BACKUP.fullmatch, os.listdir(path)):
             (path / name).unlink()
         _remove_if_empty(path)
 

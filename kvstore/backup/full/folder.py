@@ -13,7 +13,8 @@ from pathlib import Path
 
 from kvstore.backup.errors import BackupError, Misuse
 from kvstore.backup.events import OnEvent, Trouble
-from kvstore.backup.full import files
+from kvstore.backup.full import files, holds
+from kvstore.backup.full.sources import no_progress
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
@@ -60,7 +61,8 @@ def prune(newest: Path, keep: int, report: OnEvent) -> list[Path]:
     """Removes old backups of the same cluster from beside `newest`, and returns their directories.
 
     The newest `keep` complete backups stay. Partial or damaged ones never displace those: they are counted
-    apart, and go once they are older than all of them. Directories that --keep has not named stay."""
+    apart, and go once they are older than all of them. The oldest one that counts is read first, since
+    it takes the place of those that go. Directories that --keep has not named stay."""
     cluster_id = files.read_manifest(newest).cluster_id
     others = (each for each in newest.parent.iterdir() if _NAME.fullmatch(each.name) and each != newest)
     whole_count = other_count = 0
@@ -72,14 +74,22 @@ def prune(newest: Path, keep: int, report: OnEvent) -> list[Path]:
             continue
         is_finished = (directory / MANIFEST).exists()
         if is_finished and whole_count < keep:
-            if not manifest.missing and not files.incomplete(directory, manifest):
+            is_whole = not manifest.missing and not files.incomplete(directory, manifest)
+            is_oldest = whole_count == keep - 1 and directory != newest
+            if is_whole and is_oldest and (damaged := files.damage(directory, manifest, no_progress)):
+                report(Trouble(f"{directory}/{damaged[0]}; it does not count for --keep"))
+            elif is_whole:
                 whole_count += 1
                 continue
             if other_count < keep:
                 other_count += 1
                 continue
-        _remove(directory, manifest, report)
-        removed.append(directory)
+        with holds.unless_held(directory) as is_free:
+            if is_free:
+                _remove(directory, manifest, report)
+                removed.append(directory)
+            else:
+                report(Trouble(f"{directory} stays until the next run, because it is being read"))
     return removed
 
 

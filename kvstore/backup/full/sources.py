@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import IO, Protocol
 
 from kvstore.backup.errors import BackupError, CheckFailed, checked
-from kvstore.backup.full import files
+from kvstore.backup.full import files, holds
 from kvstore.core.backup import stream
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
@@ -100,7 +100,8 @@ def opened(path: Path | None) -> Iterator[Source]:
     if path is None:
         yield checked(lambda: StreamSource(sys.stdin.buffer))
     elif path.is_dir() or not path.exists():
-        yield checked(lambda: DirectorySource(path))
+        with holds.held(path):
+            yield checked(lambda: DirectorySource(path))
     else:
         with path.open("rb") as file:
             yield checked(lambda: StreamSource(file))

@@ -12,6 +12,7 @@ import click
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.following import Follower, Options
 from kvstore.backup.archive.moments import text_of
+from kvstore.backup.archive.verifying import verified
 from kvstore.backup.errors import checked
 from kvstore.backup.full import folder
 from kvstore.backup.full.sources import require_intact
@@ -35,7 +36,7 @@ def _checked_name(context: click.Context, option: click.Parameter, name: str | N
 @click.command("follow", cls=Command)
 @click.argument("directory", type=LocalDirectory(is_written=True))
 @click.option("--keep", type=click.IntRange(min=1), default=7, show_default=True, metavar="N",
-              help="Keep the newest N full backups, and the changes since the oldest of them.")  # fmt: skip
+              help="Keep N full backups, and the changes of N - 1 times --full-every at least.")  # fmt: skip
 @click.option("--full-every", "full_every_s", type=DURATION, default="24h", show_default=True,
               help="Time between full backups.")  # fmt: skip
 @click.option("--file-every", "file_every_s", type=DURATION, default="1m", show_default=True,
@@ -84,7 +85,7 @@ def inspect(settings: Settings, directory: Path) -> None:
 
 def verify(settings: Settings, directory: Path) -> None:
     with Progress("verified", is_quiet=settings.is_quiet) as progress:
-        catalog = checked(lambda: Catalog(directory, progress.add))
+        catalog = checked(lambda: verified(directory, progress.add))
     is_whole = bool(catalog.runs) and not catalog.problems
     settings.show_on_request({"whole": is_whole, "damaged": catalog.problems, "moments": _moments(catalog)})
     catalog.require_moments()

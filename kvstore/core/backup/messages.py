@@ -92,7 +92,7 @@ class HistoryAnswer(msgspec.Struct, frozen=True):
 
 class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
     lag_ms: Number | None = None
-    """The age of the newest cut that the follower has stored, if it has one."""
+    """The age of the newest cut that the follower can restore, if it has one."""
     pins: Annotated[list[tuple[Number, Number]], msgspec.Meta(max_length=4096)] = []
     """Pairs of shard and revision. The changes after these revisions are kept for five minutes."""
 
@@ -100,7 +100,7 @@ class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
 class Follower(msgspec.Struct, frozen=True):
     name: str
     lag_ms: int
-    """The age of its newest stored cut. Without a report, the time since the node learned of the follower."""
+    """The age of the newest cut that it can restore. Without one, the time since the node learned of it."""
 
 
 class FollowerList(msgspec.Struct, frozen=True):

@@ -98,7 +98,7 @@ class Reader:
         self._position = position
         """That of the latest cut that was yielded."""
         self._stored = position
-        self._stored_ms: int | None = None
+        self._restorable_ms: int | None = None
         self._newest: dict[int, int] | None = None
         """The revisions of the latest cut that was taken."""
         self._page_count = 0
@@ -223,16 +223,24 @@ class Reader:
 
     # ---- pins and lag ----------------------------------------------------------------------------
 
-    def confirm(self, cut: Cut) -> None:
-        """The consumer has stored everything up to this cut, and will not resume from an earlier one."""
-        self._stored, self._stored_ms = cut.position, cut.begun_ms
+    def confirm(self, cut: Cut, *, is_restorable: bool = True) -> None:
+        """The consumer has stored everything up to this cut, and will not resume from an earlier one. The
+        lag counts from the last cut that can be restored."""
+        self._stored = cut.position
+        if is_restorable:
+            self._restorable_ms = cut.begun_ms
 
     def report(self) -> Steps[None]:
         """Tells the cluster the lag, and renews the pins that are due. Run it to its end before the pins of
         the full backup are released, then after each `confirm`, and every few seconds. Raises: as `steps`."""
-        now_s, stored, stored_ms, page_count = self._now_s(), self._stored, self._stored_ms, self._page_count
+        now_s, stored, restorable_ms, page_count = (
+            self._now_s(),
+            self._stored,
+            self._restorable_ms,
+            self._page_count,
+        )
         due = [each for each in stored.shards if self._is_due(each, now_s)]
-        lag_ms = None if stored_ms is None else max(0, int(now_s * 1000) - stored_ms)
+        lag_ms = None if restorable_ms is None else max(0, int(now_s * 1000) - restorable_ms)
         report = Report(stored.cluster_id, lag_ms, [(each.shard, each.revision) for each in due])
         request = _request("PUT", f"/v1/followers/{quote(self._name, '')}", report)
         try:

@@ -26,7 +26,7 @@ class Followers:
         self._records = records
         self._map = cluster_map
         self._cut_at: dict[str, float] = {}
-        """When each follower's newest stored cut began, by this node's clock."""
+        """When each follower's newest restorable cut began, by this node's clock."""
         self._known_at: dict[str, float] = {}
         """When this node learned of each follower. Without a report, its lag counts from then."""
         host.register({FollowerSeen: self._on_seen})

@@ -7,21 +7,26 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import sys
 import threading
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
 
 from kvstore.backup import requests
-from kvstore.backup.archive import following, layout, writing
+from kvstore.backup.archive import folding, following, layout, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.moments import text_of
+from kvstore.backup.archive.retention import Retention
 from kvstore.backup.errors import BackupError
 from kvstore.backup.full import folder, restoring
+from kvstore.backup.full.files import read_manifest
 from kvstore.backup.full.sources import no_progress
-from kvstore.core.backup.changes import Cut, StreamLost
+from kvstore.core.backup.changes import Cut, Diverged, StreamLost
 from kvstore.files import OsFile, OsFiles
+from tests.support import scripted_stream
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import EPOCH_MS, Script, all_restored, restored
 
@@ -205,10 +210,124 @@ def test_old_backups_go_with_their_changes_but_not_with_foreign_files(script, fo
     assert os.listdir(followed) == ["notes"]
 
 
-def test_a_young_or_incomplete_backup_displaces_none(followed):
-    assert writing.prune(followed.parent, 1, grace_s=3600) == []
+def pruned(directory, keep):
+    """Returns the cuts of the full backups that stay."""
+    Retention(directory, keep, 3600, print).prune()
+    fulls = (full for series in layout.series_in(directory) for full in layout.fulls_in(series))
+    return [read_manifest(full.path).shards[0].revision for full in fulls]
+
+
+def test_a_young_or_incomplete_backup_displaces_none(followed, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(retention, "GRACE_S", 3600)
+        assert pruned(followed.parent, 1) == [0, 5]
     (followed / "full-0000000003-0000000004/shard-0").unlink()
-    assert writing.prune(followed.parent, 1, grace_s=0) == []
+    assert pruned(followed.parent, 1) == [0, 5]
+
+
+@pytest.mark.parametrize("name", ["full-0000000003-0000000004/shard-0", "changes-0000000003"])
+def test_a_backup_with_a_flipped_byte_displaces_none_and_is_replaced(script, followed, name):
+    (followed / name).write_bytes((followed / name).read_bytes().replace(b"k3", b"k9"))
+    assert pruned(followed.parent, 1) == [0, 5]
+    script.follow(followed.parent, until=22, keep=1)
+    assert pruned(followed.parent, 1) == [16]
+
+
+def test_forced_backups_shorten_no_past_and_go_first_when_room_is_short(script, tmp_path, monkeypatch):
+    now = datetime.now(UTC)
+    for number, minutes in enumerate((200, 140, 80, 20, 19, 17, 9)):
+        script.now = script.oldest = 100 * number
+        script.created = (now - timedelta(minutes=minutes)).isoformat()
+        script.follow(tmp_path, until=script.now + 2, keep=3)
+    assert pruned(tmp_path, 3) == [100, 200, 300, 400, 500, 600]
+    for fitting, kept in ((5, [100, 200, 300, 500, 600]), (4, [100, 200, 300, 600]), (0, [200, 300, 600])):
+        monkeypatch.setattr(
+            OsFiles, "free_bytes", lambda *_, n=fitting: (len(os.listdir(tmp_path)) <= n) << 40
+        )
+        assert pruned(tmp_path, 3) == kept
+    assert all_restored(tmp_path) == [201, 202, 301, 302, 601, 602]
+
+
+def test_a_running_restore_keeps_its_files_and_writes_none(followed):
+    before = contents(followed.parent)
+    for path in (followed.parent / name for name in before):
+        path.chmod(0o400)
+    with folding.opened(followed.parent, at(2), print):
+        assert pruned(followed.parent, 1) == [0, 5]
+        assert contents(followed.parent) == before
+    assert pruned(followed.parent, 1) == [5]
+
+
+@pytest.mark.slow
+def test_a_killed_restore_holds_nothing(followed):
+    program = f"""
+import pathlib
+from kvstore.backup.archive import folding
+with folding.opened(pathlib.Path({str(followed.parent)!r}), {at(2)}, print):
+    input("open\\n")"""
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as restore:
+        assert restore.stdout.readline() == b"open\n"
+        assert pruned(followed.parent, 1) == [0, 5]
+        restore.kill()
+    assert pruned(followed.parent, 1) == [5]
+
+
+def test_no_cut_counts_for_the_lag_without_a_full_backup(script, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(following, "write_directory", Mock(side_effect=OSError("too large")))
+        script.follow(tmp_path, until=5)
+    assert (script.confirmed, script.restorable) == (5, [])
+    script.follow(tmp_path, until=10)
+    assert script.restorable == all_restored(tmp_path) != []
+
+
+def test_a_running_follower_notices_that_a_file_was_deleted(script, followed):
+    def delete_a_file(number):
+        (followed / "changes-0000000004").unlink(missing_ok=True)
+        return at(number)
+
+    script.time_ms = delete_a_file
+    script.follow(followed.parent, until=19)
+    assert (script.restorable[-3:], restored(followed.parent)) == ([15, 18, 19], 19)
+
+
+def test_a_series_whose_history_was_lost_is_not_resumed_after_a_restart(script, followed, monkeypatch):
+    before = contents(followed)
+    with monkeypatch.context() as patch:
+        patch.setattr(script, "time_ms", Mock(side_effect=Diverged))
+        patch.setattr(following.Follower, "_new_series", Mock(side_effect=BackupError("killed")))
+        with pytest.raises(BackupError, match="killed"):
+            script.follow(followed.parent, until=20)
+    script.follow(followed.parent, until=20)
+    assert (contents(followed), len(layout.series_in(followed.parent))) == (before, 2)
+
+
+def test_a_later_backup_of_a_lost_history_is_never_published(script, followed, monkeypatch):
+    monkeypatch.setattr(following, "check_history", Mock(side_effect=Diverged))
+    script.fulls_at = {14}
+    script.follow(followed.parent, until=18)
+    assert pruned(followed.parent, 9) == [0, 5, 15]
+
+
+def test_verify_finds_a_splice_that_a_follower_without_timelines_made(script, followed, monkeypatch):
+    state_at = scripted_stream.state_at
+    monkeypatch.setattr(scripted_stream, "state_at", lambda number: state_at(number) | {b"unseen": b"v"})
+    script.fulls_at = {14}
+    script.follow(followed.parent, until=18)
+    verified = run_kvctl("backup", "verify", str(followed.parent), "-o", "json")
+    assert (verified.exit_code, "mix two histories" in verified.stderr) == (7, True)
+    spans = [{"from": text_of(at(first)), "to": text_of(at(last))} for first, last in ((1, 6), (16, 18))]
+    assert json.loads(verified.stdout)["moments"] == spans
+
+
+def test_a_restore_warns_of_a_moment_that_a_wrong_clock_has_dated(script, tmp_path, monkeypatch):
+    monkeypatch.setattr(scripted_stream, "Cut", lambda *fields: Cut(*fields, skew_ms=-20_000))
+    script.follow(tmp_path, until=3)
+    warnings = []
+    restored(tmp_path, at(2), warnings.append)
+    assert f"20 s behind the cluster's, by which this moment is {text_of(at(22))}" in warnings[0]
 
 
 @pytest.mark.parametrize("missing", [{3}, {4, 5}], ids=["a file is lost", "the stream ended with the backup"])
@@ -217,7 +336,7 @@ def test_a_backup_that_restores_no_moment_displaces_none(followed, missing):
         if file.number in missing:
             file.path.unlink()
     before = all_restored(followed.parent)
-    writing.prune(followed.parent, 1, grace_s=0)
+    pruned(followed.parent, 1)
     assert all_restored(followed.parent) == before != []
 
 

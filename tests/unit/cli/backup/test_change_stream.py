@@ -4,12 +4,14 @@ faults."""
 from __future__ import annotations
 
 import json
+import time
 from contextlib import closing
 from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
+from kvstore.backup import change_stream
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.full.copying import Copier
 from kvstore.client import Client
@@ -58,3 +60,15 @@ def test_another_cluster_is_named(cluster: LiveCluster) -> None:
         elsewhere = replace(begun(client), cluster_id="ab" * 16)
         with pytest.raises(StreamLost, match="another cluster"), ChangeStream(client._driver, "a", elsewhere):
             pass
+
+
+@pytest.mark.parametrize(("hours", "word"), [(-1, "behind"), (1, "ahead of")])
+def test_a_wrong_clock_is_reported_and_stored(cluster: LiveCluster, hours: int, word: str) -> None:
+    events = []
+    with (
+        closing(Client(*cluster.endpoints)) as client,
+        patch.object(change_stream, "_now_s", lambda: time.time() + 3600 * hours),
+        ChangeStream(client._driver, "a", begun(client), events.append) as stream,
+    ):
+        cut = next(item for item in stream if isinstance(item, Cut))
+    assert (round(cut.skew_ms / 3_600_000), f"{word} the cluster's" in events[0].text) == (hours, True)

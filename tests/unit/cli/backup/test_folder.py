@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.full import files, folder
+from kvstore.backup.full import files, folder, sources
 from kvstore.core.backup.manifest import MANIFEST, encode
 from kvstore.files import OsFiles
 from tests.support.live_cluster import LiveCluster, problem
@@ -112,3 +112,16 @@ def test_a_backup_that_reads_back_damaged_is_not_kept(
     monkeypatch.setattr(files, "damage", lambda *arguments: ["shard-0: damaged"])
     assert run("backup", "create", str(tmp_path), "--keep", "1").exit_code == 7
     assert backups(tmp_path) == {old}
+
+
+def test_a_backup_stays_while_it_is_read(run: Run, tmp_path: Path) -> None:
+    old = dated(run, tmp_path, 2001)
+    with sources.opened(old):
+        assert {old, create(run, tmp_path, 1)} == backups(tmp_path)
+    assert {create(run, tmp_path, 1)} == backups(tmp_path)
+
+
+def test_a_backup_stays_if_its_successor_has_rotted(run: Run, tmp_path: Path) -> None:
+    old, rotten = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
+    (rotten / "shard-0").write_bytes((rotten / "shard-0").read_bytes()[::-1])
+    assert {old, rotten, create(run, tmp_path, 2)} == backups(tmp_path)

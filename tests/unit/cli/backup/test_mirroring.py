@@ -14,7 +14,7 @@ from kvstore.backup.mirroring import Mirror
 from kvstore.cli.global_settings import Settings
 from kvstore.core.backup.mirror import Feeder
 from kvstore.service.diagnosis import checks
-from kvstore.service.diagnosis.samples import ClusterSample
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from kvstore.store.standby.ops import CutFacts
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script
@@ -56,6 +56,15 @@ def test_the_doctor_names_a_standby_and_warns_of_an_old_cut(lag_s, state, text) 
     sample = ClusterSample(0.0, {"standby": {"source": "paris", "lag_s": lag_s}}, [], [], {})
     found = checks._serving(sample, sample)
     assert (found.state, "standby of paris" in found.found, text in found.found) == (state, True, True)
+
+
+@pytest.mark.parametrize(("lags_s", "states"), [((), []), ((1, 900), ["ok"]), ((90, 900), ["warning"])])
+def test_the_doctor_of_the_source_warns_if_no_node_knows_of_a_recent_moment(lags_s, states) -> None:
+    scrapes = {
+        f"n{each}": NodeScrape(Metrics([("kv_follower_lag_seconds", {"follower": "a"}, each)]))
+        for each in lags_s
+    }
+    assert [each.state for each in checks._followers(ClusterSample(0.0, {}, [], [], scrapes))] == states
 
 
 def test_each_side_gets_only_its_own_certificates_and_token(monkeypatch, tmp_path) -> None:

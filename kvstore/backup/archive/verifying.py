@@ -1,0 +1,52 @@
+"""Reads every byte of an archive, and finds changes that belong to two histories of the cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from hashlib import sha256
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+
+from kvstore.backup import scratch
+from kvstore.backup.archive import folding, layout, moments
+from kvstore.backup.archive.catalog import Catalog, Restorable
+from kvstore.backup.full import holds
+from kvstore.backup.full.sources import OnBlock, no_progress
+
+
+def verified(directory: Path, on_block: OnBlock) -> Catalog:
+    """Returns the catalog, with all problems and without the moments in doubt. Raises Unsupported."""
+    with ExitStack() as stack:
+        for series in layout.series_in(directory):
+            for full in layout.fulls_in(series):
+                stack.enter_context(holds.held(full.path))
+        catalog = Catalog(directory, on_block)
+        for old, new in pairwise([each for run in catalog.runs for each in run]):
+            if _needs_comparison(catalog, old, new) and _digest(catalog, new) != _digest(
+                catalog, new._replace(full=old.full)
+            ):
+                catalog.distrust(
+                    old.full,
+                    f"{old.full.name}: with its changes it differs from the next full backup. The cluster "
+                    f"was set back before {moments.text_of(new.span.first_ms)}, so moments mix two histories",
+                )
+        return catalog
+
+
+def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
+    """Whether two backups lead to `new`, and their follower had no timelines to check the history with."""
+    if (old.full, new.full) not in catalog.overlaps:
+        return False
+    with old.full.first_changes[0].reader() as reader:
+        return not all(each.timeline for each in reader.header.after.shards)
+
+
+def _digest(catalog: Catalog, found: Restorable) -> int:
+    """Hashes the keys and values at the file's first cut, regardless of their order."""
+    with scratch.database(folding.SCHEMA) as tables:
+        moment = folding.Moment(tables, found, catalog.manifests[found.full], b"")
+        moment.fold(found.span.first_ms)
+        rows = (row for rows in moment.rows_of(moment.manifest.shards[0], no_progress) for row in rows)
+        return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row[:2])).digest(), "big") for row in rows)
