@@ -8,12 +8,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Diverged, ShardPosition
+from kvstore.core.backup.messages import LeasesPage, LeasesRequest
 from kvstore.core.backup.reader import history_request
-from kvstore.errors import KvError
+from kvstore.errors import Compacted, KvError
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
 BACKUP_ID_LEVEL = 3
@@ -69,15 +72,30 @@ def check_history(driver: Driver, cluster_id: str, shards: Iterable[ShardPositio
             raise Diverged
 
 
-def records(driver: Driver) -> Iterator[list[Any]]:
+def records(driver: Driver, revision: int | None = None) -> Iterator[list[Any]]:
     """Yields the cluster's own records that belong in a backup, such as its users, as pages of `[key,
     value]`. They are stored in the meta shard, which has no user keys."""
     after: bytes | None = None
     while True:
-        rows, after, _ = driver.call(page("meta", after), None)
+        rows, after, _ = driver.call(page("meta", after, revision), None)
         yield [row[:2] for row in rows]
         if after is None:
             return
+
+
+def leases_at(driver: Driver, cluster_id: str, shard: int, mark: int) -> Iterator[list[Any]]:
+    """Yields pages of a shard's leases as of a cut's `lease_mark`. Raises Compacted if it has split."""
+    target = f"/v1/changes/{shard}/leases"
+    headers = (api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK)
+    after: bytes | None = b""
+    while after is not None:
+        body = msgspec.json.encode(LeasesRequest(cluster_id, after=after, at=mark))
+        call = ApiCall(Kind.REPEATABLE, "POST", target, codec.content, body, headers)
+        found = msgspec.convert(driver.call(call, None), LeasesPage)
+        if found.items is None:
+            raise Compacted(f"shard {shard} has split since this backup began: begin a new one")
+        yield found.items
+        after = found.next
 
 
 def redis_records(driver: Driver) -> Iterator[list[Any]]:

@@ -13,8 +13,10 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, has_numbers
 from kvstore.errors import (
     Compacted,
     OutcomeUnknown,
@@ -39,10 +41,11 @@ from kvstore.service.guard import check_revision
 from kvstore.store import commands
 from kvstore.store.etcd.queries import EtcdState
 from kvstore.store.etcd.space import PREFIX
-from kvstore.store.kv.queries import Row, Scan, ScanOptions
+from kvstore.store.kv.queries import Revision, Row, Scan, ScanOptions
 from kvstore.store.queries import A, Query
 from kvstore.store.redis.space import PREFIXES as DATABASES
 from kvstore.store.restore.ops import PinHistory, PinNamed
+from kvstore.store.stream.queries import Commits
 from kvstore.store.stream.rows import HOLDERS, PUBLISHED
 from kvstore.types import META_SHARD, ShardId
 
@@ -67,6 +70,8 @@ class CutShard(msgspec.Struct, frozen=True):
     clock_ms: int
     timeline: int = 0
     """Names the history that the revision belongs to. It is 0 below feature level 4."""
+    lease_mark: int | msgspec.UnsetType = msgspec.UNSET
+    """In format 3: the `at` with which /v1/changes/{shard}/leases lists the leases of this cut."""
 
 
 class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -75,14 +80,18 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
 
     shards: list[CutShard]
     format: int = 1
-    """2 if the etcd port or the Redis port is in use. Ask for the pages in this format."""
+    """3 if the caller and the feature level allow it; else 2 if the etcd port or the Redis port is in use.
+    Ask for the pages in this format."""
     missing: list[int | str] = []
     """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
+    meta_revision: int | None = None
+    """In format 3: the `revision` at which to read /v1/backup/meta."""
 
 
 class BackupPage(msgspec.Struct, frozen=True, omit_defaults=True):
     """One page of a shard's keys. An item is `[key, value, content_type, lease, deadline_ms]`, or `[key,
-    value]` in the meta shard. Format 2 appends `revision, create_revision, version` for etcd's keys."""
+    value]` in the meta shard. Format 2 appends `revision, create_revision, version` for etcd's keys, and
+    format 3 for all keys but Redis'."""
 
     items: list[tuple[Any, ...]]
     next: bytes | None
@@ -109,7 +118,21 @@ class Backups:
         shards, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
         if self._backend.view.feature_level() < RESERVED[ETCD].level:
             return Cut(shards, missing=missing)
+        if format_max >= VERSIONS_FORMAT and self._backend.view.feature_level() >= VERSIONS_LEVEL:
+            return await self._with_marks(Cut(shards, VERSIONS_FORMAT, missing), context.deadline)
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
+
+    async def _with_marks(self, found: Cut, deadline: float) -> Cut:
+        """The marks are taken after all revisions. So a lease that is alive at its mark has lost no key to
+        its end, and the lease of every key was granted before."""
+
+        async def marked(shard: CutShard) -> CutShard:
+            return replace(shard, lease_mark=(await self._read(shard.id, Commits(None), deadline)).applied)
+
+        found = replace(found, shards=await gather(spawn(marked(each)) for each in found.shards))
+        if "meta" in found.missing:
+            return found
+        return replace(found, meta_revision=(await self._read(META_SHARD, Revision(), deadline)).newest)
 
     async def _format_for(self, shards: list[CutShard], format_max: int, deadline: float) -> int:
         async def has_keys(prefix: bytes) -> bool:
@@ -236,12 +259,20 @@ class Backups:
         items = [_item(row, backup_format) for row in rows if not row.key.startswith(HOLDERS)]
         return BackupPage(items, after if has_more else None, cost)
 
-    async def records(self, context: Context, after: bytes) -> BackupPage:
-        """Return a page of the meta shard's current records that belong in a backup (`IN_BACKUPS`). Records
-        about this cluster's nodes, placement and settings are left out."""
+    async def records(self, context: Context, after: bytes, revision: int | None = None) -> BackupPage:
+        """Return a page of the meta shard's records that belong in a backup (`IN_BACKUPS`): as of `revision`
+        if the shard still has it, and else the current ones. Records about this cluster's nodes, placement
+        and settings are left out."""
         authorize_shard(self._backend, context, META_SHARD)
-        query = Scan(b"", None, {"after": after, "limit": PAGE_ITEMS})
-        page = await self._read(META_SHARD, query, context.deadline)
+        options = ScanOptions(after=after, limit=PAGE_ITEMS)
+        if revision is not None:
+            check_revision(revision, "the revision")
+            with suppress(Compacted, RevisionInFuture):
+                return await self._records(options | {"revision": revision}, context.deadline)
+        return await self._records(options, context.deadline)
+
+    async def _records(self, options: ScanOptions, deadline: float) -> BackupPage:
+        page = await self._read(META_SHARD, Scan(b"", None, options), deadline)
         rows = (Row(*row) for row in page.rows)
         items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
         return BackupPage(items, page.last_key if page.has_more else None)
@@ -269,10 +300,8 @@ class Backups:
 
 
 def _item(row: Row, backup_format: int) -> tuple[Any, ...]:
-    item = (row.key, row.value, row.content_type, row.lease, row.deadline_ms)
-    if backup_format >= 2 and row.key.startswith(PREFIX):
-        return (*item, row.revision, row.create_revision, row.version)
-    return item
+    numbers = (row.revision, row.create_revision, row.version) if has_numbers(row.key, backup_format) else ()
+    return tuple(KeyRow(row.key, row.value, row.content_type, row.lease, row.deadline_ms, *numbers).packed())
 
 
 @contextmanager

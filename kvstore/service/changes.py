@@ -27,7 +27,16 @@ from kvstore.core.backup.messages import (
     Report,
     ShardCut,
 )
-from kvstore.errors import Compacted, DiskFull, InvalidArgument, NotFound, ShardSealed, Unsupported
+from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow
+from kvstore.errors import (
+    Compacted,
+    DiskFull,
+    InvalidArgument,
+    NotFound,
+    ShardSealed,
+    Unavailable,
+    Unsupported,
+)
 from kvstore.node.backup.running_cut import running_cut
 from kvstore.node.replication.descendants import has_existed
 from kvstore.node.replication.parts import ask_shards
@@ -38,8 +47,8 @@ from kvstore.service.context import Context
 from kvstore.store.kv.queries import Revision
 from kvstore.store.queries import A, Query
 from kvstore.store.stream.ops import PinFollower
-from kvstore.store.stream.queries import ChangedLeases
-from kvstore.store.stream.rows import SLICE_BYTES, ChangedRows
+from kvstore.store.stream.queries import ChangedLeases, LeasesAt
+from kvstore.store.stream.rows import SLICE_BYTES, ChangedRows, VersionedRows, slot_of
 from kvstore.types import META_SHARD, ShardId
 
 PAGE_SLICES: Final = 8
@@ -55,7 +64,9 @@ class Changes:
     async def cut(self, context: Context, request: CutRequest) -> CutAnswer:
         self._check(context, request)
         shards = await self._named_cut(context.deadline)
-        return CutAnswer(shards, (await self._read(context, META_SHARD, Revision())).newest)
+        meta_revision = (await self._read(context, META_SHARD, Revision())).newest
+        has_versions = self._backend.view.feature_level() >= VERSIONS_LEVEL
+        return CutAnswer(shards, meta_revision, format=VERSIONS_FORMAT if has_versions else 2)
 
     async def _named_cut(self, deadline: float) -> list[ShardCut]:
         while True:
@@ -74,15 +85,18 @@ class Changes:
         """Raises: Compacted, RevisionInFuture."""
         self._check(context, request)
         await self._check_shard(context, shard)
-        rows: dict[bytes, list[Any]] = {}
+        kind = VersionedRows if request.format == VERSIONS_FORMAT else ChangedRows
+        rows: dict[tuple[bytes, int], list[Any]] = {}
         place, byte_count = (request.revision, request.ordinal), 0
         for _ in range(PAGE_SLICES):
-            query = ChangedRows(*place, request.until, request.skip, request.ahead)
+            query = kind(*place, request.until, request.skip, request.ahead)
             try:
                 found = await self._read(context, shard, query)
             except ShardSealed:
                 return KeysPage([], None, list(self._router.shard_map.children_of(shard)))
-            rows.update({row[0]: row for row in found.rows})
+            for packed in found.rows:
+                row = KeyRow(*packed)
+                rows[slot_of(row.key, row.revision, request.format)] = packed
             if found.next is None:
                 return KeysPage(list(rows.values()), None)
             place, byte_count = found.next, byte_count + found.byte_count
@@ -95,8 +109,10 @@ class Changes:
     async def leases(self, context: Context, shard: ShardId, request: LeasesRequest) -> LeasesPage:
         self._check(context, request)
         await self._check_shard(context, shard)
+        since, after, at = request.since, request.after, request.at
+        query = ChangedLeases(since, after) if at is None else LeasesAt(since, after, at)
         try:
-            found = await self._read(context, shard, ChangedLeases(request.since, request.after))
+            found = await self._read(context, shard, query)
         except ShardSealed:
             return LeasesPage(None)
         following = found.rows[-1][0] if found.rows and found.has_more else None
@@ -153,6 +169,9 @@ class Changes:
             raise NotFound(f"there is no data shard {shard}")
 
     async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> A:
+        if self._backend.view.feature_level() < query.LEVEL:
+            # The node that made the cut may have heard of an upgrade first.
+            raise Unavailable(f"this node is not at feature level {query.LEVEL} yet", retry_after=1)
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 
     async def _write(self, context: Context, shards: list[ShardId], op: PinFollower) -> None:

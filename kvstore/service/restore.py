@@ -58,6 +58,7 @@ class KeyRow(NamedTuple):
     content_type: Annotated[str, msgspec.Meta(pattern=r"\A[^\r\n]*\Z")] | None
     lease: LeaseId | None
     ttl_ms: _TtlMs | None
+    origin: ops.Origin | None = None
 
 
 class LeaseRow(NamedTuple):
@@ -158,7 +159,8 @@ class _AllShards:
     async def grant_leases(self, restore_id: bytes, rows: list[LeaseRow]) -> None:
         """Grant the leases that are missing, and renew those that exist."""
         grants: dict[ShardId, list[Any]] = {}
-        owners: dict[ShardId, list[Own]] = {}
+        further: dict[ShardId, list[Own | ops.StartStandIns]] = {}
+        has_stand_ins = self._backend.view.feature_level() >= ops.StartStandIns.SPEC.level
         for index, (lease_id, ttl_ms, owner) in enumerate(rows):
             if _ETCD_LEASE_ID.fullmatch(lease_id):
                 self._backend.guard.check_reserved(ETCD, "the backup's leases of etcd")
@@ -167,16 +169,18 @@ class _AllShards:
             home = self._backend.leases.home_of(lease_id)
             grants.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
             if owner is not None:
-                owners.setdefault(home, []).append(Own([lease_id], owner))
+                further.setdefault(home, []).append(Own([lease_id], owner))
+            if ttl_ms == ops.STAND_IN_TTL_MS and has_stand_ins:
+                further.setdefault(home, []).append(ops.StartStandIns([lease_id]))
         await gather(spawn(self._write(home, ops.Restore(restore_id, each))) for home, each in grants.items())
         await gather(
             self._router.write(home, commands.encode(None, each), True, self._deadline)
-            for home, each in owners.items()
+            for home, each in further.items()
         )
 
     async def put_keys(self, restore_id: bytes, rows: list[KeyRow]) -> None:
         puts: dict[ShardId, list[Any]] = {}
-        for index, (key, value, content_type, lease, ttl_ms) in enumerate(rows):
+        for index, (key, value, content_type, lease, ttl_ms, _) in enumerate(rows):
             self._backend.guard.check_restorable(key)
             if lease is not None and lease.startswith(TAG):
                 raise InvalidArgument(f"$.rows[{index}][3]: only etcd's keys can have a lease of etcd")
@@ -185,14 +189,20 @@ class _AllShards:
             given = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}
             options: Any = {name: option for name, option in given.items() if option is not None}
             puts.setdefault(self._router.shard_of(key), []).append(Put(key, value, options or None))
-        await gather(spawn(self._put(restore_id, shard, each)) for shard, each in puts.items())
+        origins = {row.key: row.origin for row in rows if row.origin}
+        if origins:
+            self._backend.guard.check_level(ops.RestoreVersions.SPEC.level, "restoring the versions of keys")
+        await gather(spawn(self._put(restore_id, shard, each, origins)) for shard, each in puts.items())
 
-    async def _put(self, restore_id: bytes, shard: ShardId, puts: list[Any]) -> None:
-        """Write keys to one shard. A key whose lease is not in the backup is skipped: its lease had already
-        ended, and the key was only waiting to be deleted."""
+    async def _put(
+        self, restore_id: bytes, shard: ShardId, puts: list[Any], origins: dict[bytes, ops.Origin]
+    ) -> None:
+        """Write keys to one shard. A key is skipped unless an earlier step has granted its lease."""
         for _ in range(ATTACHMENTS_MAX):
+            own = [origins.get(put.key) for put in puts]
             puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
-            results = (await self._write(shard, ops.Restore(restore_id, puts))).results
+            op = ops.RestoreVersions(restore_id, puts, own) if origins else ops.Restore(restore_id, puts)
+            results = (await self._write(shard, op)).results
             puts = [put for put, result in zip(puts, results, strict=True) if result and result[0] == REFUSED]
             if not puts:
                 return

@@ -26,6 +26,7 @@ from kvstore.service.quotas import quotas_in
 from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.queries import A, Query
+from kvstore.store.restore.ops import StartStandIns
 from kvstore.store.standby import ops
 from kvstore.store.standby.apply import HEADROOM, may_commit
 from kvstore.store.standby.ops import LAST_MARK, CutFacts, LedgerResult, Row, StandbyResult, mark_of
@@ -229,7 +230,11 @@ class _AllShards:
         assert cut is not None, "only a committed cut is drained"
         if cut.records is not None:
             await self._take_records(cut.mark, cut.records)
-        return await self.repeat(ops.Drain(ledger.id, cut.mark, cut.facts))
+        drain = ops.DrainGrouped if self._allows(ops.DrainGrouped) else ops.Drain
+        return await self.repeat(drain(ledger.id, cut.mark, cut.facts))
+
+    def _allows(self, op: type[BaseOp[R]]) -> bool:
+        return self._backend.view.feature_level() >= op.SPEC.level
 
     async def _take_records(self, mark: bytes, records: dict[bytes, bytes]) -> None:
         """The users' record has the mark, and is written last. So a repeated or late step changes nothing."""
@@ -270,7 +275,10 @@ class _AllShards:
                 return not ends, after
 
     async def _adopt(self, standby_id: bytes, uses: list[tuple[bytes, int]], part: Part) -> None:
-        await self._write(part.shard, ops.Adopt(standby_id, [uses[place] for place in part.positions]))
+        own = [uses[place] for place in part.positions]
+        await self._write(part.shard, ops.Adopt(standby_id, own))
+        if self._allows(StartStandIns):
+            await self._write(part.shard, StartStandIns(sorted({lease_id for lease_id, _ in own})))
 
     async def repeat(self, op: BaseOp[StandbyResult]) -> list[Standby] | None:
         """Send `op` to each shard until it has done it all. Returns their states, or None if time is up."""

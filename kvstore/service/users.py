@@ -8,12 +8,15 @@ import msgspec
 
 from kvstore.errors import InvalidArgument
 from kvstore.node.meta.audit import RefusalRow
+from kvstore.node.replication.parts import read_shards
 from kvstore.rules.access.directory import OFF, ON, Directory
 from kvstore.rules.access.grants import ADMIN
 from kvstore.rules.access.tokens import owner_of
 from kvstore.service.admin import audit_change
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.store.standby.queries import FindStandby
+from kvstore.store.standby.state import HOME_KEY, ledger_of
 from kvstore.types import NodeId
 
 
@@ -54,6 +57,7 @@ class Accounts:
     def __init__(self, backend: Backend) -> None:
         self._access = backend.access
         self._guard = backend.guard
+        self._router = backend.router
         self._me = backend.view.me
 
     def own_grants(self, context: Context) -> OwnGrants:
@@ -130,17 +134,28 @@ class Accounts:
         if mode == ON:
             self._access.check_level()
             self._access.check_peers()
-        is_admin_created = False
+        is_admin_created, is_standby = False, await self._is_standby(context)
 
         def update(old: Directory) -> Directory:
             nonlocal is_admin_created
             admin = None if mode == OFF or old.admins() else first_admin
             is_admin_created = admin is not None
-            return (old if admin is None else old.with_admin(*admin)).with_mode(mode)
+            new = old if admin is None else old.with_admin(*admin)
+            return new.with_own_mode(mode) if is_standby else new.with_mode(mode)
 
         directory = await self._access.change(update, context.deadline)
         audit_change(context, "auth set", mode=mode)
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
+
+    async def _is_standby(self, context: Context) -> bool:
+        """Asks the ledger, because this node may not have heard of the first cut or the promotion yet."""
+        if (await self._read(context)).mirrored is msgspec.UNSET:
+            return False
+        found = await read_shards(
+            self._router, [self._router.shard_of(HOME_KEY)], FindStandby(), context.deadline
+        )
+        ledgers = (ledger_of(answer.value.ledger) for answer in found.values())
+        return any(each is not None and not each.is_promoted for each in ledgers)
 
     def _auth(self, directory: Directory) -> Auth:
         return Auth(directory.mode, directory.admins(), self._me, self._access.refusals.rows())

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from kvstore.core.backup.rows import LeaseRow
 from kvstore.store.format.records import Meta
 
 COMMITS_MAX: Final = 1024
@@ -36,7 +37,10 @@ class Aborted(NamedTuple):
 
 
 class LeaseChanged(NamedTuple):
+    entry_index: int
     lease_id: bytes
+    before: LeaseRow | None
+    """None if the change is the grant."""
 
 
 Event = Voted | Applied | Aborted | LeaseChanged
@@ -56,12 +60,11 @@ class Journal:
         """The revision at the vote of each transaction that is still prepared."""
         self._commits: deque[Commit] = deque()
         self._commits_after = meta.revision
-        self._leases: deque[tuple[int, bytes]] = deque()
-        """Each id with the applied index at which its change took effect here."""
+        self._leases: deque[LeaseChanged] = deque()
         self._leases_after = meta.applied
 
-    def add(self, events: Iterable[Event], applied: int) -> None:
-        """Call when the entries up to `applied`, which made these events, have taken effect."""
+    def add(self, events: Iterable[Event]) -> None:
+        """Call when the entries that made these events have taken effect."""
         for event in events:
             if isinstance(event, Voted):
                 self._votes[event.txid] = event.revision
@@ -70,11 +73,11 @@ class Journal:
             elif isinstance(event, Aborted):
                 self._votes.pop(event.txid, None)
             else:
-                self._leases.append((applied, event.lease_id))
+                self._leases.append(event)
         while len(self._commits) > COMMITS_MAX:
             self._commits_after = self._commits.popleft().after
         while len(self._leases) > LEASES_MAX:
-            self._leases_after = self._leases.popleft()[0]
+            self._leases_after = self._leases.popleft().entry_index
 
     def commits_after(self, revision: int) -> list[Commit] | None:
         """The commits that left the shard above `revision`. None if some may be forgotten."""
@@ -85,11 +88,19 @@ class Journal:
     @property
     def leases_changed_at(self) -> int:
         """No entry above this index has changed a lease."""
-        return self._leases[-1][0] if self._leases else self._leases_after
+        return self._leases[-1].entry_index if self._leases else self._leases_after
 
     def leases_after(self, index: int) -> list[bytes] | None:
-        """At least the leases that entries above `index` have changed. None if some may be forgotten."""
+        """The leases that entries above `index` have changed. None if some may be forgotten."""
         if index < self._leases_after:
             return None
-        recent = takewhile(lambda each: each[0] > index, reversed(self._leases))
-        return sorted({lease_id for _, lease_id in recent})
+        return sorted({each.lease_id for each in self._changes_after(index)})
+
+    def leases_at(self, index: int) -> dict[bytes, LeaseRow | None]:
+        """The leases that have changed since `index`, as they were then; None for those that did not exist.
+        If changes are forgotten, this is the oldest state that the journal knows."""
+        return {each.lease_id: each.before for each in self._changes_after(index)}
+
+    def _changes_after(self, index: int) -> Iterable[LeaseChanged]:
+        """The newest comes first."""
+        return takewhile(lambda each: each.entry_index > index, reversed(self._leases))

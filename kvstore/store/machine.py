@@ -292,7 +292,7 @@ class Machine:
         for entry, payload in zip(entries, payloads, strict=True):
             if entry.term != batch.term and batch.seal is None:
                 timelines.end_term(batch)
-            batch.term = entry.term
+            batch.index, batch.term = entry.index, entry.term
             answers: list[CommandResult] = []
             if payload is not None:
                 batch.work += len(entry.payload) // BYTES_PER_WORK
@@ -322,7 +322,7 @@ class Machine:
         self._meta = batch.meta
         self._hashes += batch.hashes
         if batch.events:
-            self._journal.add(batch.events, batch.meta.applied)
+            self._journal.add(batch.events)
         self.configuration, self.seal = batch.configuration, batch.seal
         self.limits = batch.limits
         self.is_empty = False

@@ -85,6 +85,7 @@ class WriteBatch:
         "has_refused",
         "hashes",
         "heads",
+        "index",
         "intents",
         "key_count",
         "large_heads",
@@ -140,8 +141,8 @@ class WriteBatch:
         self.restoring = restoring
         self.has_refused = False
         """Set when an op returns REFUSED, which sessions must not store."""
-        self.term = 0
-        """The term of the current entry."""
+        self.index = self.term = 0
+        """The index and term of the current entry."""
         self.configuration = _NO_MEMBERS
         """The Raft configuration at the current entry."""
         self.seal: SealRecord | None = None

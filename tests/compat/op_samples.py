@@ -223,9 +223,10 @@ FACTS, MARK = (
 )
 ROWS = [
     standby.LeaseRow(b"l", 5_000, b"ann"),
-    standby.KeyRow(b"a", b"1", "a/b", b"l", 2_000),
-    standby.KeyRow(b"_etcd/{etcd}/a", b"2", numbers=(5, 4, 2)),
-    standby.KeyRow(b"gone"),
+    # As release 0.4 packs a `KeyRow`.
+    [0, b"a", b"1", "a/b", b"l", 2_000, None],
+    [0, b"_etcd/{etcd}/a", b"2", None, None, None, [5, 4, 2]],
+    [0, b"gone", None, None, None, None, None],
 ]
 STANDBY_OPS: dict[str, commands.Op] = {
     "standby-begin": standby.BeginStandby(b"id", "paris"),

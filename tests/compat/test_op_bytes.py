@@ -9,11 +9,13 @@ import pytest
 
 from kvstore.store import MemoryEngines, commands, ops
 from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.leases.ops import Grant
 from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
+from kvstore.store.standby import ops as standby
 from kvstore.store.stream.timelines import BeginTimeline
 from kvstore.store.txn import ops as txn_commands
-from tests.compat.op_samples import OPS, STANDBY_OPS, golden
+from tests.compat.op_samples import FACTS, MARK, OPS, ROWS, STANDBY_OPS, golden
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -23,8 +25,18 @@ HOLD_OPS: dict[str, commands.Op] = {
     "holds-begin": backup_commands.BeginRestore(b"holds", 3_000),
     "holds-restore": backup_commands.RestoreHolds(b"holds", [HOLD]),
     "holds-restore-again": backup_commands.RestoreHolds(b"holds", [HOLD]),
+    "versions-restore": backup_commands.RestoreVersions(b"holds", [commands.put(b"k", b"v")], [(7, 3)]),
+    "stand-in-grant": backup_commands.Restore(b"holds", [Grant(b"l", 1)]),
+    "stand-in-start": backup_commands.StartStandIns([b"l", b"absent"]),
 }
-"""These two each need a tablet without keys."""
+GROUPED_OPS: dict[str, commands.Op] = {
+    "grouped-begin": standby.BeginStandby(b"id", "paris"),
+    "grouped-stage": standby.Stage(
+        b"id", MARK, [*enumerate([*ROWS, standby.KeyRow(b"b", b"", origin=(7, 3))])]
+    ),
+    "grouped-drain": standby.DrainGrouped(b"id", MARK, FACTS._replace(is_full=False)),
+}
+"""These each need a tablet without keys."""
 EVENT_OPS: dict[str, commands.Op] = {
     "events-setting": commands.put(b"_redis/{db0}/e", b"1 xKE"),
     "events-keys": Write(1, 0, {}, {b"_redis/{db%d}/k123456name" % n: (b"\0v", 1) for n in (0, 1)}, []),
@@ -38,9 +50,8 @@ TIMELINE_OPS: dict[str, commands.Op] = {
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    return (
-        applied(OPS) | applied(STANDBY_OPS) | applied(HOLD_OPS) | applied(EVENT_OPS) | applied(TIMELINE_OPS)
-    )
+    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS)
+    return {name: line for sample in samples for name, line in applied(sample).items()}
 
 
 def applied(sample: dict[str, commands.Op]) -> dict[str, str]:
@@ -71,6 +82,6 @@ def test_the_sample_holds_every_op() -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS | EVENT_OPS)
+@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS | GROUPED_OPS | EVENT_OPS)
 def test_golden_ops_pass_the_check(name: str) -> None:
     commands.check(bytes.fromhex(golden()[name].partition(":")[0]))

@@ -43,8 +43,8 @@ from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.standby.queries import FindStandby, UsedLeases
-from kvstore.store.stream.queries import ChangedLeases, Commits
-from kvstore.store.stream.rows import ChangedRows
+from kvstore.store.stream.queries import ChangedLeases, Commits, LeasesAt
+from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
@@ -92,6 +92,8 @@ SENT = [
     (Commits(None), ("commits", None)),
     (FindTimeline(7), ("timeline", 7)),
     (ChangedLeases(None, b"l"), ("lease_changes", None, b"l")),
+    (LeasesAt(None, b"l", 1), ("leases_at", None, b"l", 1)),
+    (VersionedRows(1, 0, 1, [2], []), ("versioned_rows", 1, 0, 1, [2], [])),
     (ChangedRows(1, 0, 1, [2], []), ("changed_rows", 1, 0, 1, [2], [])),
 ]
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain
+from itertools import chain, starmap
 from pathlib import Path
 from sqlite3 import Connection
 from typing import Final
@@ -24,7 +24,8 @@ from kvstore.backup.full import files, holds
 from kvstore.backup.full.sources import OnBlock, no_progress
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
-from kvstore.core.backup.manifest import FORMAT, LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.core.backup.rows import KeyRow, LeaseRow
 from kvstore.errors import Corrupt, NotFound, Unsupported
 from kvstore.store.queues.layout import hold_in
 
@@ -127,7 +128,7 @@ class Moment:
         [(lease_count,)] = self._tables.execute("SELECT count(*) FROM leases")
         self.manifest = replace(
             self._base,
-            format=FORMAT,
+            format=max(2, self._base.format),
             created=moments.text_of(self.cut.time_ms),
             leases=BackupFile(LEASES, lease_count),
             records=BackupFile(RECORDS, len(self._records)),
@@ -166,14 +167,15 @@ class Moment:
         run = self._tables.executemany
         match item:
             case Keys(rows=rows):
-                wanted = (row for row in rows if row[0].startswith(self._prefix))
-                changed = ((row[0], None if row[1] is None else _encode(row)) for row in wanted)
+                wanted = (row for row in starmap(KeyRow, rows) if row.key.startswith(self._prefix))
+                changed = ((row.key, None if row.value is None else _encode(row.packed())) for row in wanted)
                 run("REPLACE INTO changed VALUES (?, ?)", changed)
             case Leases():
                 if item.is_reset:
                     self._tables.execute("DELETE FROM leases")
                 run("DELETE FROM leases WHERE id = ?", ((each,) for each in item.ended))
-                run("REPLACE INTO leases VALUES (?, ?)", ((row[0], _encode(row)) for row in item.rows))
+                granted = ((LeaseRow(*row).lease_id, _encode(row)) for row in item.rows)
+                run("REPLACE INTO leases VALUES (?, ?)", granted)
             case Records(rows=rows):
                 self._records = rows
 
@@ -191,21 +193,16 @@ class Moment:
         clock_of = self.cut.position.clocks()
         changed = self._tables.execute("SELECT row FROM changed WHERE row NOT NULL ORDER BY key")
         for rows in filter(None, chain(self._unchanged(), _in_blocks(changed))):
-            for row in rows:
-                if row[4] is not None:
-                    row[4] += clock_ms - clock_of(row[0])
-                elif hold := hold_in(row[0], row[1]):
-                    due_ms = hold.due_ms + clock_ms - clock_of(row[0])
-                    row[1] = msgspec.json.encode(replace(hold, due_ms=due_ms))
-            yield rows
+            yield [_by_clock(KeyRow(*row), clock_ms, clock_of).packed() for row in rows]
 
     def _unchanged(self) -> Iterator[list[Row]]:
-        def has_changed(key: bytes) -> bool:
-            return self._tables.execute("SELECT 1 FROM changed WHERE key = ?", (key,)).fetchone() is not None
+        def is_wanted(key: bytes) -> bool:
+            changed = "SELECT 1 FROM changed WHERE key = ?"
+            return key.startswith(self._prefix) and self._tables.execute(changed, (key,)).fetchone() is None
 
         for part in self._base.shards:
             for rows in self._base_rows(part):
-                yield [row for row in rows if row[0].startswith(self._prefix) and not has_changed(row[0])]
+                yield [row for row in rows if is_wanted(KeyRow(*row).key)]
 
     def _base_rows(self, part: BackupFile) -> Iterator[list[Row]]:
         try:
@@ -221,8 +218,18 @@ class Moment:
         return []
 
 
+def _by_clock(row: KeyRow, clock_ms: int, clock_of: Callable[[bytes], int]) -> KeyRow:
+    """Moves the row's deadline from the clock of its shard to `clock_ms`."""
+    if row.due_ms is not None:
+        return replace(row, due_ms=row.due_ms + clock_ms - clock_of(row.key))
+    if hold := hold_in(row.key, row.value):
+        due_ms = hold.due_ms + clock_ms - clock_of(row.key)
+        return replace(row, value=msgspec.json.encode(replace(hold, due_ms=due_ms)))
+    return row
+
+
 def _size_of(row: Row) -> int:
-    return len(row[0]) + len(row[1])
+    return KeyRow(*row).byte_count
 
 
 def _in_blocks(found: Iterable[tuple[bytes]]) -> Iterator[list[Row]]:

@@ -23,6 +23,7 @@ from kvstore.backup.requests import (
     IN_FLIGHT_MAX,
     check_history,
     has_etcd,
+    leases_at,
     new_backup_id,
     page,
     records,
@@ -34,6 +35,7 @@ from kvstore.client.plan import ApiCall, Kind
 from kvstore.core.backup.changes import ShardPosition
 from kvstore.core.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.core.backup.pace import Pace
+from kvstore.core.backup.rows import LeaseRow
 from kvstore.errors import Compacted, RevisionInFuture
 
 KEEPALIVE_S = 30.0
@@ -61,6 +63,9 @@ class Copier:
         self._report = report
         self._unread = deque[ShardFile]()
         self._keepalive_at = 0.0
+        self._lease_marks: dict[int, int] = {}
+        self._meta_revision: int | None = None
+        """Where the cut is in the leases and records. Unknown below format 3, and in a resumed backup."""
 
     def begin(self) -> Manifest:
         """Asks the cluster for a consistent revision of every shard, and returns the unfinished manifest."""
@@ -78,6 +83,8 @@ class Copier:
             )
             for row in cut["shards"]
         ]
+        self._lease_marks = {row["id"]: row["lease_mark"] for row in cut["shards"] if "lease_mark" in row}
+        self._meta_revision = cut.get("meta_revision")
         now = datetime.now(UTC).isoformat(timespec="seconds")
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
         return Manifest(
@@ -98,9 +105,9 @@ class Copier:
         manifest. Raises Compacted if a shard no longer has the revision that is being backed up."""
         self._unread = deque(unfinished.shards)
         self._sleep(0.0)
-        leases = self._copy_current(unfinished.leases, open_part, self._leases(unfinished))
-        own = iter(()) if "meta" in unfinished.missing else records(self._driver)
-        kept = self._copy_current(unfinished.records, open_part, own)
+        leases = self._copy_whole(unfinished.leases, open_part, self._leases(unfinished))
+        own = iter(()) if "meta" in unfinished.missing else records(self._driver, self._meta_revision)
+        kept = self._copy_whole(unfinished.records, open_part, own)
         shards = []
         while self._unread:
             shards.append(self._copy_shard(self._unread[0], open_part, unfinished.format))
@@ -133,9 +140,8 @@ class Copier:
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-keepalive") as threads:
             list(threads.map(renew, self._unread))
 
-    def _copy_current(self, part: BackupFile, open_part: OpenPart, pages: Iterator[list[Any]]) -> BackupFile:
-        """Copies leases or records, which cannot be read as of an earlier revision. An interrupted copy
-        therefore cannot be resumed, and an unfinished file is started over."""
+    def _copy_whole(self, part: BackupFile, open_part: OpenPart, pages: Iterator[list[Any]]) -> BackupFile:
+        """Copies leases or records. No pin keeps their past, so an unfinished file is started over."""
         with closing(open_part(part)) as file:
             if not file.is_finished:
                 file.restart()
@@ -146,7 +152,11 @@ class Copier:
             return part.with_sum(file.sum)
 
     def _leases(self, unfinished: Manifest) -> Iterator[list[Any]]:
-        """Yields pages of the current leases. A restore skips the keys of leases that are not among them."""
+        """Yields pages of the leases at the cut, or else of the current ones."""
+        if marks := self._lease_marks.items():
+            return chain.from_iterable(
+                leases_at(self._driver, unfinished.cluster_id, *each) for each in marks
+            )
         shards = [part.shard for part in unfinished.shards] if unfinished.missing else [None]
         return chain.from_iterable(self._leases_of(shard, unfinished.format) for shard in shards)
 
@@ -180,8 +190,7 @@ class Copier:
 
 
 def _lease_row(listed: dict[str, Any]) -> list[Any]:
-    row = [listed["lease"].encode(), listed["ttl_ms"]]
-    return [*row, listed["owner"].encode()] if "owner" in listed else row
+    return LeaseRow(listed["lease"].encode(), listed["ttl_ms"], listed.get("owner", "").encode()).packed()
 
 
 def write_directory(

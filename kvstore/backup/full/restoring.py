@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
 from hashlib import sha256
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from typing import Any
 
 import msgspec
@@ -28,23 +28,23 @@ from kvstore.backup.requests import (
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.core.backup.manifest import BackupFile, encode
+from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, LeaseRow
 from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
 from kvstore.rules.access import directory as directories
 from kvstore.rules.access.directory import EMPTY, Directory
 from kvstore.store.queues.layout import DUES, HOLDS, hold_in
+from kvstore.store.restore.ops import STAND_IN_MS, STAND_IN_TTL_MS
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
 start the restored shards' clocks beyond any value that the old cluster can have reached."""
 LARGE_BYTES = 1 << 20
-PLAIN_ROW_FIELDS = 5
-"""The row of one of etcd's keys is longer."""
 USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
 QUOTAS_KEY = b"quotas"
 QUOTAS_LEVEL = 3
-HOLDS_PER_STEP = 1000
+ROWS_PER_STEP = 1000
 
 
 class Restorer:
@@ -67,12 +67,13 @@ class Restorer:
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
         leases = list(filter(None, self._source.rows_of(self._manifest.leases, no_progress)))
         backup_records = list(self._rows(self._manifest.records))
-        self._check_level(dict(backup_records), preview)
+        level = self._level()
+        self._check_level(level, dict(backup_records), preview)
         own, in_backup = _users(chain.from_iterable(records(self._driver))), _users(backup_records)
         merged = own.merged(in_backup)
         begun = self._begin()
         if begun["state"] == "open":
-            if merged != own or not self._holds_same_keys(stored, leases):
+            if merged != own or not self._holds_same_keys(stored, level):
                 raise Misuse(
                     "this backup was restored here before, and the store has changed since: "
                     "nothing was restored",
@@ -90,22 +91,21 @@ class Restorer:
                     "upgrade the nodes and restore again, or restore into a cluster without users and roles; "
                     "`kvctl backup restore --abort` opens this one",
                 )
-            self._fill(begun["id"], leases, rate)
+            self._fill(begun["id"], leases, rate, level)
         else:
-            self._summary_of_keys(leases)
+            self._summary_of_keys()
         self._driver.call(restore_step("end", id=begun["id"], rows=backup_records), None)
         kept = [f"user {name}" for name in own.users if own.users[name] != in_backup.users.get(name)]
         kept += [f"role {name}" for name in own.roles if name not in in_backup.roles]
         if kept:
             self._report(Notice(f"this cluster also keeps its own {', '.join(kept)}"))
 
-    def _check_level(self, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
-        own = self._level()
+    def _check_level(self, own: int, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
         if backup_records.get(QUOTAS_KEY, b"{}") != b"{}":
             what, level = "has quotas, which need", QUOTAS_LEVEL
-        elif own < RESERVED[QUEUES].level and any(map(is_queue_key, preview)):
+        elif QUEUES in (used := _prefixes_in(preview if own < RESERVED[QUEUES].level else ())):
             what, level = "has queues, which need", RESERVED[QUEUES].level
-        elif self._manifest.format > 1:
+        elif self._manifest.format == 2 or (used and self._manifest.format > 2):
             what, level = (
                 "is of a cluster that uses the etcd or Redis port, which needs",
                 RESERVED[ETCD].level,
@@ -142,7 +142,7 @@ class Restorer:
                 ) from error
             raise
 
-    def _fill(self, restore_id: bytes, leases: list[list[Any]], rate: float | None) -> None:
+    def _fill(self, restore_id: bytes, leases: list[list[Any]], rate: float | None, level: int) -> None:
         def send(step: str, rows: list[Any]) -> None:
             self._driver.call(restore_step(step, id=restore_id, rows=rows), None)
 
@@ -153,14 +153,22 @@ class Restorer:
 
         for rows in leases:
             send("leases", rows)
+        granted = {LeaseRow(*row).lease_id for row in chain.from_iterable(leases)}
+        stand_ins: list[list[Any]] = []
         holds: list[list[Any]] = []
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
                 for block in self._source.rows_of(part, on_block):
-                    holds += ([*row[:2], part.clock_ms] for row in block if hold_in(*row[:2]))
-                    others = [row for row in block if not _has_deadline_of_queue(row[0])]
-                    for step, rows in _steps(others, part.clock_ms, self._manifest.format):
+                    keys = list(starmap(KeyRow, block))
+                    if lacking := stand_ins_for(keys, granted, level):
+                        send("leases", lacking)
+                        stand_ins += lacking
+                    holds += (
+                        [row.key, row.value, part.clock_ms] for row in keys if hold_in(row.key, row.value)
+                    )
+                    others = [row for row in keys if not _has_deadline_of_queue(row.key)]
+                    for step, rows in _steps(others, part.clock_ms, self._manifest.format, level):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         sent.append(threads.submit(send, step, rows))
@@ -170,31 +178,61 @@ class Restorer:
         # Send the leases again, so that their TTLs count from the end of the restore.
         for rows in leases:
             send("leases", rows)
-        for first in range(0, len(holds), HOLDS_PER_STEP):
-            send("holds", holds[first : first + HOLDS_PER_STEP])
+        for step, rows in (("leases", stand_ins), ("holds", holds)):
+            for first in range(0, len(rows), ROWS_PER_STEP):
+                send(step, rows[first : first + ROWS_PER_STEP])
+        if stand_ins:
+            self._report(Notice(_about_stand_ins(stand_ins)))
+        if level < VERSIONS_LEVEL and self._manifest.format >= VERSIONS_FORMAT:
+            self._report(Notice(f"below feature level {VERSIONS_LEVEL}, the keys' versions begin again at 1"))
 
-    def _holds_same_keys(self, stored: Iterable[Item], leases: list[list[Any]]) -> bool:
+    def _holds_same_keys(self, stored: Iterable[Item], level: int) -> bool:
         """Whether `stored`, the cluster's keys, are the backup's keys with the same values and content types.
-        Locks, elections and holds are ignored, and so are keys of the backup whose lease is not in it."""
-        count, digest = self._summary_of_keys(leases)
+        Locks, elections and holds are ignored."""
+        count, digest = self._summary_of_keys()
         found = (
             [item.key, item.value, item.content_type]
             for item in stored
             if not item.key.startswith((LOCKS, ELECTIONS)) and not _has_deadline_of_queue(item.key)
         )
-        of_redis = redis_records(self._driver) if self._manifest.format > 1 else ()
+        has_redis = self._manifest.format > 1 and level >= RESERVED[REDIS].level
+        of_redis = redis_records(self._driver) if has_redis else ()
         return (count, digest) == _summary(islice(chain(found, of_redis), count + 1))
 
-    def _summary_of_keys(self, leases: list[list[Any]]) -> tuple[int, int]:
+    def _summary_of_keys(self) -> tuple[int, int]:
         """Reads the rest of the backup, and returns the `_summary` of the keys that a restore writes."""
-        ids = {None, *(row[0] for row in chain.from_iterable(leases))}
-        rows = (row for part in self._manifest.shards for row in self._rows(part))
-        summary = _summary(row[:3] for row in rows if row[3] in ids and not _has_deadline_of_queue(row[0]))
+        rows = (KeyRow(*row) for part in self._manifest.shards for row in self._rows(part))
+        summary = _summary(
+            [row.key, row.value, row.content_type] for row in rows if not _has_deadline_of_queue(row.key)
+        )
         self._source.finish()
         return summary
 
     def _rows(self, part: BackupFile) -> Iterator[list[Any]]:
         return chain.from_iterable(self._source.rows_of(part, no_progress))
+
+
+def stand_ins_for(keys: list[KeyRow], granted: set[bytes], level: int) -> list[list[Any]]:
+    """Returns the rows of stand-ins for the keys' leases that are not in `granted`, and adds them to it.
+    A cluster that is too old for stand-ins gets ordinary leases of the same length."""
+    lacking = {row.lease for row in keys if row.lease is not None and row.lease not in granted}
+    granted |= lacking
+    ttl_ms = STAND_IN_TTL_MS if level >= VERSIONS_LEVEL else STAND_IN_MS
+    return [LeaseRow(lease_id, ttl_ms).packed() for lease_id in sorted(lacking)]
+
+
+def _about_stand_ins(rows: list[list[Any]]) -> str:
+    first = LeaseRow(*rows[0]).lease_id.decode()
+    return (
+        f"the backup lacks {len(rows):,} lease(s) of its keys, such as {first}: "
+        f"these keys are restored, and expire in {STAND_IN_MS // 1000} s unless they are written again"
+    )
+
+
+def _prefixes_in(keys: Iterable[bytes]) -> set[bytes]:
+    """Which of `QUEUES`, `ETCD` and `REDIS` the keys use."""
+    reserved = (key for key in keys if is_queue_key(key) or key.startswith((ETCD, REDIS)))
+    return {prefix for key in reserved for prefix in (QUEUES, ETCD, REDIS) if key.startswith(prefix)}
 
 
 def _has_deadline_of_queue(key: bytes) -> bool:
@@ -219,30 +257,38 @@ def _summary(rows: Iterable[list[Any]]) -> tuple[int, int]:
     return count, digest
 
 
-def _steps(block: list[Any], clock_ms: int, backup_format: int) -> Iterator[tuple[str, list[Any]]]:
+def _steps(
+    block: list[KeyRow], clock_ms: int, backup_format: int, level: int
+) -> Iterator[tuple[str, list[Any]]]:
     """Yields the name and the rows of each request that restores the block."""
     if backup_format > 1:
-        for rows in _slices([row for row in block if row[0].startswith(REDIS)]):
-            yield "redis", [[key, value, due and max(1, due - clock_ms)] for key, value, _, _, due in rows]
-        block = [row for row in block if not row[0].startswith(REDIS)]
-    for rows in _slices([row for row in block if len(row) <= PLAIN_ROW_FIELDS]):
-        yield "keys", [_with_ttl(row, clock_ms) for row in rows]
-    for rows in _slices([row for row in block if len(row) > PLAIN_ROW_FIELDS]):
-        yield "etcd", [[key, value, lease, *numbers] for key, value, _, lease, _, *numbers in rows]
+        for rows in _slices([row for row in block if row.key.startswith(REDIS)]):
+            yield (
+                "redis",
+                [[row.key, row.value, row.due_ms and max(1, row.due_ms - clock_ms)] for row in rows],
+            )
+        block = [row for row in block if not row.key.startswith(REDIS)]
+    for rows in _slices([row for row in block if not row.is_of_etcd]):
+        yield "keys", [_key_row(row, clock_ms, level) for row in rows]
+    for rows in _slices([row for row in block if row.is_of_etcd]):
+        yield "etcd", [_etcd_row(row) for row in rows]
 
 
-def _slices(rows: list[Any]) -> Iterator[list[Any]]:
+def _slices(rows: list[KeyRow]) -> Iterator[list[KeyRow]]:
     """Splits rows into requests. A large value is sent alone, so that no request exceeds the size limit."""
-    small = [row for row in rows if len(row[1]) < LARGE_BYTES]
-    if small:
+    if small := [row for row in rows if row.byte_count < LARGE_BYTES]:
         yield small
-    for row in rows:
-        if len(row[1]) >= LARGE_BYTES:
-            yield [row]
+    yield from ([row] for row in rows if row.byte_count >= LARGE_BYTES)
 
 
-def _with_ttl(row: list[Any], clock_ms: int) -> list[Any]:
-    """Replaces the row's expiry time with its remaining time to live. The expiry time and `clock_ms`, the
-    time of the backup, are both readings of the shard's own clock."""
-    *rest, due_ms = row
-    return [*rest, None if due_ms is None else max(TTL_MS_MIN, due_ms - clock_ms)]
+def _key_row(row: KeyRow, clock_ms: int, level: int) -> list[Any]:
+    """`clock_ms` is the clock of the key's shard at the backup."""
+    ttl_ms = None if row.due_ms is None else max(TTL_MS_MIN, row.due_ms - clock_ms)
+    fields = [row.key, row.value, row.content_type, row.lease, ttl_ms]
+    return (
+        [*fields, [row.create_revision, row.version]] if row.version and level >= VERSIONS_LEVEL else fields
+    )
+
+
+def _etcd_row(row: KeyRow) -> list[Any]:
+    return [row.key, row.value, row.lease, row.revision, row.create_revision, row.version]

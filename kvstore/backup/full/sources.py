@@ -13,6 +13,7 @@ from kvstore.backup.full import files, holds
 from kvstore.core.backup import stream
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
+from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import Corrupt
 
 OnBlock = Callable[[int, int], None]
@@ -114,7 +115,7 @@ def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
     with opened(path) if isinstance(source, StreamSource) else nullcontext(source) as again:
         for part in again.manifest.parts:
             for rows in again.rows_of(part, no_progress):
-                yield from (row[0] for row in rows if isinstance(part, ShardFile))
+                yield from (KeyRow(*row).key for row in rows if isinstance(part, ShardFile))
 
 
 def require_intact(damaged: list[str]) -> None:

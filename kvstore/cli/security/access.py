@@ -99,7 +99,8 @@ def enable(settings: Settings, is_observed: bool) -> None:
         print_secret(settings, token)
         settings.hint("this token of the user 'admin' is not shown again")
     settings.hint(f"administrators: {', '.join(found['admins']) or 'none'}")
-    if is_observed:
+    _warn_if_stricter(body["mode"], found["mode"])
+    if found["mode"] == "observe":
         settings.hint("nothing is refused yet: see kvctl auth status")
 
 
@@ -111,7 +112,12 @@ def disable(settings: Settings) -> None:
     Example:
       kvctl auth disable
     """
-    settings.fetch("PUT", "/v1/auth", {"mode": "off"})
+    _warn_if_stricter("off", settings.fetch("PUT", "/v1/auth", {"mode": "off"})["mode"])
+
+
+def _warn_if_stricter(wanted: str, mode: str) -> None:
+    if mode != wanted:
+        output.warn(f"this cluster is a standby: its mode stays {mode!r} for as long as that is its source's")
 
 
 @auth.command("status", short_help="Show the mode and the refused requests.")

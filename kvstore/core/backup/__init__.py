@@ -2,6 +2,7 @@
 manifest.
 
     blocks.py       files of checksummed blocks of rows, which can be resumed after a crash
+    rows.py         the rows of keys and leases
     manifest.py     the list of files; written last, so that only a complete backup has one
     stream.py       the same files one after another, for a pipe
     pace.py         how long to pause between two reads

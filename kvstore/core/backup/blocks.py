@@ -3,10 +3,8 @@
 A block is the length of its content and the CRC-32C of length and content (4 bytes each, big endian), then
 the content: a MessagePack array of rows. A complete file ends with a block without rows.
 
-A shard's rows are `[key, value, content type, lease, due clock]`, in key order. In format 2, the row of one
-of etcd's keys also has its revision, create revision and version, and the keys below `_redis/` are the
-records of Redis' databases. A lease's row is `[id, ttl_ms]`, followed by the owner if there is one. A meta
-record's row is `[key, value]`.
+`rows.py` defines the rows of leases and of a shard's keys, which are in key order. From format 2 on, the keys
+below `_redis/` are the records of Redis' databases. A meta record's row is `[key, value]`.
 """
 
 from __future__ import annotations

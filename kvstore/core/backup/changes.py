@@ -111,9 +111,8 @@ def are_all_shards(clocks: Iterable[tuple[int, int]]) -> bool:
 class Keys(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Changed keys of one shard, about a megabyte at most, plus one value.
 
-    A row is that of a backup in format 2, or `[key, None]` if the key was deleted or has expired, which may
-    also name a key that the copy lacks. No key occurs twice in one item. A row's lease may have ended; such a
-    key counts as absent, as it does in a backup, and its deletion follows."""
+    A row is a `KeyRow`. A deletion may name a key that the copy lacks. Only one of etcd's keys may occur
+    twice in one item, in the order of its revisions. A key exists even if its lease has ended."""
 
     shard: int
     clock_ms: int

@@ -10,8 +10,8 @@ import msgspec
 from kvstore.core.backup.blocks import Sum
 from kvstore.errors import Corrupt, Unsupported
 
-FORMAT: Final = 2
-"""The newest format. It adds the keys of etcd and Redis; a backup that can have none keeps format 1."""
+FORMAT: Final = 3
+"""The newest format. Format 2 adds the keys of etcd and Redis, and format 3 the versions of other keys."""
 MANIFEST: Final = "manifest.json"
 UNFINISHED: Final = "unfinished.json"
 """The manifest of a backup in progress. Its files have no sizes or checksums yet."""

@@ -39,9 +39,11 @@ class CutAnswer(msgspec.Struct, frozen=True):
     shards: list[ShardCut]
     meta_revision: int
     """While it stays the same, so does /v1/backup/meta."""
+    format: int = 2
+    """The newest format of rows that the cluster has. With 3, requests may name `format` and `at`."""
 
 
-class KeysRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
+class KeysRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Asks for the changes from `revision` through `until`, without the first `ordinal` changes of
     `revision`, without the revisions `skip`, and with the later revisions `ahead`."""
 
@@ -50,11 +52,12 @@ class KeysRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
     ordinal: Number = 0
     skip: Revisions = []
     ahead: Revisions = []
+    format: Annotated[int, msgspec.Meta(ge=2, le=3)] = 2
 
 
 class KeysPage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Items as in a backup of format 2, or `[key, null]` for a key that is gone. A change may be left out if
-    a later one of the same request replaces it."""
+    """Items as in a backup, with a null value for a key that is gone. A change may be left out if a later one
+    of the same request replaces it. In format 3, etcd's keys have every change, with its revision."""
 
     items: list[list[Any]]
     next: tuple[int, int] | None
@@ -63,11 +66,13 @@ class KeysPage(msgspec.Struct, frozen=True, omit_defaults=True):
     """If the shard has split: send the same request to these shards."""
 
 
-class LeasesRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
+class LeasesRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Asks for the leases that have changed since a mark, or without one for a page of all leases."""
 
     since: Number | None = None
     after: Annotated[bytes, msgspec.Meta(max_length=1024)] = b""
+    at: Number | None = None
+    """A cut's `lease_mark`: answer with the leases as they were then, as far as the replica remembers."""
 
 
 class LeasesPage(msgspec.Struct, frozen=True, omit_defaults=True):

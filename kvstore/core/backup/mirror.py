@@ -7,12 +7,14 @@ of the progress: after any failure, claim a new epoch and begin with a new `Feed
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import starmap
 from typing import Any, Final
 
 import msgspec
 
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
+from kvstore.core.backup.rows import KeyRow
 
 BATCH_ROWS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
@@ -20,7 +22,6 @@ BATCH_BYTES: Final = 1 << 20
 _KEY: Final = 0
 _LEASE: Final = 1
 """The tags of the rows in `store/standby/ops.py`."""
-_REVISION_AT: Final = 5
 
 Step = dict[str, Any]
 
@@ -46,8 +47,8 @@ class Feeder:
         match item:
             case Keys():
                 # The standby gives new revisions, in the order of the rows.
-                for row in sorted(item.rows, key=lambda row: row[_REVISION_AT : _REVISION_AT + 1]):
-                    yield from self._add(_key_row(row, item.clock_ms), len(row[0]) + len(row[1] or b""))
+                for key in sorted(starmap(KeyRow, item.rows), key=lambda each: each.revision):
+                    yield from self._add(_key_row(key, item.clock_ms), key.byte_count)
             case Leases():
                 if item.is_reset:
                     if self._rows:
@@ -82,9 +83,11 @@ class Feeder:
         return step
 
 
-def _key_row(row: Row, clock_ms: int) -> Row:
-    if row[1] is None:
-        return [_KEY, row[0]]
-    key, value, content_type, lease, due_ms, *numbers = row
-    ttl_ms = None if due_ms is None else min(max(1, due_ms - clock_ms), 1 << 62)
-    return [_KEY, key, value, content_type, lease, ttl_ms, numbers or None]
+def _key_row(row: KeyRow, clock_ms: int) -> Row:
+    if row.value is None and not row.revision:
+        return [_KEY, row.key]
+    ttl_ms = None if row.due_ms is None else min(max(1, row.due_ms - clock_ms), 1 << 62)
+    fields = [_KEY, row.key, row.value, row.content_type, row.lease, ttl_ms]
+    if row.is_of_etcd:
+        return [*fields, [row.revision, row.create_revision or 1, row.version or 1]]
+    return [*fields, None, [row.create_revision, row.version]] if row.version else fields

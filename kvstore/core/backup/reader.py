@@ -40,6 +40,7 @@ from kvstore.core.backup.messages import (
     Report,
     ShardCut,
 )
+from kvstore.core.backup.rows import VERSIONS_FORMAT
 from kvstore.errors import Compacted, DiskFull, KvError, NotFound, OutcomeUnknown, RevisionInFuture
 
 CUT_S: Final = 1.0
@@ -126,7 +127,7 @@ class Reader:
                 self._position = replace(self._position, shards=unlisted)
                 continue
             digest = yield from self._records(cut.meta_revision)
-            # Leases and records are read as they are now, so the cut's time comes after them.
+            # Leases and records may be newer than the keys, so the cut's time comes after them.
             time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
             yield from self._keys(starts, cut)
             shards = (
@@ -159,8 +160,9 @@ class Reader:
         if is_listing:
             yield Leases([], is_reset=True)
         marks = {each.id: each.lease_mark for each in cut.shards}
+        own, at = self._position.cluster_id, marks if cut.format >= VERSIONS_FORMAT else {}
         unread = [
-            (end, end.id, LeasesRequest(self._position.cluster_id, None if is_listing else start.lease_mark))
+            (end, end.id, LeasesRequest(own, None if is_listing else start.lease_mark, at=at.get(end.id)))
             for start, end in zip(starts, cut.shards, strict=True)
             if is_listing or (start.lease_mark or 0) < end.leases_changed_at
         ]
@@ -183,7 +185,8 @@ class Reader:
         rows: list[Row] = []
         after: bytes | None = b""
         while after is not None:
-            [page] = yield from _ask([Request("GET", f"/v1/backup/meta?after={quote(after)}")], _RecordsPage)
+            target = f"/v1/backup/meta?revision={meta_revision}&after={quote(after)}"
+            [page] = yield from _ask([Request("GET", target)], _RecordsPage)
             rows, after = rows + page.items, page.next
         self._meta_revision = meta_revision
         digest = hashlib.sha256(msgspec.msgpack.encode(rows)).digest()[:16]
@@ -192,12 +195,12 @@ class Reader:
         return digest
 
     def _keys(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[None]:
-        own = self._position.cluster_id
+        own, row_format = self._position.cluster_id, min(cut.format, VERSIONS_FORMAT)
         unread = [
             (
                 end,
                 end.id,
-                KeysRequest(own, at.revision + 1, end.revision, 0, list(at.ahead), end.ahead),
+                KeysRequest(own, at.revision + 1, end.revision, 0, list(at.ahead), end.ahead, row_format),
             )
             for at, end in zip(starts, cut.shards, strict=True)
             if end.revision > at.revision or end.ahead

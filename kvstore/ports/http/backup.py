@@ -65,7 +65,8 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     shard = parse_shard(encoded_shard)
     query, backups = exchange.query, exchange.service.backups
     if shard == META_SHARD:
-        exchange.reply(await backups.records(exchange, query.get("after", b"")))
+        revision = api.integer_of(query, "revision", 0, api.INT64_MAX)
+        exchange.reply(await backups.records(exchange, query.get("after", b""), revision))
     else:
         has_cost = api.flag_of(query, "cost")
         page = await backups.keys(exchange, shard, _revision(query), query.get("after"), _format(query))

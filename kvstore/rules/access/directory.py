@@ -40,6 +40,9 @@ class Mirrored(msgspec.Struct, frozen=True):
     users: frozenset[str] = frozenset()
     roles: frozenset[str] = frozenset()
     tokens: frozenset[str] = frozenset()
+    source_mode: str = OFF
+    own_mode: str | None = None
+    """What the standby's administrator has set. Release 0.4 does not store it."""
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -92,7 +95,14 @@ class Directory(msgspec.Struct, frozen=True):
     def with_mode(self, mode: str) -> Directory:
         if mode not in MODES:
             raise InvalidArgument(f"mode must be one of {', '.join(MODES)}, got {mode!r:.80}")
-        return self._checked(replace(self, mode=mode))
+        changed = replace(self, mode=mode)
+        if isinstance(self.mirrored, Mirrored):
+            changed = replace(changed, mirrored=replace(self.mirrored, own_mode=mode))
+        return self._checked(changed)
+
+    def with_own_mode(self, mode: str) -> Directory:
+        """Set the mode of a standby. That of its source stays in force while it is stricter."""
+        return replace(self.with_mode(mode), mode=_stricter(mode, self._last_mirrored().source_mode))
 
     def with_user(self, name: str, roles: Iterable[str], tokens: Mapping[str, str]) -> Directory:
         """Create a user or replace its roles, and add the tokens."""
@@ -158,12 +168,12 @@ class Directory(msgspec.Struct, frozen=True):
             name: User(user.roles, backup.users.get(name, user).tokens | user.tokens)
             for name, user in self.users.items()
         }
-        mode = max(self.mode, backup.mode, key=MODES.index)
+        mode = _stricter(self.mode, backup.mode)
         return self._checked(Directory(mode, users, backup.roles | self.roles))
 
     def following(self, source: Directory, mark: bytes) -> Directory:
         """Replace what a standby has from its source by the source's users, roles and tokens at a later cut.
-        The standby keeps its own. Raises: as `merged`."""
+        The standby keeps its own, and takes the stricter of the two modes. Raises: as `merged`."""
         if self.has_followed(mark):
             return self
         old = self._last_mirrored()
@@ -174,14 +184,26 @@ class Directory(msgspec.Struct, frozen=True):
             for name, user in self.users.items()
             if name not in old.users
         }
-        own = Directory(self.mode, users, {name: self.roles[name] for name in self.roles.keys() - old.roles})
+        roles = {name: self.roles[name] for name in self.roles.keys() - old.roles}
+        own = Directory(self.own_mode(), users, roles)
         if differing := own._differing(source):
             raise AccessRefused(
                 f"the standby and its source give different rights to {differing}: remove these from the "
                 "standby, or set them as in the source"
             )
-        added = (source.users.keys() - users, source.roles.keys() - own.roles, source._ids() - own._ids())
-        return replace(own.merged(source), mirrored=Mirrored(mark, *map(frozenset, added)))
+        mirrored = Mirrored(
+            mark,
+            frozenset(source.users.keys() - users),
+            frozenset(source.roles.keys() - roles),
+            frozenset(source._ids() - own._ids()),
+            source.mode,
+            own.mode,
+        )
+        return replace(own.merged(source), mirrored=mirrored)
+
+    def own_mode(self) -> str:
+        """The mode that a standby would have without its source."""
+        return self._last_mirrored().own_mode or self.mode
 
     def has_followed(self, mark: bytes) -> bool:
         return self._last_mirrored().mark >= mark
@@ -232,6 +254,10 @@ def check_name(name: str, what: str) -> None:
             f"the name of {what} must be 1 to 64 letters, digits, '.', '_', '@' or '-' and begin with "
             f"a letter or digit, got {name!r:.80}"
         )
+
+
+def _stricter(one: str, other: str) -> str:
+    return max(one, other, key=MODES.index)
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -164,6 +164,18 @@ def write_head(
     return revision, version
 
 
+def set_origin(batch: WriteBatch, key: bytes, create_revision: int, version: int) -> None:
+    """Gives the head that was just written the numbers that its key has in another cluster."""
+    head = batch.head(keys.HEAD + key)
+    assert head is not None, "the key was just written"
+    flags, revision, _, own_version = unpack_head(head)
+    if own_version not in (1, version):
+        # Versions leap, so the rule of every 16th version would not bound a read of the history.
+        batch.keep_old(key, b"", revision, True)
+    numbers = pack_plain_head(flags, revision, create_revision, version)
+    batch.set_head(keys.HEAD + key, numbers + head[len(numbers) :])
+
+
 @applies(Put)
 def _apply_put(batch: WriteBatch, op: Put) -> Result:
     key = op.key

@@ -28,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore.core.backup.rows import LeaseRow
 from kvstore.store import deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
@@ -81,7 +82,7 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     due_ms = batch.clock_ms + op.ttl_ms
     write_lease(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, due_ms, False, 0))
     batch.set_deadline(due_ms, deadlines.LEASE, op.lease_id)
-    batch.events.append(LeaseChanged(op.lease_id))
+    batch.events.append(LeaseChanged(batch.index, op.lease_id, None))
     return GenerationResult(OK, generation).as_list()
 
 
@@ -98,11 +99,11 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
     owners: list[bytes | None] = []
     for lease_id in op.lease_ids:
         owner = None
-        if find_lease(batch, lease_id) is not None:
+        if (lease := find_lease(batch, lease_id)) is not None:
             owner = batch.get(keys.LEASE_OWNER + lease_id)
             if owner is None:
                 owner = batch.writes[keys.LEASE_OWNER + lease_id] = op.owner
-                batch.events.append(LeaseChanged(lease_id))
+                batch.events.append(LeaseChanged(batch.index, lease_id, LeaseRow(lease_id, lease.ttl_ms)))
         owners.append(owner)
     return OwnResult(OK, owners).as_list()
 
@@ -163,8 +164,9 @@ def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
 def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> None:
     """Deletes the lease, and records that its keys must be deleted shard by shard (see `ends.py`)."""
     batch.writes[keys.lease(lease_id)] = None
-    batch.events.append(LeaseChanged(lease_id))
-    if batch.get(keys.LEASE_OWNER + lease_id) is not None:
+    owner = batch.get(keys.LEASE_OWNER + lease_id)
+    batch.events.append(LeaseChanged(batch.index, lease_id, LeaseRow(lease_id, lease.ttl_ms, owner)))
+    if owner is not None:
         batch.writes[keys.LEASE_OWNER + lease_id] = None
     batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
     if lease.is_home_used or lease.shard_count:

@@ -16,14 +16,18 @@ from typing import Final
 import msgspec
 
 from kvstore.errors import NotReady
+from kvstore.store import deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
-from kvstore.store.kv import compaction
+from kvstore.store.kv import compaction, mvcc
+from kvstore.store.kv.attachments import find_lease, write_lease
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
 from kvstore.store.queues.apply import adopt_hold
 from kvstore.store.restore.ops import (
+    STAND_IN_MS,
+    STAND_IN_TTL_MS,
     BeginRestore,
     BeginRestoreResult,
     EndRestore,
@@ -33,6 +37,8 @@ from kvstore.store.restore.ops import (
     Restore,
     RestoreHolds,
     RestoreResult,
+    RestoreVersions,
+    StartStandIns,
     StateResult,
 )
 from kvstore.store.results import CLOSED, OK, READ_ONLY, Result, require_ok
@@ -165,6 +171,32 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[Result]:
         else:
             results.append((yield from apply_op(batch, packed)))
     return RestoreResult(OK, results).as_list()
+
+
+@applies(RestoreVersions)
+def _apply_versions(batch: WriteBatch, op: RestoreVersions) -> Steps[Result]:
+    result = yield from _apply_restore(batch, op)
+    if result[0] == OK:
+        for put, origin, written in zip(op.ops, op.origins, RestoreResult(*result).results, strict=True):
+            if origin and written and written[0] == OK:
+                mvcc.set_origin(batch, put[1], *origin)
+            if batch.spend(1):
+                yield
+    return result
+
+
+@applies(StartStandIns)
+def _apply_stand_ins(batch: WriteBatch, op: StartStandIns) -> Steps[Result]:
+    due_ms = batch.clock_ms + STAND_IN_MS
+    for lease_id in op.lease_ids if batch.restoring.refuses_some else ():
+        lease = find_lease(batch, lease_id)
+        if lease is not None and lease.ttl_ms == STAND_IN_TTL_MS:
+            batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
+            write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
+            batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
+        if batch.spend():
+            yield
+    return [OK]
 
 
 @applies(RestoreHolds)

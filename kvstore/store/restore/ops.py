@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final, NamedTuple
 from msgspec import Meta
 
 from kvstore.store.kv.ops import PUT, Put
-from kvstore.store.leases.ops import GRANT, RENEW, Grant, Renew
-from kvstore.store.ops import BaseOp, Count, Key, Runs, Spec, checked_among
+from kvstore.store.leases.ops import GRANT, RENEW, Grant, LeaseId, Renew
+from kvstore.store.ops import BaseOp, Count, Key, Positive, Runs, Spec, checked_among
 from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
@@ -17,10 +17,20 @@ END_RESTORE: Final = 30
 PIN_HISTORY: Final = 31
 PIN_NAMED: Final = 61
 RESTORE_HOLDS: Final = 97
+RESTORE_VERSIONS: Final = 110
+START_STAND_INS: Final = 111
+
+STAND_IN_TTL_MS: Final = 1
+STAND_IN_MS: Final = 60_000
+"""A copy may have a key without its lease, which ended before it was read. Such a key gets a *stand-in*: a
+lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive to extend it. So a
+holder learns of the end, which may have deleted its other keys already."""
 
 BACKUP_ID_BYTES_MAX: Final = 64
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
+Origin = tuple[Positive, Annotated[int, Meta(ge=1, le=1 << 62)]]
+"""The create revision and the version of a key in the cluster that it is copied from."""
 
 _RESTORING: Final[dict[int, type[BaseOp[Ok]]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
 
@@ -89,6 +99,26 @@ class Restore(BaseOp[RestoreResult], frozen=True, tag=RESTORE):
         if any(checked_among(op, _RESTORING) is None for op in self.ops):
             return "a restore consists of puts, grants and renewals"
         return None
+
+
+class RestoreVersions(Restore, frozen=True, tag=RESTORE_VERSIONS):
+    """Like `Restore`, and the keys that it writes get their create revisions and versions back."""
+
+    SPEC = Spec(level=4, runs=Runs.WHILE_CLOSED)
+    origins: list[Origin | None]
+    """One for each op."""
+
+    def problem(self) -> str | None:
+        if len(self.origins) != len(self.ops) or not all(checked_among(op, {PUT: Put}) for op in self.ops):
+            return "expected puts, and as many origins"
+        return None
+
+
+class StartStandIns(BaseOp[Ok], frozen=True, tag=START_STAND_INS):
+    """Lets those of the leases that are stand-ins last `STAND_IN_MS` from now, unless the shard is open."""
+
+    SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    lease_ids: list[LeaseId]
 
 
 class HoldRow(NamedTuple):

@@ -30,9 +30,10 @@ from kvstore.store.leases.ops import ATTACH
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues.apply import adopt_hold
 from kvstore.store.queues.layout import HOLDS
+from kvstore.store.restore.ops import STAND_IN_TTL_MS
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
-from kvstore.store.standby import state
+from kvstore.store.standby import revisions, state
 from kvstore.store.standby.ops import (
     Adopt,
     BeginStandby,
@@ -40,6 +41,7 @@ from kvstore.store.standby.ops import (
     Commit,
     CutFacts,
     Drain,
+    DrainGrouped,
     EndStandby,
     KeyRow,
     LeaseRow,
@@ -55,7 +57,7 @@ HOLD_MS: Final = 5_000
 """No other mirror gets an epoch for this long after a mirror's step."""
 RECORDS_MAX: Final = 10_000
 BYTES_MAX: Final = 8 << 20
-"""What one op reads of one range."""
+"""What one op reads of one range, and what `DrainGrouped` moves into the history."""
 HEADROOM: Final = 1 << 26
 """The revision jumps this far above the source's whenever that has passed it."""
 
@@ -151,6 +153,7 @@ def _apply_stage(batch: WriteBatch, op: Stage) -> Steps[Result]:
     return _result(batch)
 
 
+@applies(DrainGrouped)
 @applies(Drain)
 def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
     own, end = batch.restoring.standby, keys.staged_end(op.mark)
@@ -164,12 +167,15 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
         own = replace(own, sweep_from=(yield from _clear(batch, own.sweep_from)))
     if own.sweep_from is None:
         found, following = yield from _page(batch, own.staged_from or keys.STAGED, end)
-        for record_key, record in found:
-            batch.writes[record_key] = None
-            if facts is not None:
-                _apply_row(batch, own.id, record_key, _decode_row(record), facts)
-            if batch.spend():
-                yield
+        if isinstance(op, DrainGrouped) and facts is not None:
+            following = yield from _drain_grouped(batch, own.id, found, following, facts)
+        else:
+            for record_key, record in found:
+                batch.writes[record_key] = None
+                if facts is not None:
+                    _apply_row(batch, own.id, record_key, _decode_row(record), facts)
+                if batch.spend():
+                    yield
         own = replace(own, staged_from=following or end)
     has_more = own.staged_from < end
     if facts is not None and not has_more:
@@ -179,6 +185,45 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
             batch.skip_to(batch.revision + 2)
     batch.restoring.write_standby(batch, own)
     return _result(batch, has_more)
+
+
+def _drain_grouped(
+    batch: WriteBatch,
+    standby_id: bytes,
+    page: list[tuple[bytes, bytes]],
+    following: bytes | None,
+    facts: CutFacts,
+) -> Steps[bytes | None]:
+    """Applies a page of staged rows. Returns where to go on, which may be before `following`."""
+    rows: list[Row] = []
+    replaced_bytes = 0
+    for record_key, record in page:
+        if replaced_bytes >= BYTES_MAX:
+            following = record_key
+            break
+        rows.append(row := _decode_row(record))
+        if isinstance(row, KeyRow):
+            replaced_bytes += len(batch.head(keys.HEAD + row.key) or b"")
+        if batch.spend():
+            yield
+    if following is not None and not facts.is_full and (count := revisions.whole_count(rows)) < len(rows):
+        rows, following = rows[:count], page[count][0]
+    for (record_key, _), row in zip(page, rows, strict=False):
+        batch.writes[record_key] = None
+        if isinstance(row, LeaseRow):
+            _apply_row(batch, standby_id, record_key, row, facts)
+            if batch.spend():
+                yield
+    for group in revisions.grouped([row for row in rows if isinstance(row, KeyRow)]):
+        batch.share_revision(True)
+        for row in group:
+            _write_key(batch, standby_id, row, facts.is_full)
+            if row.origin is not None and row.value is not None:
+                mvcc.set_origin(batch, row.key, *row.origin)
+            if batch.spend():
+                yield
+    batch.share_revision(False)
+    return following
 
 
 def _begin_drain(batch: WriteBatch, own: Standby, facts: CutFacts | None) -> Standby:
@@ -282,7 +327,7 @@ def _apply_adopt(batch: WriteBatch, op: Adopt) -> Steps[Result]:
     for lease_id, shard in op.uses if _follows(batch, op.id) else ():
         generation = generation_of(op.id, lease_id)
         if find_lease(batch, lease_id) is None:
-            _start_lease(batch, lease_id, LeaseRecord(generation, 1, 0, False, 0))
+            _start_lease(batch, lease_id, LeaseRecord(generation, STAND_IN_TTL_MS, 0, False, 0))
         yield from apply_op(batch, [ATTACH, lease_id, generation, shard])
     return [OK]
 

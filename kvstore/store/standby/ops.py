@@ -13,6 +13,7 @@ from msgspec import Meta
 from kvstore.core.backup.changes import are_all_shards
 from kvstore.store.leases.ops import HOME_PREFIX, LeaseId, Owner, Shard
 from kvstore.store.ops import BaseOp, Key, Positive, Runs, Spec
+from kvstore.store.restore.ops import Origin
 from kvstore.store.results import Ok
 
 BEGIN_STANDBY: Final = 89
@@ -23,6 +24,7 @@ DRAIN: Final = 93
 PROMOTE: Final = 94
 ADOPT: Final = 95
 END_STANDBY: Final = 96
+DRAIN_GROUPED: Final = 112
 
 Mark = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StandbyId = Annotated[bytes, Meta(min_length=1, max_length=64)]
@@ -48,7 +50,10 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, tag=0):
     lease: LeaseId | None = None
     ttl_ms: TtlMs | None = None
     numbers: tuple[Positive, Positive, Positive] | None = None
-    """For one of etcd's keys: its revision, create revision and version at the source."""
+    """For one of etcd's keys: its revision, create revision and version at the source. Of a deletion, only
+    the revision counts."""
+    origin: Origin | None = None
+    """For any other key. `Drain` ignores it, as release 0.4 does."""
 
     @property
     def home(self) -> bytes:
@@ -152,6 +157,12 @@ class Drain(BaseOp[StandbyResult], frozen=True, tag=DRAIN):
     facts: CutFacts | None
 
 
+class DrainGrouped(Drain, frozen=True, tag=DRAIN_GROUPED):
+    """Like `Drain`, but no revision shows half a transaction (`revisions.py`), and keys get their origin."""
+
+    SPEC = Drain.SPEC._replace(level=4)
+
+
 class Promote(BaseOp[LedgerResult], frozen=True, tag=PROMOTE):
     """Ends all epochs for good, if there is a whole cut."""
 
@@ -159,7 +170,7 @@ class Promote(BaseOp[LedgerResult], frozen=True, tag=PROMOTE):
 
 
 class Adopt(BaseOp[Ok], frozen=True, tag=ADOPT):
-    """Registers shards that have keys of mirrored leases. A lease that has ended is created as overdue."""
+    """Registers shards that have keys of mirrored leases. A missing lease becomes an overdue stand-in."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId

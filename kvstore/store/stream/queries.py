@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any, Final
 
+from kvstore.core.backup.rows import LeaseRow
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -50,6 +51,7 @@ class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
 
 class LeaseChanges(Fields):
     applied: int
+    """The index as of which the leases were read."""
     rows: list[Packed] | None
     """As in a backup. None if the replica has forgotten some changes."""
     ended: list[bytes]
@@ -65,21 +67,38 @@ class ChangedLeases(JournalQuery[LeaseChanges], frozen=True, tag="lease_changes"
     after: bytes
 
     def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
-        if self.since is None:
-            page = islice(engine.scan(keys.LEASE + self.after + b"\0", keys.LEASE_END), PAGE_LEASES)
-            lease_ids = [key[len(keys.LEASE) :] for key, _ in page]
-        elif (changed := journal.leases_after(self.since)) is None:
-            return LeaseChanges(meta.applied, None, [], False).as_list()
-        else:
-            lease_ids = changed
+        return self._answer_at(engine, journal, meta.applied)
+
+    def _answer_at(self, engine: Engine, journal: Journal, index: int) -> Packed:
+        earlier = journal.leases_at(index)
+        lease_ids = self._page(engine, earlier) if self.since is None else journal.leases_after(self.since)
+        if lease_ids is None:
+            return LeaseChanges(index, None, [], False).as_list()
         records = engine.get_many([keys.LEASE + each for each in lease_ids])
         owners = engine.get_many([keys.LEASE_OWNER + each for each in lease_ids])
         rows: list[Packed] = []
         ended = []
         for lease_id, record, owner in zip(lease_ids, records, owners, strict=True):
-            if record is None:
+            present = None if record is None else LeaseRow(lease_id, LeaseRecord.unpack(record).ttl_ms, owner)
+            if (lease := earlier.get(lease_id, present)) is None:
                 ended.append(lease_id)
             else:
-                rows.append([lease_id, LeaseRecord.unpack(record).ttl_ms, *([owner] if owner else [])])
+                rows.append(lease.packed())
         has_more = self.since is None and len(rows) == PAGE_LEASES
-        return LeaseChanges(meta.applied, rows, ended, has_more).as_list()
+        return LeaseChanges(index, rows, ended, has_more).as_list()
+
+    def _page(self, engine: Engine, earlier: dict[bytes, LeaseRow | None]) -> list[bytes]:
+        stored = engine.scan(keys.LEASE + self.after + b"\0", keys.LEASE_END)
+        unchanged = (each for key, _ in stored if (each := key[len(keys.LEASE) :]) not in earlier)
+        changed = (each for each, lease in earlier.items() if lease is not None and each > self.after)
+        return sorted([*islice(unchanged, PAGE_LEASES), *changed])[:PAGE_LEASES]
+
+
+@since_level(4)
+class LeasesAt(ChangedLeases, frozen=True, tag="leases_at"):
+    """Like `ChangedLeases`, with the leases as they were at the applied index `at` (`Journal.leases_at`)."""
+
+    at: Unsigned
+
+    def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
+        return self._answer_at(engine, journal, min(self.at, meta.applied))

@@ -1,13 +1,14 @@
 """Reads the keys that changed between two cuts, in slices, as the rows of a backup.
 
-Only the state at a cut counts. So a change is left out if a later one before the same cut replaces it.
+A change is left out if a later one before the same cut replaces it, unless its key `keeps_every_change`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import ClassVar, Final
 
+from kvstore.core.backup.rows import VERSIONS_FORMAT, KeyRow, has_numbers
 from kvstore.reserved import ELECTIONS, LOCKS
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd.space import PREFIX
@@ -15,7 +16,6 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import (
     CHANGE_FIELDS,
     CHANGE_KIND,
-    HEAD_BYTES,
     SAME_REVISION,
     Meta,
     unpack_head,
@@ -59,6 +59,7 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
     later revisions `ahead`."""
 
     READS_KEYS = True
+    FORMAT: ClassVar[int] = 2
     revision: Unsigned
     ordinal: Unsigned
     until: Unsigned
@@ -79,17 +80,18 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
                 following = revision, ordinal
                 break
             written = 0 if head is None else unpack_head(head)[1]
-            if written > revision and (written <= self.until or written in ahead):
+            is_replaced = written > revision and (written <= self.until or written in ahead)
+            if is_replaced and not keeps_every_change(key, self.FORMAT):
                 continue
             record = head if kind or written == revision else reader.replaced_after(key, revision, head)
-            rows.append(_row(key, record))
+            rows.append(_row(key, revision, record, self.FORMAT).packed())
             byte_count += len(key) + len(record or b"")
         return RowSlice(rows, byte_count, following).as_list()
 
     def _changes(self, engine: Engine, last: int) -> tuple[list[_Change], Place | None]:
-        """Returns the last wanted change of each key in a slice of the log, in order, and the next place."""
+        """Returns the wanted changes in a slice of the log, in order, and the next place."""
         skip, ahead, until = frozenset(self.skip), frozenset(self.ahead), self.until
-        found: dict[bytes, _Change] = {}
+        found: dict[tuple[bytes, int], _Change] = {}
         work, following = 0, None
         for change in _log(engine, (self.revision, self.ordinal), last):
             revision, ordinal, key, kind = change
@@ -100,9 +102,26 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
                 break
             work += 1 if kind else PUT_WORK
             if key and (revision not in skip if revision <= until else revision in ahead):
-                found[key] = change
-        wanted = (each for key, each in found.items() if not key.startswith(HOLDERS) and key not in PUBLISHED)
+                found[slot_of(key, revision, self.FORMAT)] = change
+        wanted = (
+            each for (key, _), each in found.items() if not key.startswith(HOLDERS) and key not in PUBLISHED
+        )
         return sorted(wanted), following
+
+
+@since_level(4)
+class VersionedRows(ChangedRows, frozen=True, tag="versioned_rows"):
+    FORMAT: ClassVar[int] = VERSIONS_FORMAT
+
+
+def keeps_every_change(key: bytes, row_format: int) -> bool:
+    """A standby repeats etcd's revisions one by one. Without a change, one would show half a transaction."""
+    return row_format >= VERSIONS_FORMAT and key.startswith(PREFIX)
+
+
+def slot_of(key: bytes, revision: int, row_format: int) -> tuple[bytes, int]:
+    """Of the changes with the same slot, only the last one is needed."""
+    return key, revision if keeps_every_change(key, row_format) else 0
 
 
 def _log(engine: Engine, start: Place, last: int) -> Iterator[_Change]:
@@ -128,11 +147,8 @@ def _with_heads(engine: Engine, changes: list[_Change]) -> Iterator[tuple[_Chang
             yield change, None if change[3] else next(heads)
 
 
-def _row(key: bytes, record: bytes | None) -> Packed:
+def _row(key: bytes, revision: int, record: bytes | None, row_format: int) -> KeyRow:
     if record is None:
-        return [key, None]
-    if not record[0] and not key.startswith(PREFIX):
-        return [key, record[HEAD_BYTES:], None, None, None]
-    value, revision, create_revision, version, *attributes = records.item(record)
-    row = [key, value, *attributes]
-    return [*row, revision, create_revision, version] if key.startswith(PREFIX) else row
+        return KeyRow(key, None, revision=revision if keeps_every_change(key, row_format) else 0)
+    value, *numbers, content_type, lease, due_ms = records.item(record)
+    return KeyRow(key, value, content_type, lease, due_ms, *(numbers if has_numbers(key, row_format) else ()))

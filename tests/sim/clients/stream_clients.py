@@ -12,7 +12,9 @@ import msgspec
 from kvstore.base.http.messages import Response
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition, StreamLost
 from kvstore.core.backup.reader import Outcomes, Reader, Request, Steps, Wait
+from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import BY_CODE, KvError, Unavailable
+from kvstore.store.stream.rows import slot_of
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, Script
 
@@ -31,7 +33,8 @@ class Copy:
 
     def apply(self, item: Item) -> None:
         if isinstance(item, Keys):
-            assert len({row[0] for row in item.rows}) == len(item.rows), "a key occurs twice in one item"
+            slots = {slot_of(row[0], KeyRow(*row).revision, 3) for row in item.rows}
+            assert len(slots) == len(item.rows), "a key occurs twice in one item"
             for row in item.rows:
                 if row[1] is None:
                     self.rows.pop(row[0], None)
@@ -58,13 +61,13 @@ def full_backup(script: Script, at: NodeId = N1) -> tuple[Position, Copy]:
         assert response.status == 200, response
         return msgspec.msgpack.decode(response.body)
 
-    copy, shards = Copy(), ask("POST", "/v1/backup?format=2&id=b")["shards"]
+    copy, shards = Copy(), ask("POST", "/v1/backup?format=3&id=b")["shards"]
     for each in ask("GET", "/v1/leases")["leases"]:
         row = [each["lease"].encode(), each["ttl_ms"], *([each["owner"].encode()] if "owner" in each else [])]
         copy.leases[row[0]] = row
     copy.records = ask("GET", "/v1/backup/meta")["items"]
     for shard in shards:
-        page = ask("GET", f"/v1/backup/{shard['id']}?revision={shard['revision']}&format=2")
+        page = ask("GET", f"/v1/backup/{shard['id']}?revision={shard['revision']}&format=3")
         assert page["next"] is None, "the test has too many keys"
         copy.rows |= {row[0]: row for row in page["items"]}
         ask("DELETE", f"/v1/backup/{shard['id']}/keepalive?id=b")

@@ -21,8 +21,9 @@ from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.queues.layout import Hold, Layout, Summary
 from kvstore.store.redis.space import prefix_of
+from kvstore.store.restore.ops import STAND_IN_MS
 from kvstore.store.standby import apply
-from kvstore.store.standby.ops import DRAIN
+from kvstore.store.standby.ops import DRAIN_GROUPED
 from kvstore.store.standby.state import HOME_KEY
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
@@ -109,7 +110,8 @@ def test_an_interrupted_promotion_completes_a_cut_that_only_some_shards_have() -
     commit = standby.stage(all_at("2"), cut(2))
     standby.hold(
         lambda _, __, message: (
-            isinstance(message, peer.ForwardWrite) and msgspec.msgpack.decode(message.command)[1][0] == DRAIN
+            isinstance(message, peer.ForwardWrite)
+            and msgspec.msgpack.decode(message.command)[1][0] == DRAIN_GROUPED
         )
     )
     standby.begin_step(commit)
@@ -208,12 +210,15 @@ def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_ti
     ):
         standby.promote()
     standby.run(1.5)
-    assert set(standby.listed()) == {"later", *(f"l{number}" for number in range(12) if number % 4 != 3)}
+    assert set(standby.listed()) == {"later", *(f"l{number}" for number in range(12))}
     assert standby.ask(N1, "PUT", "/v1/leases/lease-0/keepalive").status == 200
     standby.run(1.5)
-    assert set(standby.listed()) == {"later", "l0", "l4", "l8"}
+    assert set(standby.listed()) == {"later", "l0", "l4", "l8", "l3", "l7", "l11"}
+    standby.run(STAND_IN_MS / 1000 - 5)
+    standby.ask(N1, "PUT", "/v1/leases/lease-3/keepalive")
+    assert set(standby.listed()) == {"l3", "l7", "l11"}
     standby.run(3.0)
-    assert standby.listed() == {}
+    assert standby.listed() == {}, "a stand-in was extended"
 
 
 @pytest.mark.parametrize("highest", [100, 1 << 55])

@@ -45,7 +45,7 @@ def test_the_stream_continues_a_backup_and_shows_its_lag(run: Run, cluster: Live
                 if len(cuts) == 2:
                     stream.stop()
         assert cuts == [[b"gone", b"leased"], [b"leased"]]
-        assert copy.rows[b"leased"] == [b"leased", b"here", "a/b", b"w7", None]
+        assert copy.rows[b"leased"] == [b"leased", b"here", "a/b", b"w7", None, 1, 1, 1]
         assert copy.leases == {b"w7": [b"w7", 90_000]}
     listed = json.loads(run("cluster", "followers", "-o", "json").stdout)["followers"]
     assert [each["name"] for each in listed] == ["offsite"]

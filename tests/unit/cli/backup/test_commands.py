@@ -46,7 +46,7 @@ def test_a_backup_holds_everything(run: Run, filled: LiveCluster, tmp_path: Path
     assert (summary["keys"], summary["leases"], summary["cluster"]) == (41, 1, "sim")
     assert json.loads(run("backup", "inspect", str(tmp_path / "b"), "-o", "json").stdout) == summary
     assert run("backup", "verify", str(tmp_path / "b")).exit_code == 0
-    rows = {key: rest for key, *rest in rows_of(tmp_path / "b")}
+    rows = {key: rest for key, *rest, _, _, _ in rows_of(tmp_path / "b")}
     assert rows.pop(b"leased") == [b"here", "a/b", b"w7", None]
     assert rows == {b"k%02d" % number: [b"v", None, None, None] for number in range(40)}
 
@@ -211,8 +211,9 @@ def test_shards_are_kept_alive_until_they_are_read(
 
 
 def test_the_owners_of_leases_are_restored(
-    run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path
+    run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(copying, "FORMAT", 2)
     leases = [{"lease": "a", "ttl_ms": 5000, "owner": "ann"}, {"lease": "b", "ttl_ms": 1000}]
     page = Answer(200, {"leases": leases, "next": None})
     cluster.before = lambda seen: page if seen.target == "/v1/leases" else None

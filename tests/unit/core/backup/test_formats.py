@@ -11,6 +11,7 @@ import pytest
 from kvstore.core.backup import blocks, manifest
 from kvstore.core.backup.manifest import BackupFile, Manifest, ShardFile
 from kvstore.core.backup.pace import REST_S_MAX, Pace
+from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import Corrupt, Unsupported
 
 ROWS = [[b"a", b"1", "text/plain", b"lease", 7], [b"b", b"\x00\xff", None, None, None]]
@@ -58,8 +59,8 @@ def test_every_changed_or_missing_byte_of_a_manifest_is_found() -> None:
 
 
 def test_a_later_format_is_named() -> None:
-    with pytest.raises(Unsupported, match="format 3; this release reads 1 to 2"):
-        manifest.decode(manifest.encode(msgspec.structs.replace(WHOLE, format=3)), "m")
+    with pytest.raises(Unsupported, match="format 4; this release reads 1 to 3"):
+        manifest.decode(manifest.encode(msgspec.structs.replace(WHOLE, format=4)), "m")
 
 
 def test_nobody_rests_while_answers_are_quick() -> None:
@@ -83,3 +84,17 @@ def test_many_small_shards_of_a_busy_store_rest_no_longer_than_one_with_all_thei
 
 def test_a_rate_is_kept() -> None:
     assert Pace(1e6).rest_s(0.1, 10, 500_000) == pytest.approx(0.4)
+
+
+@pytest.mark.parametrize(
+    ("row", "golden"),
+    [
+        (KeyRow(b"k", None), "92c4016bc0"),
+        (KeyRow(b"k", b""), "95c4016bc400c0c0c0"),
+        (KeyRow(b"k", b"v", "t", b"l", 9, 7, 5, 3), "98c4016bc40176a174c4016c09070503"),
+        (KeyRow(b"k", None, revision=7), "98c4016bc0c0c0c0070000"),
+    ],
+)
+def test_a_row_has_the_golden_bytes(row: KeyRow, golden: str) -> None:
+    assert msgspec.msgpack.encode(row.packed()).hex() == golden
+    assert KeyRow(*row.packed()) == row

@@ -213,6 +213,10 @@ class Executor:
                 pipeline.database != NATIVE_DB
                 and overlay.snapshot.get(overlay.stored_key(FLUSHING)) is not None
             )
+            if is_flushing and overlay.snapshot.machine.is_standby:
+                # Only the mirror can end this flush, and it may be gone.
+                overlay.hide_keys()
+                is_flushing = False
             self._is_flushing[pipeline.database] = is_flushing
             if self._scripts is not None and pipeline.database != NATIVE_DB:
                 self._read_event_flags(pipeline.database)

@@ -67,6 +67,7 @@ class Overlay:
         as the index `_merged_to`, and has met `_merged_keys` on the way."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._prefix = b""
+        self._hidden: tuple[bytes, ...] = ()
         self.ordinary_keys: dict[bytes, None] = {}
         """The keys that were read or written in database 16 (the HTTP API's keys), as an ordered set."""
         self._prepared: set[bytes] | None = None
@@ -88,6 +89,10 @@ class Overlay:
             locks = self.snapshot.machine.intents.locks
             self._prepared = {key for key, lock in locks.items() if lock.is_exclusive}
 
+    def hide_keys(self) -> None:
+        """Shows the selected database as it will be when its flush has ended."""
+        self._hidden += (self._prefix + layout.KEYS,)
+
     def read_clocks(self) -> None:
         """Advances the time that commands see. Call it only between commands: each must see a fixed time."""
         runtime, replica = self._backend.runtime, self.snapshot.replica
@@ -104,6 +109,8 @@ class Overlay:
         stored = self._prefix + key
         if stored in self._writes:
             return self._writes[stored]
+        if self._hidden and stored.startswith(self._hidden):
+            return None
         if not self._prefix:
             self._check_ordinary(key, is_write=False)
         head = self.snapshot.head(stored)
@@ -118,6 +125,8 @@ class Overlay:
 
     def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False, /) -> list[Row]:
         prefix = self._prefix
+        if (prefix + start).startswith(self._hidden):
+            return []
         rows: list[Row] = []
         byte_count = 0
         for key, (value, deadline_ms) in self.snapshot.scan(prefix + start, prefix + end, reverse):

@@ -1,0 +1,37 @@
+"""Decides which rows of a cut share a revision at the standby, so that none shows half a transaction.
+
+etcd's keys come from one shard with all their changes, and their clients sort them by revision. So each of
+the source's revisions becomes one revision. The other keys come from any shards, and only with their state at
+the cut. So all of them share one revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.standby.ops import KeyRow, Row
+
+
+def grouped(rows: Sequence[KeyRow]) -> list[Iterable[KeyRow]]:
+    """Returns the rows of each revision. A revision can change a key only once, so its last row counts."""
+    of_etcd = groupby((row for row in rows if row.key.startswith(PREFIX)), _etcd_revision)
+    others = [row for row in rows if not row.key.startswith(PREFIX)]
+    return [_last_of_each_key(others), *(_last_of_each_key(group) for _, group in of_etcd)]
+
+
+def whole_count(rows: Sequence[Row]) -> int:
+    """How many rows of a full page to apply now. The last of etcd's revisions may go on in the next page, so
+    it waits, unless the page begins with it."""
+    revisions = [_etcd_revision(row) for row in rows]
+    last = next(filter(None, reversed(revisions)), 0)
+    return (last and revisions.index(last)) or len(rows)
+
+
+def _etcd_revision(row: Row) -> int:
+    return row.numbers[0] if isinstance(row, KeyRow) and row.numbers else 0
+
+
+def _last_of_each_key(rows: Iterable[KeyRow]) -> Iterable[KeyRow]:
+    return {row.key: row for row in rows}.values()
