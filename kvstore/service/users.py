@@ -148,8 +148,8 @@ class Accounts:
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
 
     async def _is_standby(self, context: Context) -> bool:
-        """Asks the ledger, because this node may not have heard of the first cut or the promotion yet."""
-        if (await self._read(context)).mirrored is msgspec.UNSET:
+        """Asks the ledger, because this node may not have heard of the promotion yet."""
+        if self._access.directory.mirrored is msgspec.UNSET:
             return False
         found = await read_shards(
             self._router, [self._router.shard_of(HOME_KEY)], FindStandby(), context.deadline

@@ -80,7 +80,7 @@ def test_an_import_with_a_bad_key_writes_nothing(item, status):
 
 def test_a_client_that_knows_only_format_1_is_refused_while_there_are_keys(node):
     assert "format" not in EtcdNode().ask("POST", "/v1/backup?format=2").content
-    assert node.ask("POST", "/v1/backup?format=3").content["format"] == 2
+    assert node.ask("POST", "/v1/backup?format=4").content["format"] == 3
     assert "backup format 2" in node.problem(node.ask("POST", "/v1/backup"), 501, "unsupported")["detail"]
     node.call("DeleteRange", **ALL)
     assert "format" not in node.ask("POST", "/v1/backup").content
