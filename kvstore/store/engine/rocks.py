@@ -120,6 +120,8 @@ class RocksEngine:
                     cursor.prev()
             cursor.status()
         except Exception as error:
+            # The error's traceback would keep the cursor, and that would keep a closed database open.
+            cursor = None
             if skipped_max is not None and "Too many internal keys skipped" in str(error):
                 raise TooManyDeleted from error
             raise _translated(error, f"cannot read tablet {self.directory}") from error

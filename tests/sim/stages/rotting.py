@@ -103,4 +103,4 @@ def rotting(
         script.flush()
         yield script
         script.check()
-        assert not script.exits
+        assert not script.exits, script.exits

@@ -198,7 +198,8 @@ def test_a_start_leaves_the_files_of_an_incomplete_tablet_alone(is_cut: bool) ->
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(each, marks=slow if each < 2 else pytest.mark.sim_long) for each in range(100)]
+    "seed",
+    [pytest.param(each, marks=slow if each in (6, 62) else pytest.mark.sim_long) for each in range(100)],
 )
 def test_rot_at_one_node_at_a_time_heals_under_kills_cuts_a_join_and_a_split(seed: int) -> None:
     rng, written = Random(seed), dict(COLD)

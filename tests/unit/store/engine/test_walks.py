@@ -53,6 +53,18 @@ def test_around_damage_every_record_is_either_the_newest_or_in_a_named_range(
     assert 0 < len(newest) - len(found) <= 4 * 21, "a block has about 20 records"
 
 
+def test_the_error_of_a_scan_does_not_keep_a_closed_tablet_locked(tmp_path: Path) -> None:
+    engines = RocksEngines(OsFiles())
+    with closing(engines.open(str(tmp_path))) as engine:
+        engine.write({b"h": b"value"})
+        engine.flush()
+        flip(max(tmp_path.glob("*.sst")), 5)
+        with pytest.raises(Corrupt) as kept:
+            list(walks.pages(engine))
+    engines.open(str(tmp_path)).close()
+    assert "checksum" in str(kept.value)
+
+
 def test_an_overlay_reads_like_an_engine_that_took_its_writes() -> None:
     rng, keys = Random(1), [bytes([number]) for number in range(30)]
     base, model = (MemoryEngines(SimFiles()).open("t") for _ in range(2))
