@@ -181,6 +181,7 @@ LEVELS: Final = (
     Level(
         release="0.5.0",
         messages=(
+            peer.DeleteAllowance,
             scrub_messages.ScrubRequest,
             scrub_messages.ScrubReply,
             snapshot_messages.SnapshotDamaged,

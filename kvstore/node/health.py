@@ -91,7 +91,7 @@ class Health:
                 "; ".join(filter(None, (node.state_hashes.findings(), *node.scrubber.differences()))),
             ),
             *([_warning("damaged_tablets", damage)] if (damage := node.repair.describe()) else []),
-            _warning("disk_space", self._disk_space()),
+            self._disk_space(),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
             _warning(
@@ -190,14 +190,19 @@ class Health:
         """Describe damaged replicas. Only a warning: requests for their shards go to other replicas."""
         return "; ".join(f"shard {shard}: {why}" for shard, why in self._host.damaged.items())
 
-    def _disk_space(self) -> str:
-        if not self._node.router.is_read_only:
-            return ""
+    def _disk_space(self) -> Check:
+        """Fails while a replica is stuck, because the reads and watches that it serves would wait."""
         free = self._node.maintenance.free_bytes or 0
+        if stuck := [shard for shard, replica in self._host.replicas.items() if replica.is_stuck]:
+            detail = f"the disk has run out: shards {stuck} cannot apply writes ({free >> 20} MiB free)"
+            return Check("disk_space", False, detail)
+        if not self._node.router.is_read_only:
+            return Check("disk_space", True)
         wanted = self._node.config.storage.free_bytes_min
         refuses = any(map(self._node.router.refuses_growth, self._host.replicas.values()))
         outcome = "only deletes are accepted" if refuses else "other nodes take the writes"
-        return f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
+        detail = f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
+        return _warning("disk_space", detail)
 
     def _log_disk(self) -> Check:
         """Fails while a log write hangs, because reads at this node would wait for it. Exception: if the disk

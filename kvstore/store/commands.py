@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.store.etcd.ops import ETCD_LARGE_SHRINK, ETCD_SHRINK
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.kv.ops import (
     DELETE,
@@ -38,8 +37,6 @@ from kvstore.store.kv.ops import (
     SetLimits,
 )
 from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
-from kvstore.store.queues.ops import ACKNOWLEDGE, PURGE
-from kvstore.store.redis.ops import WRITE_SHRINK
 from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn.ops import GET, Get, transaction_of
@@ -47,8 +44,6 @@ from kvstore.store.txn.ops import GET, Get, transaction_of
 # Re-exported, so that code which only builds commands needs no other import.
 __all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PRINCIPAL_BYTES_MAX", "PUT"]
 __all__ += ["Op", "Packed", "RequestIdentity"]
-
-_DELETING = (DELETE, DELETE_RANGE, ETCD_SHRINK, ETCD_LARGE_SHRINK, WRITE_SHRINK, ACKNOWLEDGE, PURGE)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -132,12 +127,6 @@ def copies(ops: Iterable[Packed]) -> bool:
         if op[0] in COPYING_CODES or (type(op[-1]) is dict and "prev" in op[-1]):
             return True
     return False
-
-
-def deletes(command: bytes) -> bool:
-    """Whether the command deletes keys at a client's request, which copies their values into the history."""
-    _identity, ops = decode(command)
-    return any(op[0] in _DELETING for op in ops)
 
 
 def payload(clock_ms: int, commands: Sequence[bytes]) -> bytes:

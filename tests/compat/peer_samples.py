@@ -134,6 +134,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.DiskNearlyFull(),
     peer.ReclaimRequest(7, ((ShardId(3), 900),)),
     peer.ReclaimReply(7, 1 << 20, 1 << 30, False, ""),
+    peer.DeleteAllowance(1 << 20, 1 << 22, False, True),
     peer.ActivityRequest(7),
     peer.ActivityReply(
         7, (peer.HotKey(b"k", 1.5, 0.25),), ((2.0, peer.SlowRequest("http", "put", "200", 130, "ann", b"k")),)

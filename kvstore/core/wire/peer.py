@@ -457,6 +457,19 @@ class ReclaimReply(msgspec.Struct, frozen=True, array_like=True, tag=62):
     """Empty on success."""
 
 
+class DeleteAllowance(msgspec.Struct, frozen=True, array_like=True, tag=63):
+    """Sent every second while the sender's disk is short of space (`node/disk/allowances.py`)."""
+
+    byte_count: int
+    """How much the receiver may delete in the sender's shards until the next such message."""
+    delete_bytes_max: int
+    """A single command that deletes more is refused."""
+    is_busy: bool
+    """No command may exceed what is left of `byte_count`."""
+    is_optional: bool
+    """A shard whose majority has room ignores this allowance."""
+
+
 class ActivityRequest(msgspec.Struct, frozen=True, array_like=True, tag=70):
     """Asks for the hot keys and slow requests of the receiver's clients."""
 
@@ -588,6 +601,7 @@ PeerMessage = (
     | DiskNearlyFull
     | ReclaimRequest
     | ReclaimReply
+    | DeleteAllowance
     | ActivityRequest
     | ActivityReply
     | FollowerSeen

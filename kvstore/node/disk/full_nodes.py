@@ -66,6 +66,7 @@ class FullNodes:
         host, since = self._host, self._host.runtime.now() - NOTICE_S
         self._heard_at = {node: at for node, at in self._heard_at.items() if at > since}
         host.full_nodes = frozenset((*self._heard_at, *([host.me] if self._router.is_read_only else [])))
+        self._router.disk_guard.update()
 
     def _hand_over(self, replica: Replica) -> None:
         core = replica.core

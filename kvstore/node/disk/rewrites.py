@@ -3,8 +3,8 @@
 A tablet is the database of one replica. The storage engine rewrites its files as new writes push them down,
 which is too late for a tablet that has become quiet, and for a disk that is full.
 
-A delete first takes space, because it copies the value into the history. So on a full disk deletes wait
-whenever they have used a quarter of what was free, until a rewrite has dropped the first copies.
+A delete first takes space, because it copies the value into the history. So on a full disk large deletes wait
+whenever a quarter of what was free has been used, until a rewrite has dropped the first copies.
 """
 
 from __future__ import annotations
@@ -56,29 +56,33 @@ class Rewrites:
         self._is_busy = False
         self._bytes_max: int | None = None
         """While the disk is full: the size of the tablets at which deletes begin to wait."""
+        self.holds_deletes = False
+        """The tablets have passed that size (see `allowances.py`)."""
 
     def sweep(self) -> None:
         """Called on each tick."""
         router = self._router
         if not router.is_read_only:
-            self._bytes_max, router.holds_deletes = None, False
+            self._bytes_max, self.holds_deletes = None, False
         elif self._bytes_max is None:
             self._bytes_max = self._byte_count() + int(GROWTH_SHARE * (self._maintenance.free_bytes or 0))
         elif self._byte_count() > self._bytes_max and self._host.features.may_reclaim:
-            router.holds_deletes = True
+            self.holds_deletes = True
         wait_s = self._rest_s if router.is_read_only else self._look_s
         now = self._host.runtime.now()
-        if not self._is_busy and (router.holds_deletes or now - self._ended_at >= wait_s):
+        if not self._is_busy and (self.holds_deletes or now - self._ended_at >= wait_s):
             self._is_busy = True
-            detach(self._pass(now, is_held=router.holds_deletes))
+            detach(self._pass(now, is_held=self.holds_deletes))
 
     async def _pass(self, began_at: float, *, is_held: bool) -> None:
         for replica in list(self._host.replicas.values()):
             if self._is_due(replica):
                 await self.rewrite(replica)
         if is_held:
+            self._bytes_max, self.holds_deletes = None, False
             await self._maintenance.measure()
-            self._bytes_max, self._router.holds_deletes = None, False
+            # A tick may have set it from the previous measurement.
+            self._bytes_max = None
         self._is_busy, self._ended_at = False, self._host.runtime.now()
         self._rest_s = max(REST_S_MIN, REST_TIMES * (self._ended_at - began_at))
 

@@ -17,7 +17,6 @@ from kvstore.base.runtime.gathering import Waves
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import (
-    DiskFull,
     Fatal,
     InvalidArgument,
     Overloaded,
@@ -25,6 +24,7 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
+from kvstore.node.disk.guard import DiskGuard
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
 from kvstore.node.replication.forwarding import DOUBT_S, Forwarder, ForwardReceiver
 from kvstore.node.replication.host import Host
@@ -32,7 +32,7 @@ from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.shard_clocks import ShardClocks
-from kvstore.store import commands
+from kvstore.store import commands, deletes
 from kvstore.store.kv.queries import Changes, Revision, WantedChanges
 from kvstore.store.ops import BaseOp, Packed, R
 from kvstore.store.queries import A, Query, WaitingQuery
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
 
 PROBE_S = 0.2
 """While a forwarded call is overdue, the other replicas are asked for their leader this often."""
-HELD_ANSWER_S = 0.5
-"""A delete that waits for disk space is told so this long before its deadline."""
 
 
 class Router:
@@ -75,8 +73,7 @@ class Router:
         self.waits_max = waits_max
         self.is_read_only = False
         """This node's disk is nearly full."""
-        self.holds_deletes = False
-        """Deletes wait, because they have used up part of a nearly full disk (`disk/rewrites.py`)."""
+        self.disk_guard = DiskGuard(host, self)
         self.quotas: QuotaGate | None = None
         """None while the cluster has no quota."""
         self._shortcuts: dict[int, Shortcut] = {}
@@ -296,6 +293,7 @@ class Router:
 
     def set_read_only(self, is_read_only: bool) -> None:
         self.is_read_only = is_read_only
+        self.disk_guard.update()
 
     def refuses_growth(self, replica: Replica) -> bool:
         """Whether the shard takes no writes that add data, because no majority of its voters has room.
@@ -365,8 +363,6 @@ class Router:
             # A forwarded command was validated when it arrived.
             if not call.is_forwarded and self._checked_ops(call) is None:
                 return
-            if (self.is_read_only or self._host.full_nodes) and self._lacks_room_for(replica, call):
-                return
             if self.quotas is not None and not self.quotas.admits(replica, call):
                 return
             if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
@@ -380,24 +376,6 @@ class Router:
             replica.reads.new.append(call)
             self._host.mark_dirty(replica)
 
-    def _lacks_room_for(self, replica: Replica, call: Call) -> bool:
-        """Refuse or park the write and return True, if it must not be proposed now."""
-        if self.refuses_growth(replica) and commands.grows(call.payload):
-            nodes = {node_of(voter) for voter in replica.core.configuration.voters}
-            full = ", ".join(sorted(nodes & self._host.full_nodes)) or self._host.me
-            call.fail(DiskFull(f"the disk of {full} is nearly full: only deletes are accepted"))
-        elif self.holds_deletes and commands.deletes(call.payload):
-            if call.deadline - self._now() > HELD_ANSWER_S:
-                self._park(call)
-            else:
-                detail = (
-                    f"the disk of {self._host.me} is nearly full, and is being made ready for more deletes"
-                )
-                call.fail(Overloaded(detail, retry_after=1))
-        else:
-            return False
-        return True
-
     def _checked_ops(self, call: Call) -> list[Packed] | None:
         """Validate a command and return its ops, or fail the call and return None. A malformed command would
         halt every replica, and a command that reads too many values would stall them."""
@@ -407,6 +385,8 @@ class Router:
             call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
             return None
         call.copies = commands.copies(ops)
+        if self._host.disk_guard is not None:
+            call.may_delete = deletes.may_delete(ops)
         replica = self._host.replicas.get(call.shard)
         try:
             if replica is not None and replica.led_term is not None:
@@ -517,6 +497,7 @@ class Router:
             for shard, node in silent.items():
                 self._probe(shard, node, now)
         self.read_indexes.sweep(now)
+        self.disk_guard.sweep()
         for replica in list(self._host.resting.awake.values()):
             if replica.led_term is None and replica.reads.indexed and self._is_out_of_space(replica):
                 for call in replica.reads.take_all():

@@ -353,10 +353,13 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
         step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
         if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
             step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
-        if any("(0 MiB free" in each for each in full):
+        is_stuck = any("has run out" in each for each in full)
+        if is_stuck or any("(0 MiB free" in each for each in full):
             step = "enlarge the disk or remove other files; until then that node cannot delete or restart"
         is_refusing = any("only deletes" in each for each in full)
         outcome = "writes are refused" if is_refusing else "writes go on, but one more failure stops them"
+        if is_stuck and not is_refusing:
+            outcome = "replicas are stuck"
         return Finding("disk space", FAILED, f"{outcome}: {_first_few(full)}", step)
     free = {machine_of(NodeId(node)): metrics.total("kv_disk_free_bytes") for node, metrics in now.metrics()}
     little = [f"{node} {size / 1e9:.1f} GB" for node, size in free.items() if size < FREE_BYTES_MIN]

@@ -18,7 +18,7 @@ def error_reply(text: str) -> bytes:
 
 def reply_for(error: BaseException) -> bytes:
     if isinstance(error, DiskFull):
-        return error_reply(OOM)
+        return error_reply(f"OOM {error.detail}" if "max" in error.fields else OOM)
     if isinstance(error, ReadOnly):
         return error_reply(READ_ONLY)
     if isinstance(error, OutcomeUnknown):

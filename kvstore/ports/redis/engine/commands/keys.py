@@ -15,6 +15,8 @@ from kvstore.ports.redis.engine.replies import OK, CommandError, Reply, Status
 from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Arguments, command, quoted
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
+_FLUSHED_BYTES_MAX: Final = 4 << 20
+"""FLUSHDB leaves larger data to the background, which deletes it at the pace that the disk allows."""
 _DROPPED_KEYS_MAX: Final = 1000
 """One FLUSHDB outside MULTI deletes at most this many keys itself, and a scan such as KEYS at most this many
 expired keys. The remaining ones are deleted in the background."""
@@ -217,10 +219,12 @@ def flush(database: Database, arguments: Arguments) -> Work[Outcome]:
     """Empties this database. For FLUSHALL, the caller runs this once in each database."""
     if len(arguments) > 1 or (arguments and arguments[0].lower() not in (b"sync", b"async")):
         raise CommandError(SYNTAX_ERROR)
-    count = 0
+    count = byte_count = 0
     for rows in Walk.of_keys(database).pages():
         for key, value, _ in rows:
-            if not database.is_atomic and (count == _DROPPED_KEYS_MAX or not _has_room(database)):
+            byte_count += len(value)
+            is_large = count == _DROPPED_KEYS_MAX or byte_count > _FLUSHED_BYTES_MAX
+            if not database.is_atomic and (is_large or not _has_room(database)):
                 return Unfinished()
             database.drop(key, value)
             count += 1

@@ -211,9 +211,10 @@ class Sequencer:
         try:
             await executor.drive(commit.run(self._queue, self._on_taken))
             is_valid = self.check_term() and await self._commit_or_verify(commit)
-        except DiskFull:
-            # The disk has just filled up. The requests run again, and commands that add data get OOM.
-            pass
+        except DiskFull as error:
+            # If the disk has just filled up, the requests run again, and commands that add data get OOM.
+            if executor.is_disk_full or not self._router.refuses_growth(self._replica):
+                failure = error
         except KvError as error:
             failure = error
         except Exception as error:

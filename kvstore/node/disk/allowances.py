@@ -1,0 +1,66 @@
+"""Tells the leaders how many bytes their deletes may take of this node's disk, while that is short of space.
+
+Each allowance is a share of what is free at a measurement, and lasts until the next one. So deletes slow down
+as the disk fills, and leave its last bytes alone. `guard.py` spends the allowances. Below feature level 4 a
+leader knows only that of its own disk.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import DeleteAllowance
+from kvstore.node.disk.guard import DiskGuard
+from kvstore.node.replication.host import Host
+from kvstore.types import META_SHARD, LogIndex, ShardId, node_of
+
+SHORT_TIMES: Final = 16
+"""A disk is short of space below this many times `free_bytes_min`. By default that is more than deletes can
+copy between two measurements."""
+SHARE: Final = 8
+BUSY_SHARE: Final = 512
+"""All leaders together get the free space divided by one of these. The second lets small deletes go on while
+the node rewrites its files or catches up."""
+BUSY_S: Final = 10.0
+OPTIONAL_SHARE: Final = 4
+"""A majority with room does not wait for a node that has been busy for `BUSY_S`, or has less than
+`free_bytes_min` divided by this. Its puts do not wait for that node either."""
+
+
+class Allowances:
+    def __init__(self, host: Host, guard: DiskGuard, free_bytes_min: int, reserve_bytes: int) -> None:
+        self._host = host
+        self._guard = guard
+        self._free_bytes_min = free_bytes_min
+        self._reserve_bytes = reserve_bytes
+        self._committed: dict[ShardId, LogIndex] = {}
+        """The last entry that each replica had to apply at the previous measurement."""
+        self._idle_at = host.runtime.now()
+
+    def on_measured(self, free_bytes: int, *, is_rewriting: bool) -> None:
+        host, now = self._host, self._host.runtime.now()
+        if free_bytes >= SHORT_TIMES * self._free_bytes_min:
+            self._guard.forget(host.me)
+            self._committed, self._idle_at = {}, now
+            return
+        replicas = [each for each in host.replicas.values() if each.shard != META_SHARD]
+        # The measurement does not show the deletes that are still to be applied.
+        is_behind = any(each.machine.applied < self._committed.get(each.shard, 0) for each in replicas)
+        self._committed = {each.shard: each.committed_until for each in replicas}
+        if not (is_busy := is_rewriting or is_behind):
+            self._idle_at = now
+        leader_count = len({node_of(each.core.leader) for each in replicas if each.core.leader}) or 1
+        room = max(0, free_bytes - self._reserve_bytes)
+        allowance = DeleteAllowance(
+            byte_count=room // (BUSY_SHARE if is_busy else SHARE) // leader_count,
+            delete_bytes_max=room // max(2, leader_count),
+            is_busy=is_busy,
+            is_optional=now - self._idle_at > BUSY_S or free_bytes < self._free_bytes_min // OPTIONAL_SHARE,
+        )
+        self._guard.on_allowance(host.me, allowance)
+        # A node that has run out is left behind, so that the others can still free their disks.
+        has_run_out = not room or host.log.is_disk_full or any(each.is_stuck for each in replicas)
+        if not has_run_out and DeleteAllowance not in host.features.messages:
+            for node in host.peers:
+                host.post(node, Lane.CONTROL, allowance)

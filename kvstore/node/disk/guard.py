@@ -1,0 +1,251 @@
+"""Decides whether the disks of a shard have room for a proposal. `Host.propose` asks it about every one.
+
+It refuses writes that add data while the shard is full, and paces deletes. A delete first takes space,
+because it copies the value into the history. So each node that is short of space gives every leader an
+allowance of bytes per second (`allowances.py`), and a delete waits until all voters have some left.
+
+Ops that delete no key never wait: compaction, keepalives and the expiry of locks, for instance. The deletes
+of a transaction count when it prepares, so its decision does not wait either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.core.wire.peer import DeleteAllowance
+from kvstore.errors import DiskFull, Fatal, Overloaded
+from kvstore.node.replication.calls import Call
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.store import commands, deletes
+from kvstore.store.kv.ops import Expire, SetLimits
+from kvstore.store.leases.ops import Ended
+from kvstore.store.ops import BaseOp, unpack
+from kvstore.store.results import Ok
+from kvstore.store.standby.ops import Stage
+from kvstore.types import META_SHARD, NodeId, ShardId, Term, node_of
+
+if TYPE_CHECKING:
+    from kvstore.node.replication.router import Router
+
+HELD_ANSWER_S: Final = 0.5
+"""A delete that waits for disk space is told so this long before its deadline."""
+HELD_MAX: Final = 10_000
+HELD_BYTES_MAX: Final = 32 << 20
+ALLOWANCE_S: Final = 5.0
+"""Another node's allowance is forgotten if no new one has come for this long."""
+SLICE_BYTES: Final = 4 << 20
+"""Expiry and the end of a lease are cut into ops that delete about this much at most."""
+READ_BYTES: Final = 32 << 20
+KEY_BYTES: Final = 4096
+"""Estimates read `READ_BYTES` per tick. For the time that it takes, each key counts `KEY_BYTES` more."""
+
+
+class _Credit(msgspec.Struct):
+    allowance: DeleteAllowance
+    heard_at: float
+    left_bytes: int
+
+    def covers(self, byte_count: int) -> bool:
+        """A delete may overdraw the credit, or one that is larger than an allowance would wait for ever."""
+        return byte_count <= self.left_bytes or (self.left_bytes > 0 and not self.allowance.is_busy)
+
+
+class _Delete(msgspec.Struct):
+    replica: Replica
+    term: Term | None
+    call: Call
+    sizes: Iterator[int]
+    """The part of the estimate that is not in `byte_count` yet."""
+    byte_count: int = 0
+
+
+class _Staged(msgspec.Struct):
+    """What the mirror of one epoch has staged through this leader while the standby was full."""
+
+    epoch: bytes = b""
+    added_bytes: int = 0
+    deleted_bytes: int = 0
+    marks: dict[ShardId, bytes] = {}
+    """The latest batch of each shard, so that a repeated one does not count twice."""
+
+
+class DiskGuard:
+    def __init__(self, host: Host, router: Router) -> None:
+        self._host = host
+        self._router = router
+        self._credits: dict[NodeId, _Credit] = {}
+        self._held: list[_Delete] = []
+        self._held_bytes = 0
+        self._read_bytes = 0
+        self._staged = _Staged()
+        host.register({DeleteAllowance: self.on_allowance})
+
+    def update(self) -> None:
+        """Call this when a disk has become full. While all have room, proposals bypass the guard."""
+        host = self._host
+        host.disk_guard = self if self._credits or host.full_nodes or self._router.is_read_only else None
+
+    def on_allowance(self, node: NodeId, allowance: DeleteAllowance) -> None:
+        # The node may have measured before it applied an overdraft, so that counts once more.
+        overdraft = min(0, self._credits[node].left_bytes) if node in self._credits else 0
+        left_bytes = max(0, allowance.byte_count + overdraft)
+        self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes)
+        self.update()
+
+    def forget(self, node: NodeId) -> None:
+        self._credits.pop(node, None)
+
+    def admits(self, replica: Replica, call: Call) -> bool:
+        """If this returns False, the guard has failed the call, or will queue or fail it later."""
+        is_full = self._router.refuses_growth(replica)
+        if not is_full and not (call.may_delete and self._credits_of(replica)):
+            return True
+        ops = [unpack(op) for op in commands.decode(call.payload)[1]]
+        if is_full and commands.grows(call.payload) and not all(self._frees(replica, op) for op in ops):
+            nodes = {node_of(voter) for voter in replica.core.configuration.voters}
+            full = ", ".join(sorted(nodes & self._host.full_nodes)) or self._host.me
+            call.fail(DiskFull(f"the disk of {full} is nearly full: only deletes are accepted"))
+            return False
+        return self._lets_pass(_Delete(replica, replica.led_term, call, self._sizes(replica, call, ops)))
+
+    def sweep(self) -> None:
+        """Called on each tick. Queues the deletes that have room now, oldest first."""
+        host = self._host
+        if host.disk_guard is None and not self._held:
+            return
+        now = host.runtime.now()
+        for node, credit in list(self._credits.items()):
+            if node != host.me and credit.heard_at + ALLOWANCE_S < now:
+                self.forget(node)
+        self.update()
+        held, self._held, self._held_bytes, self._read_bytes = self._held, [], 0, 0
+        for each in held:
+            replica, call = each.replica, each.call
+            if call.done is None:
+                continue
+            if call.deadline <= now:
+                call.expire()
+            elif replica.led_term != each.term or not self._router.hosts(replica):
+                replica.reroute(call)
+            elif self._lets_pass(each):
+                replica.enqueue(call)
+                host.mark_dirty(replica)
+
+    # ---- writes that add data --------------------------------------------------------------------
+
+    def _frees(self, replica: Replica, op: BaseOp[Ok]) -> bool:
+        if isinstance(op, Stage):
+            return self._frees_standby(replica, op)
+        # A shorter history is one of the ways to free a disk.
+        return isinstance(op, SetLimits)
+
+    def _frees_standby(self, replica: Replica, op: Stage) -> bool:
+        """A standby applies whole cuts, so its deletes come with the source's other writes. These may add
+        half of what the deletes free."""
+        if self._staged.epoch != op.mark[:8]:
+            self._staged = _Staged(op.mark[:8])
+        staged = self._staged
+        if staged.marks.get(replica.shard) == op.mark:
+            return True
+        try:
+            added, deleted = deletes.staged_bytes(replica.machine, op)
+        except Fatal:
+            return True  # See `_estimate`.
+        room = (each.allowance.delete_bytes_max for each in self._credits_of(replica).values())
+        if added and 2 * (staged.added_bytes + added) > min([staged.deleted_bytes + deleted, *room]):
+            return False
+        staged.added_bytes += added
+        staged.deleted_bytes += deleted
+        staged.marks[replica.shard] = op.mark
+        return True
+
+    # ---- deletes ---------------------------------------------------------------------------------
+
+    def _credits_of(self, replica: Replica) -> dict[NodeId, _Credit]:
+        """The credits that the shard's deletes are charged to."""
+        if replica.shard == META_SHARD:
+            return {}
+        router, me = self._router, self._host.me
+        return {
+            node: credit
+            for node in map(node_of, replica.core.configuration.voters)
+            if (credit := self._credits.get(node)) is not None
+            and router.is_connected(node)
+            and (node == me or not credit.allowance.is_optional or router.refuses_growth(replica))
+        }
+
+    def _sizes(self, replica: Replica, call: Call, ops: list[BaseOp[Ok]]) -> Iterator[int]:
+        """Yields the estimate. Lowers the limit of background work, whose sender then asks for the rest."""
+        machine, clock_ms = replica.machine, replica.stamp_ms(self._host.runtime.now())
+        sizes = (size for op in ops for size in deletes.copied_bytes(machine, op, clock_ms))
+        if len(ops) != 1 or not isinstance(op := ops[0], Expire | Ended):
+            yield from sizes
+            return
+        room = min([SLICE_BYTES, *(each.allowance.byte_count for each in self._credits_of(replica).values())])
+        count = 0
+        for size in sizes:
+            room -= size
+            if count and room < 0:
+                break
+            count += 1
+            yield size
+        call.payload = commands.encode(None, [replace(op, limit=max(1, count))])
+
+    def _lets_pass(self, delete: _Delete) -> bool:
+        """Charges the delete and returns True, or else holds or fails it."""
+        charged = self._credits_of(delete.replica)
+        if not charged:
+            return True
+        is_estimated = self._estimate(delete)
+        for node, credit in charged.items():
+            if delete.byte_count > credit.allowance.delete_bytes_max:
+                delete.call.fail(_too_large(node, credit.allowance))
+                return False
+        if is_estimated and not delete.byte_count:
+            return True
+        short = [node for node, credit in charged.items() if not credit.covers(delete.byte_count)]
+        if short or not is_estimated:
+            self._hold(delete, short or list(charged))
+            return False
+        for credit in charged.values():
+            credit.left_bytes -= delete.byte_count
+        return True
+
+    def _estimate(self, delete: _Delete) -> bool:
+        """Returns False if the estimate must go on at the next tick."""
+        try:
+            for size in delete.sizes:
+                delete.byte_count += size
+                self._read_bytes += size + KEY_BYTES
+                if self._read_bytes > READ_BYTES:
+                    return False
+        except Fatal:
+            # The tablet is damaged. Applying the command hits the same damage, and halts the replica.
+            pass
+        return True
+
+    def _hold(self, delete: _Delete, nodes: list[NodeId]) -> None:
+        call = delete.call
+        has_time = call.deadline - self._host.runtime.now() > HELD_ANSWER_S
+        if has_time and len(self._held) < HELD_MAX and self._held_bytes < HELD_BYTES_MAX:
+            self._held.append(delete)
+            self._held_bytes += len(call.payload)
+        else:
+            detail = (
+                f"the disk of {', '.join(nodes)} is nearly full, and is being made ready for more deletes"
+            )
+            call.fail(Overloaded(detail, retry_after=1))
+
+
+def _too_large(node: NodeId, allowance: DeleteAllowance) -> DiskFull:
+    return DiskFull(
+        f"deleted values are first copied into the history, and the disk of {node} has room for only "
+        f"{allowance.delete_bytes_max} bytes of them at once: delete fewer keys, run "
+        "`kvctl cluster reclaim`, or enlarge the disk",
+        max=allowance.delete_bytes_max,
+    )
