@@ -9,8 +9,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from kvstore.gateway.reading import parse
 from tests.support.certificates import Certificates
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
-from tests.support.pods import CHART, KUBELET, NAMESPACE, Pods, helm, rendered
+from tests.support.pods import CHART, KUBELET, NAMESPACE, WAIT_S, Pods, helm, rendered
 
 pytestmark = pytest.mark.skipif(
     shutil.which("helm") is None, reason="needs helm (go install helm.sh/helm/v4/cmd/helm@latest)"
@@ -128,9 +128,8 @@ def test_a_port_is_open_everywhere_or_nowhere(
     (tmp_path / "kvstore" / "cluster.yaml").write_text(files["cluster.yaml"])
     script = files["start"].replace("exec kvstored", "exec echo").replace("/etc/", "./")
     command = ["sh", "-c", script.replace("/data/", "./data/"), "start", "kvstore-3", "nodes", "all", "::1"]
-    assert (
-        f"--{field} kvstore-3.nodes:{port}" in subprocess.check_output(command, cwd=tmp_path, text=True)
-    ) == is_open
+    words = subprocess.check_output(command, cwd=tmp_path, env={"EMPTY_VOLUME": "join"}, text=True)
+    assert (f"--{field} kvstore-3.nodes:{port}" in words) == is_open
 
 
 @pytest.mark.parametrize(
@@ -256,15 +255,17 @@ def test_a_founder_without_data_joins_if_any_node_answers(
                 self.end_headers()
 
     (tmp_path / "kvstore").mkdir()
-    (tmp_path / "kvstore" / "cluster.yaml").write_text("- id: kvstore-1\n")
+    (tmp_path / "kvstore" / "cluster.yaml").write_text("- id: kvstore-0\n- id: kvstore-1\n")
+    (tmp_path / "kvstore" / "pods").write_text("2")
     with HTTPServer(("127.0.0.1", 0), Service) as service, ExitStack() as stack:
         threading.Thread(target=service.serve_forever, args=(0.01,)).start()
         stack.callback(service.shutdown)
-        script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
-        script = script.replace("/etc/", "./").replace("/data/", "./data/")
-        script = script.replace(":7401", f":{service.server_port}")
+        for name in ("start", "find_cluster.py"):
+            script = (CHART / "files" / name).read_text().replace("exec kvstored", "exec echo")
+            script = script.replace("/etc/", "./").replace("/data/", "./data/")
+            (tmp_path / "kvstore" / name).write_text(script.replace("7401", str(service.server_port)))
         message = subprocess.check_output(
-            ["sh", "-c", script, "start", "kvstore-1", "nodes", "127.0.0.1", "127.0.0.1"],
+            ["sh", "kvstore/start", "kvstore-1", "127.0.0.1", "127.0.0.1", "127.0.0.1"],
             env={"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
             cwd=tmp_path,
             text=True,
@@ -348,6 +349,48 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     assert nodes["kvstore-2"]["host"] == f"machine-{pods.running['kvstore-2'].address}"
     assert [each for each in nodes if each.startswith("kvstore-1-")]
     assert kvctl(pods, "get", "greeting") == "hello"
+
+
+def test_scaling_restarts_no_pod() -> None:
+    before, after = (rendered(store__replicas=count)["StatefulSet", "kvstore"]["spec"] for count in (3, 5))
+    assert before["template"] == after["template"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("founders", "count"), [(1, 1), (1, 2), (2, 3)])
+def test_founders_without_data_wait_until_all_other_pods_are_empty(
+    tmp_path: Path, founders: int, count: int
+) -> None:
+    if missing := can_make_networks("hosts"):
+        pytest.skip(missing)
+    settings = {"timeouts": {"drain_s": 0, "founding_s": 0}, "storage": {"wal_segment_bytes": 1 << 20}}
+    store = {"founders": founders, "replicas": count, "replication": 1, "shards": 1, "settings": settings}
+    names = [f"kvstore-{number}" for number in range(count)]
+
+    def until(holds: Callable[[], bool]) -> None:
+        end = time.monotonic() + WAIT_S
+        while not holds():
+            assert time.monotonic() < end, [pod.log()[-2000:] for pod in pods.running.values()]
+            pods.update_dns()
+            time.sleep(0.2)
+
+    with closing(Pods(tmp_path, rendered(store=store), "chaos.targets.bridge")) as pods:
+        for name in names:
+            pods.start("StatefulSet", "kvstore", name)
+        until(lambda: pods.all_pass("readinessProbe"))
+        if count == founders:
+            assert "waits for a cluster" not in pods.running["kvstore-0"].log()
+            return
+        for name in names:
+            pods.stop(name)
+        pods.update_dns()
+        for name in names[:founders]:
+            shutil.rmtree(tmp_path / name)
+            pods.start("StatefulSet", "kvstore", name)
+        until(lambda: all(f"{names[-1]} may have its data" in pod.log() for pod in pods.running.values()))
+        time.sleep(3)  # Longer than a founder looks for the Service.
+        assert not list(tmp_path.glob("kvstore-0/data/*")), "silence was taken for an empty volume"
+        assert pods.stop("kvstore-0") == 0
 
 
 def test_the_backup_job_makes_backups(tmp_path: Path) -> None:

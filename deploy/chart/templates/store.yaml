@@ -19,7 +19,9 @@ spec:
       labels: {{- include "kvstore.selector" . | nindent 8 }}
         app.kubernetes.io/component: store
       annotations:
-        checksum/config: {{ include (print .Template.BasePath "/store_config.yaml") . | sha256sum }}
+        {{- /* Without the number of pods, so that scaling restarts none. */}}
+        {{- $config := include (print .Template.BasePath "/store_config.yaml") . }}
+        checksum/config: {{ regexReplaceAll "(?m)^  pods: .*$" $config "" | sha256sum }}
     spec:
       {{- include "kvstore.pod" (list . (include "kvstore.storePod" . | fromYaml) .Values.store.pod) | nindent 6 }}
       {{- with .Values.store }}

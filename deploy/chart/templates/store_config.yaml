@@ -13,6 +13,8 @@ metadata:
   labels: {{- include "kvstore.labels" $ | nindent 4 }}
 data:
   start: {{ $.Files.Get "files/start" | toYaml | indent 2 | trim }}
+  find_cluster.py: {{ $.Files.Get "files/find_cluster.py" | toYaml | indent 2 | trim }}
+  pods: {{ int .replicas | quote }}
   cluster.yaml: |
     cluster: {{ include "kvstore.name" $ }}
     replication: {{ .replication }}
