@@ -59,10 +59,12 @@ class Admin:
         context.caller.use(ADMIN)
         return UpgradeRow(await self._control.upgrade(context.deadline))
 
-    async def reclaim(self, context: Context, *, keeps_history: bool) -> ReclaimRow:
+    async def reclaim(self, context: Context, *, keeps_history: bool, is_forced: bool = False) -> ReclaimRow:
         context.caller.use(ADMIN)
-        reclaimed = await self._control.reclaim(context.deadline, keeps_history=keeps_history)
-        audit_change(context, "cluster reclaim", keep_history=keeps_history)
+        reclaimed = await self._control.reclaim(
+            context.deadline, keeps_history=keeps_history, is_forced=is_forced
+        )
+        audit_change(context, "cluster reclaim", keep_history=keeps_history, force=is_forced)
         return reclaimed
 
     async def recover(self, context: Context, step: Recover) -> RecoveryRow:

@@ -81,9 +81,11 @@ class ClusterControl:
             deadline, shards=change.shards, replication=change.replication, force=change.force
         )
 
-    async def reclaim(self, deadline: float, *, keeps_history: bool) -> ReclaimRow:
+    async def reclaim(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> ReclaimRow:
         self._require_member()
-        before, after, kept = await self._node.reclaim.run(deadline, keeps_history=keeps_history)
+        before, after, kept, spared, cut_off = await self._node.reclaim.run(
+            deadline, keeps_history=keeps_history, is_forced=is_forced
+        )
 
         def row(node: NodeId) -> ReclaimedNodeRow:
             if (now := after.get(node)) is None:
@@ -97,7 +99,8 @@ class ClusterControl:
         machines = by_machine(sorted({self._node.me, *self._node.host.peers}))
         rows = [reclaimed_row([*map(row, nodes)]) for nodes in machines.values()]
         freed_bytes = sum(each.freed_bytes or 0 for each in rows)
-        return ReclaimRow(freed_bytes, rows, [KeptHistoryRow(*each) for each in sorted(kept.items())])
+        kept_rows = [KeptHistoryRow(*each) for each in sorted(kept.items())]
+        return ReclaimRow(freed_bytes, rows, kept_rows, spared, cut_off)
 
     def _require_member(self) -> None:
         if not self._node.is_ready:

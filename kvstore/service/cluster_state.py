@@ -258,3 +258,7 @@ class ReclaimRow(msgspec.Struct, frozen=True):
     nodes: list[ReclaimedNodeRow]
     kept: list[KeptHistoryRow]
     """The shards whose history could not be deleted."""
+    spared: list[str] = []
+    """The mirrors and archives that are behind, for which only the history that has ended was deleted."""
+    cut_off: list[str] = []
+    """Those that were behind and not spared. Each needs a new full copy if it has missed a change."""

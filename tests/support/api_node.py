@@ -431,7 +431,7 @@ class StubCluster:
     def term_of(self, shard: ShardId) -> int:
         return 1
 
-    async def reclaim(self, deadline: float, *, keeps_history: bool) -> ReclaimRow:
+    async def reclaim(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> ReclaimRow:
         return ReclaimRow(0, [], [])
 
     def cluster_id(self) -> bytes:

@@ -42,6 +42,10 @@ class Followers:
         now = self._host.runtime.now()
         return {name: now - self._cut_at.get(name, since) for name, since in self._known_at.items()}
 
+    def behind(self, moment: float) -> list[str]:
+        """The followers that have reported no stored cut that began after `moment`."""
+        return [name for name in self._known_at if self._cut_at.get(name, moment) <= moment]
+
     async def enrol(self, name: str, deadline: float) -> None:
         """Raises: InvalidArgument if there are too many; the errors of a write."""
 

@@ -2,11 +2,15 @@
 
 The node that got the request has every shard delete its history, and then asks every node to rewrite its
 tablets and to shorten its log. A node finishes that work even if the operator has left.
+
+A follower of the change stream needs a new full copy if history is deleted that it has not read. So a shard
+keeps its history while a follower is behind, unless a disk is full or the operator insists. The followers'
+pins cannot decide that, because those of an idle shard expire.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -25,8 +29,10 @@ from kvstore.types import NodeId, ShardId
 
 WATCHES_S: Final = 1.0
 """Watches get this long to read the changes that are about to be deleted."""
-FOLLOWERS_S: Final = 3.0
-"""The same if the change stream has followers, which would otherwise need a new full copy."""
+FOLLOWERS_S: Final = 10.0
+"""The longest wait for the followers of the change stream to store these changes."""
+REPORT_S: Final = 1.0
+"""The time allowed for a follower's report to arrive, by which its cut seems newer than it is."""
 WAIT_S: Final = 5.0
 """The longest wait for one slice of a shard's history, for a node's size, and for a follower to catch up."""
 ANSWER_S: Final = 0.5
@@ -44,6 +50,9 @@ class Reclaimed(NamedTuple):
     """Lacks the nodes that are down or have not finished in time."""
     kept: dict[ShardId, str]
     """The shards that have kept history, and why."""
+    spared: list[str]
+    cut_off: list[str]
+    """The followers that were behind: history was kept for them, or deleted nevertheless."""
 
 
 class Reclaim:
@@ -56,9 +65,9 @@ class Reclaim:
         wal: Wal,
         files: Files,
         data: str,
-        has_followers: Callable[[], bool],
+        followers_behind: Callable[[float], list[str]],
     ) -> None:
-        self._has_followers = has_followers
+        self._followers_behind = followers_behind
         self._host = host
         self._runtime = host.runtime
         self._router = router
@@ -74,8 +83,8 @@ class Reclaim:
 
     # ---- the whole cluster -----------------------------------------------------------------------
 
-    async def run(self, deadline: float, *, keeps_history: bool) -> Reclaimed:
-        """With `keeps_history`, only the history that has ended is deleted.
+    async def run(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> Reclaimed:
+        """With `keeps_history`, only the history that has ended is deleted. `is_forced` spares no follower.
 
         Raises: Unsupported below feature level 3."""
         if not self._host.features.may_reclaim:
@@ -85,10 +94,19 @@ class Reclaim:
         deadline -= ANSWER_S
         before = await self._ask_all(None, min(deadline, self._runtime.now() + WAIT_S))
         kept: dict[ShardId, str] = {}
+        spares = not (is_forced or any(each.is_full for each in before.values()))
+        behind: set[str] = set()
+
+        async def may_delete_all() -> bool:
+            if keeps_history:
+                return False
+            late = await self._wait_for_readers(deadline)
+            behind.update(late)
+            return not (late and spares)
 
         async def compact(shard: ShardId, _: object) -> int:
             try:
-                result = await self._compact(shard, deadline, keeps_history)
+                result = await self._compact(shard, deadline, may_delete_all)
             except ShardSealed:
                 raise
             except KvError as error:
@@ -99,17 +117,29 @@ class Reclaim:
             return result.compacted
 
         compacted = await ask_shards(self._router, self._router.shards(), compact)
-        return Reclaimed(before, await self._ask_all(tuple(compacted.items()), deadline), kept)
+        after, names = await self._ask_all(tuple(compacted.items()), deadline), sorted(behind)
+        return Reclaimed(before, after, kept, names if spares else [], [] if spares else names)
 
-    async def _compact(self, shard: ShardId, deadline: float, keeps_history: bool) -> CompactResult:
+    async def _wait_for_readers(self, deadline: float) -> list[str]:
+        """Let watches and followers read what has been written so far. Return the followers that have not."""
+        now = self._runtime.now()
+        # A quarter of the caller's time is left for the work itself.
+        until = now + min(FOLLOWERS_S, 0.75 * (deadline - now))
+        await sleep(self._runtime, WATCHES_S)
+        while (late := self._followers_behind(now + REPORT_S)) and self._runtime.now() < until:
+            await sleep(self._runtime, POLL_S)
+        return late
+
+    async def _compact(
+        self, shard: ShardId, deadline: float, may_delete_all: Callable[[], Awaitable[bool]]
+    ) -> CompactResult:
         async def one_slice(through: int) -> CompactResult:
             until = min(self._runtime.now() + WAIT_S, deadline)
             return await self._router.run(shard, CompactHistory(through), until)
 
         result, through = await one_slice(0), 0
-        if not keeps_history:
+        if await may_delete_all():
             through = result.revision
-            await sleep(self._runtime, FOLLOWERS_S if self._has_followers() else WATCHES_S)
             result = await one_slice(through)
         while result.has_more:
             result = await one_slice(through)

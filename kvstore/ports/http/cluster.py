@@ -67,14 +67,20 @@ async def upgrade(exchange: Exchange) -> None:
 @routes.add(
     "POST",
     "/v1/cluster/reclaim",
-    parameters=(Parameter("keep_history", "boolean", "Delete only the history that has ended."),),
+    parameters=(
+        Parameter("keep_history", "boolean", "Delete only the history that has ended."),
+        Parameter("force", "boolean", "Also delete history that a mirror or an archive has not read."),
+    ),
     answers={200: ("What each node has freed by the end of the request's time.", ReclaimRow)},
     errors=(501, 503),
 )
 async def reclaim(exchange: Exchange) -> None:
     """Free disk space now: delete the history of all keys, and have every node rewrite its files."""
     keeps_history = api.flag_of(exchange.query, "keep_history")
-    exchange.reply(await exchange.service.admin.reclaim(exchange, keeps_history=keeps_history))
+    is_forced = api.flag_of(exchange.query, "force")
+    exchange.reply(
+        await exchange.service.admin.reclaim(exchange, keeps_history=keeps_history, is_forced=is_forced)
+    )
 
 
 @routes.add("POST", "/v1/cluster/recover", body=Recover, answers={200: ("", RecoveryRow)}, errors=_ERRORS)

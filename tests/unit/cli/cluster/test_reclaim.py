@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import urllib.request
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from kvstore.node.backup.followers import Followers
+from kvstore.node.disk import reclaim
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 
@@ -26,3 +29,13 @@ def test_only_a_running_backup_keeps_history_from_a_reclaim(
     held = run("cluster", "reclaim", "--keep-history")
     assert (held.exit_code, "a backup is reading it" in held.stderr) == (7, True)
     assert held.stdout.split()[:4] == ["NODE", "FREED", "USED", "FREE"]
+
+
+@pytest.mark.slow
+def test_a_reclaim_says_what_became_of_a_follower_that_is_behind(run: Run) -> None:
+    with patch.object(Followers, "behind", lambda *_: ["mirror-1"]), patch.object(reclaim, "FOLLOWERS_S", 0):
+        spared, forced = run("cluster", "reclaim"), run("cluster", "reclaim", "--force")
+    assert (spared.exit_code, "history is kept, because mirror-1" in spared.stderr) == (0, True), (
+        spared.stderr
+    )
+    assert (forced.exit_code, "mirror-1 may not have read is deleted" in forced.stderr) == (0, True)
