@@ -28,10 +28,15 @@ from kvstore.core.backup.manifest import LEASES, BackupFile, ShardFile
 from kvstore.core.backup.mirror import Feeder, Step, position_of
 from kvstore.core.backup.pace import Pace
 from kvstore.core.backup.reader import is_passing
-from kvstore.errors import Compacted, KvError, StandbyRefused
+from kvstore.errors import Compacted, DiskFull, KvError, StandbyRefused
 
 LEVEL = 3
 AGAIN_S = 1.0
+FULL_TRIES = 10
+"""After a full standby has refused a step this often, the mirror takes a newer cut, which may have the
+deletes that free the standby."""
+NEWER_CUTS = 300
+"""It does so this often in a row, for about an hour, since each time renews its pins at the source."""
 
 
 class Mirror:
@@ -42,6 +47,7 @@ class Mirror:
         self._report = report
         self._follower = ""
         """This mirror's name at the source."""
+        self._refused_cuts = 0
 
     def run(self) -> NoReturn:
         """Raises BackupError, or an error of the source. Outlasts outages once both have answered."""
@@ -144,9 +150,11 @@ class Mirror:
 
     def _follow(self, stream: ChangeStream, feeder: Feeder) -> None:
         for item in stream:
-            self._feed(feeder, [item])
+            for step in feeder.steps(item):
+                self._send(step, may_give_up=self._refused_cuts < NEWER_CUTS)
             if isinstance(item, Cut):
                 stream.confirm(item)
+                self._refused_cuts = 0
 
     def _stream(self, position: Position) -> ChangeStream:
         return ChangeStream(self._source, self._follower, position, self._report)
@@ -156,9 +164,11 @@ class Mirror:
             for step in feeder.steps(item):
                 self._send(step)
 
-    def _send(self, step: Step) -> dict[str, Any]:
-        """Repeats the step until the standby has done it. Raises: StandbyRefused, TargetError."""
-        is_troubled = False
+    def _send(self, step: Step, *, may_give_up: bool = False) -> dict[str, Any]:
+        """Repeats the step until the standby has done it.
+
+        Raises: StandbyRefused, TargetError; DiskFull if it `may_give_up`."""
+        is_troubled, full_count = False, 0
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
             body = codec.pack(step)
@@ -170,6 +180,10 @@ class Mirror:
             except KvError as error:
                 if not is_passing(error):
                     raise TargetError(error) from error
+                full_count += isinstance(error, DiskFull)
+                if may_give_up and full_count == FULL_TRIES:
+                    self._refused_cuts += 1
+                    raise
                 if not is_troubled:
                     self._say(f"waiting for the standby: {error.detail}")
                 is_troubled = True
