@@ -80,6 +80,7 @@ ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
 ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
+node.disk.guard: HELD_MAX HELD_BYTES_MAX
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
 node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
@@ -122,7 +123,7 @@ ports.etcd.transport.header_blocks: TABLE_BYTES_MAX
 ports.etcd.transport.http2: FLUSH_BYTES_MAX
 ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
 ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
-ports.redis.engine.commands.keys: _DROPPED_KEYS_MAX
+ports.redis.engine.commands.keys: _FLUSHED_BYTES_MAX _DROPPED_KEYS_MAX
 ports.redis.engine.stream: _SEQUENCE_MAX ID_MAX _ID_TEXT_BYTES_MAX
 ports.redis.engine.consumer_groups: PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMERS_MAX
 ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX

@@ -18,7 +18,7 @@ from kvstore.types import META_SHARD, LogIndex, ShardId, node_of
 SHORT_TIMES: Final = 16
 """A disk is short of space below this many times `free_bytes_min`. By default that is more than deletes can
 copy between two measurements."""
-SHARE: Final = 8
+SHARE: Final = 16
 BUSY_SHARE: Final = 512
 """All leaders together get the free space divided by one of these. The second lets small deletes go on while
 the node rewrites its files or catches up."""

@@ -3,8 +3,9 @@
 A tablet is the database of one replica. The storage engine rewrites its files as new writes push them down,
 which is too late for a tablet that has become quiet, and for a disk that is full.
 
-A delete first takes space, because it copies the value into the history. So on a full disk large deletes wait
-whenever a quarter of what was free has been used, until a rewrite has dropped the first copies.
+A delete first takes space, because it copies the value into the history. So while a disk is filling, large
+deletes wait whenever an eighth of what was free has been used, until a rewrite has dropped the first copies.
+The rewrite itself needs room for what has been written since the previous one.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ TABLET_BYTES_MIN: Final = MIB
 REST_S_MIN: Final = 1.0
 REST_TIMES: Final = 4
 """On a full disk, a pass over the tablets is followed by a rest this many times as long."""
-GROWTH_SHARE: Final = 0.25
+GROWTH_SHARE: Final = 0.125
 
 
 class _State(NamedTuple):
@@ -55,14 +56,14 @@ class Rewrites:
         self._rest_s = REST_S_MIN
         self._is_busy = False
         self._bytes_max: int | None = None
-        """While the disk is full: the size of the tablets at which deletes begin to wait."""
+        """While the disk is filling: the size of the tablets at which deletes begin to wait."""
         self.holds_deletes = False
         """The tablets have passed that size (see `allowances.py`)."""
 
     def sweep(self) -> None:
         """Called on each tick."""
         router = self._router
-        if not router.is_read_only:
+        if not self._maintenance.is_filling:
             self._bytes_max, self.holds_deletes = None, False
         elif self._bytes_max is None:
             self._bytes_max = self._byte_count() + int(GROWTH_SHARE * (self._maintenance.free_bytes or 0))
@@ -96,7 +97,7 @@ class Rewrites:
         seen, self._seen[machine] = self._seen.get(machine), state
         if state == self._rewritten.get(machine) or not self._is_open(replica, machine):
             return False
-        if self._router.is_read_only:
+        if self._router.is_read_only or self.holds_deletes:
             return True
         if state != seen or machine.byte_count() < TABLET_BYTES_MIN:
             return False

@@ -7,8 +7,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from kvstore.node.backup.followers import Followers
 from kvstore.node.disk import maintenance, rewrites
 from kvstore.node.disk.full_nodes import FullNodes
+from kvstore.node.disk.guard import DiskGuard
 from kvstore.node.disk.overdue import Overdue
 from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.meta import balancer
@@ -19,6 +21,7 @@ from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 STAGED = "tests/sim/stories/repair/test_full_disks.py::"
+PACED = "tests/sim/stories/repair/test_paced_deletes.py::"
 
 
 def _day(kind: str) -> Aim:
@@ -89,9 +92,48 @@ def backup_keeps_its_pins() -> Iterator[None]:
 @planted(
     13,
     "deletes use up the rest of a full disk",
-    shown_by=f"{STAGED}test_deletes_wait_for_a_rewrite_once_they_have_used_a_quarter_of_a_full_disk",
+    shown_by=f"{STAGED}test_deletes_wait_for_a_rewrite_once_they_have_used_an_eighth_of_a_full_disk",
     sign="was not held",
 )
 def deletes_are_never_held() -> Iterator[None]:
     with patch.object(rewrites, "GROWTH_SHARE", 100.0):
+        yield
+
+
+@planted(13, "expiry and leases go around the disk's guard", aim=_day("mass expiry"), sign="the last byte")
+def background_deletes_are_not_paced() -> Iterator[None]:
+    with patch.object(DiskGuard, "_lets_pass", lambda *_: True):
+        yield
+
+
+@planted(13, "a leader paces deletes by its own disk alone", aim=_day("mass expiry"), sign="the last byte")
+def allowances_of_followers_are_ignored() -> Iterator[None]:
+    credits_of = DiskGuard._credits_of
+
+    def own(self, replica):
+        return {node: each for node, each in credits_of(self, replica).items() if node == self._host.me}
+
+    with patch.object(DiskGuard, "_credits_of", own):
+        yield
+
+
+@planted(
+    13,
+    "a full standby refuses deletes",
+    shown_by=f"{PACED}test_a_full_standby_takes_deletes_and_the_smaller_puts_beside_them",
+    sign="disk-full",
+)
+def full_standby_stages_nothing() -> Iterator[None]:
+    with patch.object(DiskGuard, "_frees_standby", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a reclaim cuts off a mirror without need",
+    shown_by=f"{STAGED}test_a_reclaim_spares_a_follower_that_is_behind",
+    sign="was cut off",
+)
+def reclaim_ignores_followers() -> Iterator[None]:
+    with patch.object(Followers, "behind", lambda *_: []):
         yield

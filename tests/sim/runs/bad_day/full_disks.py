@@ -4,6 +4,7 @@ The log, the tablets and the snapshots of a node count against one capacity. The
 
 - One full disk of three refuses no write for long, and its node leads nothing.
 - A cluster whose keys are deleted accepts writes again: when their history ends, or at once after a reclaim.
+- The end of a lease or of many TTLs runs no disk out, though the keys are larger than its free space.
 - Frequent backups hold no history for good, and block no split.
 """
 
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from kvstore.files import join
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.features import SUPPORTED
-from kvstore.store.engine.memory import MemoryEngine, MemoryEngines
+from kvstore.store.engine.memory import FILE, MemoryEngine, MemoryEngines
 from kvstore.types import NodeId
 from tests.sim.stages.splits import unfinished_splits
 from tests.sim.world.cluster import DATA, SimCluster
@@ -26,7 +27,7 @@ from tests.sim.world.cluster import DATA, SimCluster
 if TYPE_CHECKING:
     from tests.sim.runs.bad_day.scenario import BadDay
 
-KINDS = ("one full disk", "full disks", "reclaim", "backups")
+KINDS = ("one full disk", "full disks", "reclaim", "backups", "mass expiry")
 """An aim may name one of these beside `full disk`."""
 FREE_BYTES_MIN = 800_000
 VALUE = "v" * 8_000
@@ -42,6 +43,7 @@ class LazyEngine(MemoryEngine):
     """Like RocksDB, it keeps the space of large deleted records until its files are rewritten."""
 
     _dead_bytes = 0
+    has_run_out = False
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:
         self._dead_bytes += sum(size for key in writes if (size := len(self.get(key) or b"")) > 1000)
@@ -52,7 +54,18 @@ class LazyEngine(MemoryEngine):
         files, dead_bytes, self._dead_bytes = self._files, self._dead_bytes, 0
         if dead_bytes:
             path = join(self.directory, f"dead-{files.entropy(6).hex()}")
+            self.has_run_out |= dead_bytes >= files.free_bytes(path)
             files.create(path, min(dead_bytes, files.free_bytes(path)))
+
+    def _save(self, directory: str) -> None:
+        """A flush needs room for what is new, and not for a second copy of the tablet."""
+        files, path, capacity = self._files, join(directory, FILE), self._files.capacity_bytes
+        if capacity is not None and files.exists(path):
+            files.capacity_bytes += files.byte_count(path)
+        try:
+            super()._save(directory)
+        finally:
+            files.capacity_bytes = capacity
 
     def byte_count(self) -> int:
         return super().byte_count() + self._dead_bytes + sum(map(self._files.byte_count, self._dead_files()))
@@ -90,6 +103,11 @@ def leave_free(cluster: SimCluster, name: NodeId, byte_count: int) -> None:
     files.capacity_bytes += byte_count - files.free_bytes(DATA)
 
 
+def has_run_out(cluster: SimCluster) -> bool:
+    replicas = (replica for process in cluster.processes.values() for replica in process.replicas())
+    return any(each.is_out_of_space or getattr(each.machine.engine, "has_run_out", 0) for each in replicas)
+
+
 class FullDisks:
     def __init__(self, day: BadDay) -> None:
         self._day = day
@@ -97,7 +115,7 @@ class FullDisks:
         named = [kind for kind in KINDS if kind in (day.aim.faults or ())]
         self._kind = day.rng.choice(named or (*KINDS, *KINDS[:2]))
         self._keys = (f"big/{number}" for number in count())
-        prepare(day.cluster, 600.0 if self._kind == "reclaim" else HISTORY_S)
+        prepare(day.cluster, 600.0 if self._kind in ("reclaim", "mass expiry") else HISTORY_S)
 
     def run(self) -> None:
         day = self._day
@@ -109,6 +127,8 @@ class FullDisks:
             self._fill_one()
         elif self._kind == "backups":
             self._back_up_often()
+        elif self._kind == "mass expiry":
+            self._expire_all()
         else:
             self._fill_most()
 
@@ -194,6 +214,30 @@ class FullDisks:
         if not day.wait(lambda: not any(each.node.host.full_nodes for each in self._processes()), FREE_S):
             day.failures.append("a few new values leave a disk full")
         for machine in self._cluster.machines.values():
+            machine.files.capacity_bytes = None
+
+    # ---- deletes in the background ---------------------------------------------------------------
+
+    def _expire_all(self) -> None:
+        day, cluster = self._day, self._cluster
+        day.ask(day.someone(), "POST", "/v1/leases", {"id": "big", "ttl": "10s"})
+        option = day.rng.choice(("lease=big", "ttl=10s"))
+        stored = [self._put(f"{next(self._keys)}?{option}", 5 * VALUE) for _ in range(50)]
+        if set(stored) != {201}:
+            day.errors.append(f"the keys were not stored: {stored}")
+        day.sleep(2.0)
+        for name in day.rng.sample(sorted(cluster.machines), day.rng.choice((1, 1, len(cluster.machines)))):
+            leave_free(cluster, name, day.rng.randint(FREE_BYTES_MIN, 3 * FREE_BYTES_MIN // 2))
+
+        def are_gone() -> bool:
+            engines = (replica.machine.engine for each in self._processes() for replica in each.replicas())
+            return not any(next(engine.scan(b"hbig/", b"hbig0"), None) for engine in engines)
+
+        if not day.wait(lambda: has_run_out(cluster) or are_gone(), 150.0, 0.5):
+            day.failures.append("paced deletes do not end")
+        elif day.wait(lambda: has_run_out(cluster), 2.0):
+            day.failures.append("deletes have used the last byte")
+        for machine in cluster.machines.values():
             machine.files.capacity_bytes = None
 
     # ---- backups ---------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.node.features import SUPPORTED
+from tests.sim.clients.stream_clients import Follower, full_backup
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
 from tests.sim.stages.recovering import DEAD, ask, lose, recover
@@ -69,18 +70,18 @@ def test_a_full_node_leads_if_no_other_can() -> None:
     assert script.value(N3, "k0") == "v0"
 
 
-def test_deletes_wait_for_a_rewrite_once_they_have_used_a_quarter_of_a_full_disk() -> None:
+def test_deletes_wait_for_a_rewrite_once_they_have_used_an_eighth_of_a_full_disk() -> None:
     script = _started(nodes=1)
     script.fill(N1, 2, value="v" * 120_000)
     script.run(2.0)
-    leave_free(script.cluster, N1, 250_000)
+    leave_free(script.cluster, N1, 500_000)
     script.run(1.2)
     disk = script.cluster.machines[N1].disk
-    disk.hung_lane, disk.hung_until = "store", script.world.now + 2.0
+    disk.hung_lane, disk.hung_until = "store", script.world.now + 3.0
     script.ask(N1, "DELETE", "/v1/kv/k0")
     script.run(0.3)
     delete = script.send(N1, "DELETE", "/v1/kv/k1")
-    script.run(1.0)
+    script.run(2.5)
     assert not delete.is_done, "the delete was not held"
     script.run(2.0)
     assert delete.status == 200
@@ -99,6 +100,35 @@ def test_a_reclaim_says_what_it_has_freed_and_spares_what_it_is_told_to() -> Non
     assert reclaimed["freed_bytes"] > 20 * len(VALUE)
     assert reclaimed["kept"] == []
     assert script.ask(N1, "GET", "/v1/kv/k0?revision=20").status == 410
+
+
+def _with_a_follower_behind() -> tuple[Script, Follower]:
+    script = _started(nodes=1)
+    follower = Follower(script, *full_backup(script)).restart()
+    follower.caught_up()
+    follower.kill()
+    script.fill(N1, 5)
+    return script, follower
+
+
+def test_a_reclaim_spares_a_follower_that_is_behind() -> None:
+    script, follower = _with_a_follower_behind()
+    reclaimed = _reclaim(script)
+    assert not script.replica(N1).machine.compacted, "the follower was cut off"
+    assert (len(reclaimed["spared"]), reclaimed["cut_off"], reclaimed["kept"]) == (1, [], [])
+    follower.restart().caught_up()
+    assert _reclaim(script)["spared"] == []
+    assert script.replica(N1).machine.compacted
+
+
+@pytest.mark.parametrize("query", ["?force=1", ""], ids=["forced", "full"])
+def test_a_reclaim_names_the_follower_that_it_cuts_off(query: str) -> None:
+    script, _ = _with_a_follower_behind()
+    if not query:
+        leave_free(script.cluster, N1, FREE_BYTES_MIN // 2)
+    reclaimed = _reclaim(script, query)
+    assert (reclaimed["spared"], len(reclaimed["cut_off"])) == ([], 1)
+    assert script.replica(N1).machine.compacted
 
 
 def test_a_reclaim_names_the_node_that_is_down() -> None:

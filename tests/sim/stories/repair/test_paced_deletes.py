@@ -1,0 +1,129 @@
+"""Deletes copy their values into the history, and the disk's guard keeps them from using the last byte."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.errors import DiskFull
+from kvstore.node.disk import guard
+from kvstore.ports.redis.engine.commands import keys as redis_keys
+from kvstore.ports.redis.service import sweeps
+from kvstore.types import NodeId
+from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, has_run_out, leave_free, prepare
+from tests.sim.stages.redis_stages import OK
+from tests.sim.stages.script import N1, N2, N3
+from tests.sim.stages.standby import Standby, cut, keys
+
+LARGE = "v" * 50_000
+
+
+class SmallDisks(Standby):
+    def start(self, *names: NodeId) -> None:
+        prepare(self.cluster, 600.0)
+        super().start(*names)
+
+    def leave_free(self, byte_count: int, *names: NodeId) -> None:
+        self.run(1.5)  # The tablets are flushed.
+        # A full node first frees what it can by itself.
+        for _ in range(3):
+            for name in names or self.cluster.processes:
+                leave_free(self.cluster, name, byte_count)
+            self.run(2.5)
+
+    def hold_deletes(self, name: NodeId) -> None:
+        """As during a long rewrite."""
+        rewrites = self.process(name).node.rewrites
+        rewrites.sweep, rewrites.holds_deletes = lambda: None, True
+        self.run(1.2)
+
+
+@pytest.mark.parametrize("free_bytes", [FREE_BYTES_MIN - 1, FREE_BYTES_MIN * 3 // 2])
+def test_flushdb_deletes_more_than_the_disk_has_free(free_bytes: int) -> None:
+    script = SmallDisks(nodes=1)
+    for number in range(30):
+        script.say(N1, f"SET {number} {LARGE}")
+    script.leave_free(free_bytes)
+    with patch.object(sweeps, "SLICE_BYTES_MAX", 1), patch.object(redis_keys, "_FLUSHED_BYTES_MAX", 60_000):
+        assert script.say(N1, "FLUSHDB") == OK
+        script.run_until(lambda: not script.replica(N1).machine.key_count, 90.0, "the keys are deleted")
+    script.run(2.0)
+    assert not has_run_out(script.cluster)
+
+
+def test_an_atomic_delete_that_cannot_fit_is_refused() -> None:
+    script = SmallDisks(nodes=1)
+    script.fill(N1, 10, value=LARGE)
+    script.say(N1, f"SET a {10 * LARGE}")
+    script.leave_free(FREE_BYTES_MIN + 100_000)
+    with patch.object(guard, "READ_BYTES", 100_000):
+        refusal = script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*")
+    assert (refusal.status, b"delete fewer keys" in refusal.body) == (507, True)
+    assert script.say(N1, "DEL a").startswith(b"-OOM deleted values")
+    assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
+
+
+def test_while_large_deletes_wait_small_ones_keepalives_and_compaction_go_on() -> None:
+    script = SmallDisks(nodes=1)
+    script.fill(N1, 1, value=LARGE)
+    script.put(N1, "small", "v")
+    script.json("POST", "/v1/leases", {"id": "l", "ttl": "20s"})
+    script.leave_free(FREE_BYTES_MIN // 2)
+    script.hold_deletes(N1)
+    large = script.send(N1, "DELETE", "/v1/kv/k0")
+    assert script.ask(N1, "DELETE", "/v1/kv/small").status == 200
+    assert script.ask(N1, "PUT", "/v1/leases/l/keepalive").status == 200
+    assert script.json("POST", "/v1/cluster/reclaim")["kept"] == []
+    assert not large.is_done
+    script.run(5.0)
+    assert (large.status, script.get(N1, "k0").status) == (429, 200)
+
+
+def test_a_held_delete_follows_the_leadership() -> None:
+    script = SmallDisks()
+    script.fill(N1, 1, value=LARGE)
+    script.leave_free(3 * FREE_BYTES_MIN, N3)
+    script.hold_deletes(N3)
+    delete = script.send(N1, "DELETE", "/v1/kv/k0")
+    script.run(0.2)
+    script.lead(N2)
+    assert not delete.is_done
+    script.process(N3).node.rewrites.holds_deletes = False
+    script.run(1.5)
+    assert delete.status == 200
+
+
+def test_a_majority_with_room_does_not_wait_long_for_one_node() -> None:
+    script = SmallDisks()
+    script.fill(N1, 1, value=LARGE)
+    script.leave_free(FREE_BYTES_MIN // 2, N3)
+    script.hold_deletes(N3)
+    assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 429
+    script.run(6.0)
+    assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
+
+
+def test_a_full_standby_takes_deletes_and_the_smaller_puts_beside_them() -> None:
+    script = SmallDisks(nodes=1)
+    script.claim()
+    script.feed(keys(("a", LARGE), ("b", LARGE)), cut(1))
+    script.leave_free(FREE_BYTES_MIN // 2)
+    [growing] = script.steps(keys(("c", "v")), cut(2))
+    assert script.step(growing)["status"] == 507
+    script.claim()
+    script.feed(keys(("c", "v"), ("a", None)), cut(3))
+    assert list(script.listed()) == ["b", "c"]
+    [growing] = script.steps(keys(("d", LARGE)), cut(4))
+    assert script.step(growing)["status"] == 507
+
+
+def test_a_node_is_not_ready_while_a_replica_cannot_apply() -> None:
+    script = SmallDisks(nodes=1)
+    with patch.object(script.replica(N1).machine.engine, "write", side_effect=DiskFull("no space")):
+        script.send(N1, "PUT", "/v1/kv/k", b"v")
+        script.run(0.5)
+        answer = script.ask(N1, "GET", "/readyz?verbose=1")
+    assert (answer.status, b"shards [0] cannot apply" in answer.body) == (503, True)
+    script.run(1.0)
+    assert script.ask(N1, "GET", "/readyz").status == 200
