@@ -30,7 +30,7 @@ from kvstore.store.queues.ops import Acknowledge, Purge
 from kvstore.store.redis.ops import Write
 from kvstore.store.results import Ok
 from kvstore.store.standby import apply as standby
-from kvstore.store.standby.ops import CutFacts, Drain, KeyRow, Row, Stage
+from kvstore.store.standby.ops import CutFacts, Drain, DrainGrouped, KeyRow, Row, Stage
 from kvstore.store.txn.ops import Prepare, Txn
 
 DELETING: Final = (
@@ -137,12 +137,15 @@ def _of_drain(machine: Machine, op: Drain, facts: CutFacts) -> Iterator[int]:
     if start is not None and start < keys.HEAD_END and machine.key_count:
         yield from _first(_of_heads(machine, start, keys.HEAD_END), standby.RECORDS_MAX, standby.BYTES_MAX)
         return
-    staged, read_bytes = _records(machine, own.staged_from or keys.STAGED, keys.staged_end(op.mark)), 0
+    staged = _records(machine, own.staged_from or keys.STAGED, keys.staged_end(op.mark))
+    read_bytes = replaced_bytes = 0
     for _, record in islice(staged, standby.RECORDS_MAX):
         row = _decode_row(record)
-        yield len(record) + (_of_key(machine, row.key) if isinstance(row, KeyRow) else 0)
+        replaced = _of_key(machine, row.key) if isinstance(row, KeyRow) else 0
+        yield len(record) + replaced
         read_bytes += len(record)
-        if read_bytes >= standby.BYTES_MAX:
+        replaced_bytes += replaced if isinstance(op, DrainGrouped) else 0
+        if max(read_bytes, replaced_bytes) >= standby.BYTES_MAX:
             return
 
 

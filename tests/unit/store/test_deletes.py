@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from kvstore.store import commands, deletes
 from kvstore.store.etcd import space, tree
 from kvstore.store.etcd.ops import EtcdRevoke, EtcdShrink, EtcdTxn
@@ -74,9 +76,11 @@ def test_deletes_in_queues_are_estimated(tablet: Tablet) -> None:
 
 def test_the_drain_of_a_standby_is_estimated(tablet: Tablet) -> None:
     facts, marks = standby.CutFacts(1, 1, 1), [standby.mark_of(1, batch) for batch in range(3)]
-    rows = [(number, standby.KeyRow(b"%d" % number, VALUE)) for number in range(3)]
+    rows = [(number, standby.KeyRow(b"%d" % number, VALUE)) for number in range(4)]
     tablet.run(standby.BeginStandby(b"id", "paris"), standby.Stage(b"id", marks[0], rows))
     tablet.run(standby.Drain(b"id", marks[0], facts))
-    tablet.run(standby.Stage(b"id", marks[1], [(0, standby.KeyRow(b"0"))]))
+    tablet.run(standby.Stage(b"id", marks[1], [(0, standby.KeyRow(b"0")), (1, standby.KeyRow(b"1"))]))
+    with patch("kvstore.store.standby.apply.BYTES_MAX", len(VALUE)):
+        assert_deletes(tablet, standby.DrainGrouped(b"id", marks[1], facts), 1)
     assert_deletes(tablet, standby.Drain(b"id", marks[1], facts), 1)
     assert_deletes(tablet, standby.Drain(b"id", marks[2], facts._replace(is_full=True)), 2)
