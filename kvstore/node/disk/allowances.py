@@ -22,6 +22,8 @@ SHARE: Final = 16
 BUSY_SHARE: Final = 512
 """All leaders together get the free space divided by one of these. The second lets small deletes go on while
 the node rewrites its files or catches up."""
+TINY_BYTES: Final = 1024
+"""The least allowance. It frees no disk, but lets keys go that stand for a lock or a leader."""
 BUSY_S: Final = 10.0
 OPTIONAL_SHARE: Final = 4
 """A majority with room does not wait for a node that has been busy for `BUSY_S`, or has less than
@@ -53,8 +55,8 @@ class Allowances:
         leader_count = len({node_of(each.core.leader) for each in replicas if each.core.leader}) or 1
         room = max(0, free_bytes - self._reserve_bytes)
         allowance = DeleteAllowance(
-            byte_count=room // (BUSY_SHARE if is_busy else SHARE) // leader_count,
-            delete_bytes_max=room // max(2, leader_count),
+            byte_count=max(TINY_BYTES, room // (BUSY_SHARE if is_busy else SHARE) // leader_count),
+            delete_bytes_max=max(TINY_BYTES, room // max(2, leader_count)),
             is_busy=is_busy,
             is_optional=now - self._idle_at > BUSY_S or free_bytes < self._free_bytes_min // OPTIONAL_SHARE,
         )

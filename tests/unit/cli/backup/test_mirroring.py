@@ -13,9 +13,11 @@ from kvstore.backup.errors import BackupError
 from kvstore.backup.mirroring import Mirror
 from kvstore.cli.global_settings import Settings
 from kvstore.core.backup.mirror import Feeder
+from kvstore.errors import DiskFull
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from kvstore.store.standby.ops import CutFacts
+from tests.sim.stages.standby import cut
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script
 
@@ -46,6 +48,18 @@ def test_the_cut_of_a_full_copy_ends_after_its_leases_and_users_were_read(monkey
     mirror._send = lambda step: facts.append(CutFacts(*step["cut"]))
     mirror._copy_and_follow(Feeder(b"s", 1, is_full=True), script.id)
     assert [(each.time_ms, each.until_ms) for each in facts] == [(0, 5)]
+
+
+def test_a_cut_that_a_full_standby_refuses_is_given_up_for_a_newer_one_but_not_for_ever(monkeypatch) -> None:
+    monkeypatch.setattr(mirroring, "AGAIN_S", 0)
+    monkeypatch.setattr(mirroring, "NEWER_CUTS", 1)
+    target, stream = Mock(), Mock(__iter__=lambda _: iter([cut(1)]))
+    target.call.side_effect = [*[DiskFull("full")] * 3 * mirroring.FULL_TRIES, {"done": True}]
+    mirror = Mirror(None, target, print, may_recopy=False)
+    with pytest.raises(DiskFull):
+        mirror._follow(stream, Feeder(b"s", 1, is_full=False))
+    mirror._follow(stream, Feeder(b"s", 2, is_full=False))
+    stream.confirm.assert_called_once()
 
 
 @pytest.mark.parametrize(
