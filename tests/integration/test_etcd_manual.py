@@ -80,7 +80,7 @@ def test_a_held_lock_survives_a_restore_into_other_shards(tmp_path):
 
         released(SECOND_RELEASE, tmp_path)
         assert "need backup format 2" in released_kvctl("backup", "create", "refused").stderr
-        assert "has format 2" in released_kvctl("backup", "verify", backup).stderr
+        assert "has format 3" in released_kvctl("backup", "verify", backup).stderr
 
     with cluster_with_port(tmp_path / "new", shards=2) as new:
         restored = kvctl(new, "backup", "restore", backup)
