@@ -16,6 +16,7 @@ from kvstore.client.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Diverged, ShardPosition
 from kvstore.core.backup.messages import LeasesPage, LeasesRequest
 from kvstore.core.backup.reader import history_request
+from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import Compacted, KvError
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
@@ -106,7 +107,8 @@ def redis_records(driver: Driver) -> Iterator[list[Any]]:
         after: bytes | None = REDIS
         while after is not None and after.startswith(REDIS):
             rows, after, _ = driver.call(page(shard["id"], after, shard["revision"], 2), None)
-            yield from (row[:3] for row in rows if row[0].startswith(REDIS))
+            keys = (KeyRow(*row) for row in rows)
+            yield from ([row.key, row.value, row.content_type] for row in keys if row.key.startswith(REDIS))
         release(driver, shard["id"], backup_id)
 
 
