@@ -34,8 +34,8 @@ from kvstore.service.quotas import restore_quotas
 from kvstore.store import commands
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
 from kvstore.store.etcd.space import PREFIX, TAG
-from kvstore.store.kv.ops import Put
-from kvstore.store.leases.ops import Grant, LeaseId, Own, Owner, Renew
+from kvstore.store.kv.ops import Origin, Put
+from kvstore.store.leases.ops import STAND_IN_TTL_MS, Grant, LeaseId, Own, Owner, Renew
 from kvstore.store.ops import BaseOp, Key, R
 from kvstore.store.queues.layout import hold_in
 from kvstore.store.redis.restore import RedisRestore, RedisRow
@@ -58,7 +58,7 @@ class KeyRow(NamedTuple):
     content_type: Annotated[str, msgspec.Meta(pattern=r"\A[^\r\n]*\Z")] | None
     lease: LeaseId | None
     ttl_ms: _TtlMs | None
-    origin: ops.Origin | None = None
+    origin: Origin | None = None
 
 
 class LeaseRow(NamedTuple):
@@ -170,7 +170,7 @@ class _AllShards:
             grants.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
             if owner is not None:
                 further.setdefault(home, []).append(Own([lease_id], owner))
-            if ttl_ms == ops.STAND_IN_TTL_MS and has_stand_ins:
+            if ttl_ms == STAND_IN_TTL_MS and has_stand_ins:
                 further.setdefault(home, []).append(ops.StartStandIns([lease_id]))
         await gather(spawn(self._write(home, ops.Restore(restore_id, each))) for home, each in grants.items())
         await gather(
@@ -195,7 +195,7 @@ class _AllShards:
         await gather(spawn(self._put(restore_id, shard, each, origins)) for shard, each in puts.items())
 
     async def _put(
-        self, restore_id: bytes, shard: ShardId, puts: list[Any], origins: dict[bytes, ops.Origin]
+        self, restore_id: bytes, shard: ShardId, puts: list[Any], origins: dict[bytes, Origin]
     ) -> None:
         """Write keys to one shard. A key is skipped unless an earlier step has granted its lease."""
         for _ in range(ATTACHMENTS_MAX):

@@ -33,8 +33,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
 from kvstore.rules.access import directory as directories
 from kvstore.rules.access.directory import EMPTY, Directory
+from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
 from kvstore.store.queues.layout import DUES, HOLDS, hold_in
-from kvstore.store.restore.ops import STAND_IN_MS, STAND_IN_TTL_MS
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to

@@ -38,6 +38,12 @@ EndKind = Annotated[int, Meta(ge=1, le=2)]
 EndedGeneration = tuple[LeaseId, Positive, EndKind]
 """A lease id, its generation, and how that generation ended."""
 
+STAND_IN_TTL_MS: Final = 1
+STAND_IN_MS: Final = 60_000
+"""A copy may have a key without its lease, which ended before it was read. Such a key gets a *stand-in*: a
+lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive to extend it. So a
+holder learns of the end, which may have deleted its other keys already."""
+
 
 class GenerationResult(Ok):
     generation: int

@@ -22,12 +22,11 @@ from kvstore.store.format import keys
 from kvstore.store.kv import compaction, mvcc
 from kvstore.store.kv.attachments import find_lease, write_lease
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
+from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
 from kvstore.store.queues.apply import adopt_hold
 from kvstore.store.restore.ops import (
-    STAND_IN_MS,
-    STAND_IN_TTL_MS,
     BeginRestore,
     BeginRestoreResult,
     EndRestore,

@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
-from kvstore.store.kv.ops import PUT, Put
+from kvstore.store.kv.ops import PUT, Origin, Put
 from kvstore.store.leases.ops import GRANT, RENEW, Grant, LeaseId, Renew
-from kvstore.store.ops import BaseOp, Count, Key, Positive, Runs, Spec, checked_among
+from kvstore.store.ops import BaseOp, Count, Key, Runs, Spec, checked_among
 from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
@@ -20,17 +20,10 @@ RESTORE_HOLDS: Final = 97
 RESTORE_VERSIONS: Final = 110
 START_STAND_INS: Final = 111
 
-STAND_IN_TTL_MS: Final = 1
-STAND_IN_MS: Final = 60_000
-"""A copy may have a key without its lease, which ended before it was read. Such a key gets a *stand-in*: a
-lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive to extend it. So a
-holder learns of the end, which may have deleted its other keys already."""
 
 BACKUP_ID_BYTES_MAX: Final = 64
 
 RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
-Origin = tuple[Positive, Annotated[int, Meta(ge=1, le=1 << 62)]]
-"""The create revision and the version of a key in the cluster that it is copied from."""
 
 _RESTORING: Final[dict[int, type[BaseOp[Ok]]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
 

@@ -26,11 +26,10 @@ from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attribute
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases import apply as leases
-from kvstore.store.leases.ops import ATTACH
+from kvstore.store.leases.ops import ATTACH, STAND_IN_TTL_MS
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues.apply import adopt_hold
 from kvstore.store.queues.layout import HOLDS
-from kvstore.store.restore.ops import STAND_IN_TTL_MS
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
 from kvstore.store.standby import revisions, state

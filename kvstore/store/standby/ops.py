@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.core.backup.changes import are_all_shards
+from kvstore.store.kv.ops import Origin
 from kvstore.store.leases.ops import HOME_PREFIX, LeaseId, Owner, Shard
 from kvstore.store.ops import BaseOp, Key, Positive, Runs, Spec
-from kvstore.store.restore.ops import Origin
 from kvstore.store.results import Ok
 
 BEGIN_STANDBY: Final = 89

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 
-from kvstore.store.etcd.space import PREFIX
+from kvstore.reserved import ETCD_KEYS
 from kvstore.store.standby.ops import KeyRow, Row
 
 
 def grouped(rows: Sequence[KeyRow]) -> list[Iterable[KeyRow]]:
     """Returns the rows of each revision. A revision can change a key only once, so its last row counts."""
-    of_etcd = groupby((row for row in rows if row.key.startswith(PREFIX)), _etcd_revision)
-    others = [row for row in rows if not row.key.startswith(PREFIX)]
+    of_etcd = groupby((row for row in rows if row.key.startswith(ETCD_KEYS)), _etcd_revision)
+    others = [row for row in rows if not row.key.startswith(ETCD_KEYS)]
     return [_last_of_each_key(others), *(_last_of_each_key(group) for _, group in of_etcd)]
 
 

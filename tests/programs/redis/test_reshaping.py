@@ -138,7 +138,7 @@ def test_the_largest_string_is_restored_and_the_last_release_is_refused_a_backup
 
         released(SECOND_RELEASE, tmp_path)
         assert "Redis port, which need backup format 2" in released_kvctl("backup", "create", "no").stderr
-        assert "has format 2" in released_kvctl("backup", "verify", backup).stderr
+        assert "has format 3" in released_kvctl("backup", "verify", backup).stderr
     with redis_cluster(tmp_path / "new", nodes=1, shards=2) as new:
         restored = kvctl(new, "backup", "restore", backup)
         assert restored.returncode == 0, restored.stderr

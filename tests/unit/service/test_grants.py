@@ -180,6 +180,7 @@ CASES: dict[str, Case] = {
     "backups.keys": Case("admin", lambda s, c: s.backups.keys(c, SHARD, 0, None)),
     "backups.records": Case("admin", lambda s, c: s.backups.records(c, b"")),
     "changes.cut": Case("admin", lambda s, c: s.changes.cut(c, messages.CutRequest(""))),
+    "changes.history": Case("admin", lambda s, c: s.changes.history(c, messages.HistoryRequest("", []))),
     "changes.keys": Case("admin", lambda s, c: s.changes.keys(c, SHARD, messages.KeysRequest("", 1, 1))),
     "changes.leases": Case("admin", lambda s, c: s.changes.leases(c, SHARD, messages.LeasesRequest(""))),
     "changes.report": Case("admin", lambda s, c: s.changes.report(c, "a", messages.Report(""))),

@@ -19,9 +19,9 @@ from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.redis.engine import layout
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
+from kvstore.store.leases.ops import STAND_IN_MS
 from kvstore.store.queues.layout import Hold, Layout, Summary
 from kvstore.store.redis.space import prefix_of
-from kvstore.store.restore.ops import STAND_IN_MS
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import DRAIN_GROUPED
 from kvstore.store.standby.state import HOME_KEY

@@ -11,8 +11,8 @@ import pytest
 from kvstore.core.backup.changes import Records
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
+from kvstore.store.leases.ops import STAND_IN_MS
 from kvstore.store.redis.space import FLUSHING, prefix_of
-from kvstore.store.restore.ops import STAND_IN_MS
 from kvstore.store.standby import apply
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.clients.stream_clients import PACKED

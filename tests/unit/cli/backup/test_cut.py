@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.backup.full import copying
-from kvstore.store.restore.ops import STAND_IN_MS
+from kvstore.store.leases.ops import STAND_IN_MS
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.backup.test_commands import restore
 

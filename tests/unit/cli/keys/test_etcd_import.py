@@ -93,13 +93,16 @@ def test_a_refused_key_and_a_limit_are_reported(run, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_keys", [False, True])
-def test_a_backup_has_format_2_only_if_it_needs_it(run, cluster, tmp_path, has_keys):
+@pytest.mark.parametrize(("newest", "has_keys", "written"), [(2, False, 1), (2, True, 2), (3, True, 3)])
+def test_a_backup_has_format_2_only_if_it_needs_it(
+    run, cluster, tmp_path, monkeypatch, newest, has_keys, written
+):
+    monkeypatch.setattr("kvstore.backup.full.copying.FORMAT", newest)
     run("put", "plain", "1")
     if has_keys:
         run("import", stdin=TEXT.encode())
     assert run("backup", "create", str(tmp_path)).exit_code == 0
-    assert backup_files.read_manifest(tmp_path).format == 1 + has_keys
+    assert backup_files.read_manifest(tmp_path).format == written
     with LiveCluster() as new:
         for _ in range(2):
             done = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
