@@ -184,9 +184,12 @@ class FullDisks:
         if self._delete_all():
             self._expect_room()
 
-    def _delete_all(self) -> bool:
+    def _delete_all(self, prefix: str = "big/") -> bool:
         day = self._day
-        status, answer = day.ask(day.someone(), "DELETE", "/v1/kv?prefix=big/&confirm=*")
+        status, answer = day.ask(day.someone(), "DELETE", f"/v1/kv?prefix={prefix}&confirm=*")
+        if status == 507 and "delete fewer keys" in answer["detail"] and prefix == "big/":
+            # The 8 MiB of one range delete are not scaled down with the disks.
+            return all(self._delete_all(f"{prefix}{digit}") for digit in range(10))
         if status != 200:
             day.failures.append(f"the keys cannot be deleted: {status} {answer}")
         return status == 200
