@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 from tests.sim.checks.coverage import Coverage
 from tests.sim.runs.bad_day.scenario import BadDay
 from tests.sim.runs.cluster_changes import splits_shards
+from tests.sim.runs.copies.scenario import Copies
 from tests.sim.runs.from_one_node import FromOneNode
 from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.runs.through_etcd import ThroughEtcd
@@ -33,6 +34,7 @@ KINDS: dict[str, type[Scenario]] = {
     "redis": ThroughRedis,
     "bad-day": BadDay,
     "cores": WithCores,
+    "copies": Copies,
 }
 """By the flag that chooses them."""
 
@@ -61,6 +63,7 @@ def main() -> int:
     kinds.add_argument("--redis", action="store_true", help="clients of the Redis port, see through_redis.py")
     kinds.add_argument("--bad-day", action="store_true", help="a majority is lost, see bad_day/scenario.py")
     kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
+    kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",

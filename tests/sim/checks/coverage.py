@@ -81,7 +81,10 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.support.sim_files (disk)": ("kvstore.files.OsFiles",),
     "kvstore.store.engine.memory (tablets; not with --rocksdb)": ("kvstore.store.engine.rocks",),
     "nothing (it only sends commands that read, for the console)": ("kvstore.ports.redis.service.browsing",),
-    "nothing (a tool to look at logs)": ("kvstore.core.wal.dump",),
+    "nothing (tools that read the files of a stopped node)": (
+        "kvstore.core.wal.dump",
+        "kvstore.node.repair.salvage",
+    ),
     "nothing (the simulated network speaks no TLS)": (
         "kvstore.server.certificates",
         "kvstore.base.tls.certificates",

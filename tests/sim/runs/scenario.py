@@ -180,7 +180,7 @@ class Scenario:
         history = Random(f"{self.seed}/history").choice((100_000, 100_000, SHORT_HISTORY))
         if self.aim.keeps_little:
             history = SHORT_HISTORY
-        cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), 3, history)
+        cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), min(nodes, 3), history)
         cluster.config = _config(cluster.config, Random(f"{self.seed}/config"), self.aim)
         if self._splits:
             # These runs last longer and have more clients.

@@ -15,6 +15,9 @@ from typing import Any
 
 from tests.support.sim_files import Crashed
 
+EPOCH_S = 1_800_000_000
+"""The Unix time at which a world begins."""
+
 
 class Event:
     __slots__ = ("args", "callback", "is_over")
@@ -144,7 +147,7 @@ class SimRuntime:
         return max(self.world.now, self.busy_until) * self.rate + self.offset
 
     def wall_s(self) -> float:
-        return 1_800_000_000 + self.world.now
+        return EPOCH_S + self.world.now
 
     def block(self, lane: str) -> None:
         """Account for a blocking disk call. Outside a thread, it delays everything else on the loop."""

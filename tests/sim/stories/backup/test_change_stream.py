@@ -14,8 +14,6 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.core.backup import reader
 from kvstore.core.backup.changes import Keys, Leases, StreamLost
 from kvstore.core.wire import peer
-from kvstore.ports.etcd.api.methods import METHODS
-from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store import commands, journal
 from kvstore.store.format import keys
 from kvstore.store.kv.queries import Revision
@@ -25,11 +23,9 @@ from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import PACKED, Copy, Follower, full_backup
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.stages.recovering import lose, recover
-from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.standby import Standby
 from tests.sim.stages.standby import cut as cut_of_source
-from tests.support.etcd_calls import LocalCall
 
 NODES = (N1, N2, N3)
 
@@ -279,33 +275,6 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert sum(isinstance(item, Leases) and item.is_reset for item in follower.items) == 1
     clock_ms = follower.cuts[-1][0].position.clocks()(b"longer")
     assert 46_000 < copy.rows[b"longer"][4] - clock_ms < 50_000, "an idle shard's clock stands still"
-
-
-@pytest.mark.slow
-def test_the_stream_carries_the_keys_of_both_ports() -> None:
-    script = RedisScript(shards=2)
-    follower = followed(script)
-
-    def etcd(name: str, **fields: Any) -> None:
-        call = LocalCall(EtcdPort(script.process(N2).etcd.service), name, METHODS[name].request(**fields))
-        script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
-        assert call.failure is None, call.failure
-
-    etcd("LeaseGrant", ID=7, TTL=600)
-    etcd("Put", key=b"leased", lease=7)
-    for key in (b"twice", b"twice", b"gone"):
-        etcd("Put", key=key, value=b"v")
-    for command in ("SET a 1", "RPUSH list a b", "HSET hash f v", "SET brief 1"):
-        script.say(N1, command)
-    copy = assert_like_a_backup(follower)
-    assert (copy.rows[b"_etcd/{etcd}/twice"][-1], len(copy.leases)) == (2, 1)
-    etcd("LeaseRevoke", ID=7)
-    etcd("DeleteRange", key=b"gone")
-    for command in ("EXPIRE a 100", "DEL hash", "PEXPIRE brief 1"):
-        script.say(N1, command)
-    script.run(2.0)
-    later = assert_like_a_backup(follower)
-    assert len(later.rows) <= len(copy.rows) - 4
 
 
 def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:

@@ -1,0 +1,1 @@
+"""One oracle for all copies: backups, archives and standbys. Begin with `scenario.py`."""

@@ -1,0 +1,43 @@
+"""Tries out on a copy what no view of it shows. Each function raises `Failed`."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+
+from tests.sim.runs.copies.ports import Failed, Ports
+from tests.sim.runs.copies.workload import TRIPLET
+
+
+def read_without_mirror(standby: Ports) -> None:
+    """A standby that has part of a cut refuses all reads. Otherwise each port must answer."""
+    try:
+        standby.http("GET", "/v1/kv")
+    except Failed:
+        return
+    _read_history(standby)
+    standby.redis(1, "KEYS *")
+
+
+def revoke_all(ports: Ports) -> None:
+    """No reading shows whether a key will end with its lease."""
+    for lease in ports.etcd("LeaseLeases").get("leases", ()):
+        ports.etcd("LeaseRevoke", ID=lease["ID"])
+    for lease in ports.http("GET", "/v1/leases")["leases"]:
+        ports.http("DELETE", f"/v1/leases/{lease['lease']}")
+    if left := [each["key"] for each in ports.http("GET", "/v1/kv?limit=1000")["items"] if each.get("lease")]:
+        raise Failed(f"{left} outlive their leases")
+
+
+def _read_history(ports: Ports) -> None:
+    """A standby has a history of its own, in which no revision may show half of an etcd transaction."""
+    for item in ports.etcd("Range", key=b"k", range_end=b"l").get("kvs", ()):
+        if not b64decode(item["value"]).startswith(TRIPLET):
+            continue
+        try:
+            then = ports.etcd("Range", key=b"k", range_end=b"l", revision=item["mod_revision"])["kvs"]
+        except Failed as failure:
+            if "compacted" not in str(failure):
+                raise
+        else:
+            if sum(each["value"] == item["value"] for each in then) != 3:
+                raise Failed(f"etcd's revision {item['mod_revision']} shows half a transaction")

@@ -1,0 +1,162 @@
+"""The real `kvctl` on virtual time, for the commands that copy a cluster. Its connections, threads, clocks
+and random numbers are replaced. Its files are real."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import pkgutil
+import random
+import secrets
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+from types import ModuleType, SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import click
+
+from kvstore.cli import global_settings, output
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.main import cli
+from kvstore.client.blocking import driver
+from kvstore.client.exchange import CLOSED, Failure, Fault, Reply, Send
+from tests.sim.world import threads
+from tests.sim.world.cluster import SimCluster
+from tests.sim.world.threads import Event, Future, Program, this_program
+from tests.sim.world.world import EPOCH_S, World
+
+PACKAGES = ("kvstore.backup", "kvstore.cli.backup")
+Link = Callable[[Send], Reply | Failure]
+
+
+class Kvctl(Program):
+    """One run of a command, within `virtual_kvctl`. All its requests go through `link`."""
+
+    def __init__(self, world: World, link: Link, *arguments: object) -> None:
+        super().__init__(world)
+        self.link = link
+        self.ended = Event()
+        self.exit_code = 0
+        self.said: list[str] = []
+        self.shown: Any = None
+        """The result that it would print."""
+        self.spawn(lambda: self._run([str(each) for each in arguments]))
+
+    def _run(self, arguments: list[str]) -> None:
+        self.world.note(f"kvctl {' '.join(arguments[:2])}")
+        try:
+            cli.main(arguments, "kvctl", standalone_mode=False)
+        except click.ClickException as error:
+            self.exit_code = error.exit_code
+            self.say(error.message)
+        self.kill()
+        self.ended.set()
+
+    def say(self, text: str) -> None:
+        self.said.append(text)
+        self.world.note(text)
+
+
+def endpoints(cluster: SimCluster) -> str:
+    return ",".join(node.client for node in cluster.config.nodes)
+
+
+def node_at(clusters: list[SimCluster], address: str) -> tuple[SimCluster, str]:
+    return next((each, node.id) for each in clusters for node in each.config.nodes if node.client == address)
+
+
+def exchange(clusters: list[SimCluster], send: Send) -> Reply | Failure:
+    """Sends a request to the node with that address, and waits for the answer."""
+    cluster, name = node_at(clusters, send.address)
+    answer, process = Future(), cluster.processes.get(name)
+    if process is None:
+        return Failure(Fault.NOT_SENT, "connection refused")
+    request, until = cluster.request(name, *send.request, answer.settle), cluster.world.now + send.timeout_s
+    while not answer.ended.wait(0.1):
+        if not process.runtime.is_alive:
+            return Failure(Fault.LOST, "connection reset")
+        if cluster.world.now >= until:
+            cluster.hang_up(name, request)
+            return Failure(Fault.TIMED_OUT, "no answer")
+    response = answer.result()
+    headers = {name.lower(): value for name, value in response.headers.items()}
+    return Reply(response.status, headers, bytes(response.body))
+
+
+class _Pool:
+    def __init__(self, *_: object) -> None:
+        self.is_closed = False
+
+    def exchange(self, send: Send) -> Reply | Failure:
+        threads.sleep(0.0)
+        return CLOSED if self.is_closed else this_program().link(send)
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class _Latch(Event):
+    release = Event.set
+
+
+@contextmanager
+def virtual_kvctl(world: World) -> Iterator[None]:
+    stand_ins = _stand_ins(world)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")}
+    with ExitStack() as stack:
+        for module in (driver, global_settings, output, *_modules()):
+            for name, value in list(vars(module).items()):
+                if id(value) in stand_ins:
+                    stack.enter_context(patch.object(module, name, stand_ins[id(value)]))
+        for each in (
+            patch.dict(os.environ, environment, clear=True),
+            patch.object(signal, "signal", lambda *_: None),
+            patch.multiple(os, fsync=lambda _: None, fdatasync=lambda _: None),
+            patch.object(
+                Settings, "show", lambda _, shown, *__, **___: setattr(this_program(), "shown", shown)
+            ),
+        ):
+            stack.enter_context(each)
+        yield
+
+
+def _modules() -> Iterator[ModuleType]:
+    for package in PACKAGES:
+        for each in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
+            yield importlib.import_module(each.name)
+
+
+def _stand_ins(world: World) -> dict[int, object]:
+    """By the id of what they replace."""
+    rng = random.Random(f"{world.seed}/kvctl")
+
+    class Datetime(datetime):
+        @classmethod
+        def now(cls, tz: Any = None) -> datetime:
+            return datetime.fromtimestamp(EPOCH_S + world.now, tz)
+
+    def like(module: ModuleType, **changed: object) -> tuple[object, object]:
+        return module, SimpleNamespace(**vars(module) | changed)
+
+    pairs = (
+        like(time, sleep=threads.sleep, monotonic=lambda: world.now, time=lambda: EPOCH_S + world.now),
+        like(threading, Thread=threads.Thread, Event=Event),
+        like(secrets, token_hex=lambda count: rng.randbytes(count).hex()),
+        like(socket, gethostname=lambda: "operator"),
+        like(os, getpid=lambda: 1),
+        (output.say, lambda text: this_program().say(text)),
+        (random, rng),
+        (datetime, Datetime),
+        (ThreadPoolExecutor, threads.ThreadPoolExecutor),
+        (driver.now_s, lambda: world.now),
+        (driver.Latch, _Latch),
+        (driver.Pool, _Pool),
+    )
+    return {id(real): stand_in for real, stand_in in pairs}
