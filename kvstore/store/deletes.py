@@ -1,6 +1,6 @@
 """Estimates the disk space that an op takes by deleting keys, each of which is copied into the history.
 
-A leader asks this before it proposes the op (`node/disk/guard.py`). The estimate reads the applied state, and
+A leader asks this before it proposes the op (see `DiskGuard`). The estimate reads the applied state, and
 counts both branches of a transaction. No result of an op depends on it.
 """
 

@@ -1,7 +1,7 @@
 """Tells the leaders how many bytes their deletes may take of this node's disk, while that is short of space.
 
 Each allowance is a share of what is free at a measurement, and lasts until the next one. So deletes slow down
-as the disk fills, and leave its last bytes alone. `guard.py` spends the allowances. Below feature level 4 a
+as the disk fills, and leave its last bytes alone. `DiskGuard` spends the allowances. Below feature level 4 a
 leader knows only that of its own disk.
 """
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import DeleteAllowance
-from kvstore.node.disk.guard import DiskGuard
+from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.host import Host
 from kvstore.types import META_SHARD, LogIndex, ShardId, node_of
 

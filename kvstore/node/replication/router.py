@@ -24,8 +24,8 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
-from kvstore.node.disk.guard import DiskGuard
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
+from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.forwarding import DOUBT_S, Forwarder, ForwardReceiver
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leaders import KnownLeaders

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from kvstore.node.backup.followers import Followers
 from kvstore.node.disk import maintenance, rewrites
 from kvstore.node.disk.full_nodes import FullNodes
-from kvstore.node.disk.guard import DiskGuard
 from kvstore.node.disk.overdue import Overdue
 from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.meta import balancer
+from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.router import Router
 from kvstore.service.backup import Backups
 from kvstore.store.kv import compaction

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import DiskFull
-from kvstore.node.disk import guard
+from kvstore.node.replication import disk_guard
 from kvstore.ports.redis.engine.commands import keys as redis_keys
 from kvstore.ports.redis.service import sweeps
 from kvstore.types import NodeId
@@ -57,7 +57,7 @@ def test_an_atomic_delete_that_cannot_fit_is_refused() -> None:
     script.fill(N1, 10, value=LARGE)
     script.say(N1, f"SET a {10 * LARGE}")
     script.leave_free(FREE_BYTES_MIN + 100_000)
-    with patch.object(guard, "READ_BYTES", 100_000):
+    with patch.object(disk_guard, "READ_BYTES", 100_000):
         refusal = script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*")
     assert (refusal.status, b"delete fewer keys" in refusal.body) == (507, True)
     assert script.say(N1, "DEL a").startswith(b"-OOM deleted values")

@@ -2,7 +2,7 @@
 
 It refuses writes that add data while the shard is full, and paces deletes. A delete first takes space,
 because it copies the value into the history. So each node that is short of space gives every leader an
-allowance of bytes per second (`allowances.py`), and a delete waits until all voters have some left.
+allowance of bytes per second (`disk/allowances.py`), and a delete waits until all voters have some left.
 
 Ops that delete no key never wait: compaction, keepalives and the expiry of locks, for instance. The deletes
 of a transaction count when it prepares, so its decision does not wait either.
