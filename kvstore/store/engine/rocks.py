@@ -421,6 +421,8 @@ class RocksEngines:
         options.set_level_compaction_dynamic_level_bytes(True)
         options.set_max_bytes_for_level_base(64 * MIB)
         options.set_target_file_size_base(16 * MIB)
+        # A compaction needs room for all its output, and the default is more than `storage.free_bytes_min`.
+        options.set_max_compaction_bytes(64 * MIB)
         options.set_max_background_jobs(2)
         # Otherwise the end of a scan, on the event loop, deletes the tables that were replaced during it.
         options.set_avoid_unnecessary_blocking_io(True)
