@@ -15,7 +15,7 @@ from msgspec.json import decode
 from msgspec.structs import asdict
 
 from kvstore.store.queues.layout import DUES, HOLDS, SUMMARIES, Hold, Summary
-from tests.sim.runs.copies.ports import Ports
+from tests.sim.runs.copies.ports import Failed, Ports
 from tests.sim.runs.copies.workload import COUNTER, DATABASES, LOCKS, SCRIPTS
 from tests.sim.world.threads import ThreadPoolExecutor
 
@@ -115,6 +115,8 @@ def _lists(ports: Ports) -> Things:
     yield "authentication", {"mode": ports.http("GET", "/v1/auth")["mode"]}
     for kind in LISTS:
         for each in ports.http("GET", f"/v1/{kind}")[kind]:
+            if kind == "quotas" and each["used_keys"] is None:
+                raise Failed("the use of a quota is not counted yet")
             yield f"{kind[:-1]} {each.get('name') or each[kind[:-1]]}", each
 
 
