@@ -1,7 +1,6 @@
 """kvctl's exit codes. Scripts depend on them: codes may be added, but never changed."""
 
 from kvstore import errors
-from kvstore.backup.errors import CheckFailed, Misuse
 
 OK = 0
 FAILURE = 1
@@ -30,9 +29,9 @@ _BY_CLASS: tuple[tuple[tuple[type[errors.KvError], ...], int], ...] = (
         ),
         UNAVAILABLE,
     ),
-    ((errors.InvalidArgument, Misuse), USAGE),
+    ((errors.InvalidArgument,), USAGE),
     ((errors.AccessRefused, errors.NodeRefused, errors.NotUpgradable), CHECK_FAILED),
-    ((errors.StandbyRefused, CheckFailed), CHECK_FAILED),
+    ((errors.StandbyRefused,), CHECK_FAILED),
 )
 
 

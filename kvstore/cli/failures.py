@@ -9,7 +9,6 @@ from typing import IO, Any
 import click
 
 from kvstore import errors
-from kvstore.backup.errors import BackupError
 from kvstore.cli import exit_codes, output
 
 _UNKNOWN = "may have happened"
@@ -83,8 +82,13 @@ def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
 
     A write that failed and a write with an unknown outcome share exit code 6. Scripts tell them apart by
     searching the message for the texts of `_CERTAIN` and `_UNKNOWN`, so do not reword those texts."""
-    if isinstance(error, BackupError):
-        return Failure(error.detail, exit_codes.of_error(error), error.next_step)
+    if hasattr(error, "next_step"):
+        # Only the errors of backups have it, and other commands must start without that package.
+        from kvstore.backup.errors import CheckFailed, Misuse
+
+        codes = {Misuse: exit_codes.USAGE, CheckFailed: exit_codes.CHECK_FAILED}
+        code = next((code for kind, code in codes.items() if isinstance(error, kind)), exit_codes.FAILURE)
+        return Failure(error.detail, code, error.next_step)
     tried = error.fields.get("tried")
     message = error.detail
     if tried:

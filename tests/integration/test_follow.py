@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import time
 import urllib.request
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -13,9 +12,8 @@ import pytest
 import redis
 
 from chaos import moments
-from kvstore.backup.archive.catalog import Catalog
-from kvstore.backup.archive.moments import text_of
 from kvstore.client import Client
+from tests.support.following import done, recorded
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, LocalCluster, served_cluster
 
@@ -31,25 +29,6 @@ def etcd(cluster: LocalCluster, path: str, **fields: object) -> dict:
     body = json.dumps(fields, default=lambda content: b64encode(content).decode()).encode()
     with urllib.request.urlopen(f"http://{cluster.etcd['n1']}/v3/{path}", body, timeout=60) as reply:
         return json.load(reply)
-
-
-def done(cluster: LocalCluster, *arguments: str) -> str:
-    found = run_kvctl(*arguments, "--endpoints", cluster.client["n1"], "--timeout", "60s")
-    assert found.exit_code == 0, found.stderr
-    return found.stdout
-
-
-def recorded(cluster: LocalCluster, directory: Path) -> str:
-    """Returns a moment that has all writes so far: that of the second cut from now on."""
-    time_ms = time.time() * 1000
-    for _ in range(2):
-
-        def is_later(time_ms: float = time_ms) -> bool:
-            return any(span.last_ms > time_ms for span in Catalog(directory).spans)
-
-        cluster.wait_until(is_later, 120, "no cut was recorded")
-        time_ms = Catalog(directory).spans[-1].last_ms
-    return text_of(time_ms)
 
 
 def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from kvstore.backup.archive import layout
 from kvstore.backup.full import files
 from kvstore.client import Client
 from kvstore.errors import KvError
-from tests.integration.test_follow import done, recorded
+from tests.support.following import done, recorded
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.releases import RELEASES, released

@@ -248,6 +248,25 @@ def changes(http):
     http("retire_follower", "f")
 
 
+@CASES.add("changes_history")
+def history(http):
+    points = [[shard, 1, 1] for shard in range(4096)]
+    assert (
+        len(http("changes_history", body={"cluster_id": http("cluster")["id"], "points": points})["diverged"])
+        == 4096
+    )
+
+
+@CASES.add("shard_verify")
+def verify(http):
+    http.keys()
+    for shard in http("shards")["shards"]:
+        answer = {"run": None, "replicas": None}
+        while answer["replicas"] is None:
+            answer = http("shard_verify", shard["id"], body={"run": answer["run"]})
+        assert {each["state"] for each in answer["replicas"]} == {"intact"}
+
+
 @CASES.add("lease_grant", "lease_get", "lease_list", "lease_keepalive", "lease_keepalive_many")
 def leases_with_large_keys(http):
     keys = http.keys()

@@ -20,8 +20,9 @@ from kvstore.store.kv.queries import Revision
 from kvstore.store.stream import queries, rows
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
-from tests.sim.clients.stream_clients import PACKED, Copy, Follower, full_backup
+from tests.sim.clients.stream_clients import PACKED, Follower, full_backup
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
+from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
 from tests.sim.stages.recovering import lose, recover
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.standby import Standby
@@ -30,30 +31,9 @@ from tests.sim.stages.standby import cut as cut_of_source
 NODES = (N1, N2, N3)
 
 
-def followed(script: Script, *, reads: bool = True) -> Follower:
-    return Follower(script, *full_backup(script)).restart(reads=reads)
-
-
-def started(**options: Any) -> Script:
-    script = Script(**options)
-    script.start()
-    return script
-
-
 def with_short_history(**options: Any) -> Script:
     short = History(revisions=5, minutes=0.01)
     return started(edit=lambda config: msgspec.structs.replace(config, history=short), **options)
-
-
-def assert_like_a_backup(follower: Follower) -> Copy:
-    copy, (_, backup) = follower.caught_up(), full_backup(follower.script)
-    assert (copy.rows, copy.leases, copy.records) == (backup.rows, backup.leases, backup.records)
-    return copy
-
-
-def grant(script: Script, lease: str, ttl: str = "1h") -> None:
-    body = msgspec.json.encode({"id": lease, "ttl": ttl})
-    assert script.ask(N1, "POST", "/v1/leases", body, JSON).status in (200, 201)
 
 
 class Transfers:

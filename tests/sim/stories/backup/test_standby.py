@@ -14,47 +14,19 @@ from kvstore.core.backup.changes import Leases, Position, Records, ShardPosition
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.wire import peer
 from kvstore.node.meta.records import MetaRecords
-from kvstore.ports.etcd.api.methods import METHODS
-from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.redis.engine import layout
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.leases.ops import STAND_IN_MS
 from kvstore.store.queues.layout import Hold, Layout, Summary
-from kvstore.store.redis.space import prefix_of
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import DRAIN_GROUPED
 from kvstore.store.standby.state import HOME_KEY
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
+from tests.sim.stages.copied_standby import NAMES, all_at, copied, etcd, redis_row
 from tests.sim.stages.redis_stages import NIL, OK, bulk
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.standby import SOURCE_CLOCK_MS, SOURCE_ID, Mirror, Standby, cut, keys
-from tests.support.etcd_calls import LocalCall
-
-NAMES = [f"k{number}" for number in range(12)]
-
-
-def all_at(value: str):
-    return keys(*((name, value) for name in NAMES))
-
-
-def copied(nodes: int = 1, shards: int = 2) -> Standby:
-    standby = Standby(nodes=nodes, shards=shards)
-    standby.claim()
-    standby.feed(all_at("1"), cut(1))
-    return standby
-
-
-def etcd(standby: Standby, name: str, **fields) -> LocalCall:
-    call = LocalCall(EtcdPort(standby.process(N1).etcd.service), name, METHODS[name].request(**fields))
-    standby.run_until(lambda: call.is_ended, 6.0, "the call is answered")
-    return call
-
-
-def redis_row(name: bytes, value: bytes, ttl_ms: int | None = None) -> list:
-    stored = bytes([layout.Kind.STRING]) + value
-    return [prefix_of(0) + layout.key_of(name), stored, None, None, ttl_ms and SOURCE_CLOCK_MS + ttl_ms]
 
 
 def test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports() -> None:

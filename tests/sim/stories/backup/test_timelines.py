@@ -12,8 +12,8 @@ import pytest
 from kvstore.core.backup.changes import Diverged
 from kvstore.core.backup.reader import Request
 from tests.sim.clients.stream_clients import Follower
+from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stories.backup.test_change_stream import assert_like_a_backup, followed, grant, started
 
 
 def alone(level: int | None = None) -> Script:

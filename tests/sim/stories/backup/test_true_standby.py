@@ -16,10 +16,10 @@ from kvstore.store.redis.space import FLUSHING, prefix_of
 from kvstore.store.standby import apply
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.clients.stream_clients import PACKED
+from tests.sim.stages.copied_standby import copied, etcd, redis_row
 from tests.sim.stages.redis_stages import NIL, OK
 from tests.sim.stages.script import N1
 from tests.sim.stages.standby import Mirror, Standby, content_of, cut, keys
-from tests.sim.stories.backup.test_standby import copied, etcd, redis_row
 
 ROOT = tokens.make("root", b"\x01", b"s" * 20)
 USERS = directory.EMPTY.with_admin("root", hashes(ROOT))

@@ -12,17 +12,13 @@ from typing import Any
 
 import msgpack
 import pytest
-from click.testing import Result
 
 from kvstore.backup.full import copying
 from kvstore.backup.full import files as backup_files
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.shares import few
+from tests.unit.cli.backup.restoring import restore
 from tests.unit.cli.conftest import Run
-
-
-def restore(run: Run, into: LiveCluster, directory: Path, *more: str) -> Result:
-    return run("backup", "restore", str(directory), "--endpoints", into.endpoints[0], *more)
 
 
 def restore_steps(cluster: LiveCluster) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ import pytest
 from kvstore.backup.full import copying
 from kvstore.store.leases.ops import STAND_IN_MS
 from tests.support.live_cluster import LiveCluster
-from tests.unit.cli.backup.test_commands import restore
+from tests.unit.cli.backup.restoring import restore
 
 
 def after_the_cut(monkeypatch: pytest.MonkeyPatch, change: Callable[[], None]) -> None:

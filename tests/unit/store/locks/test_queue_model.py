@@ -212,17 +212,19 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
         for claim in CLAIMS[: data.draw(st.integers(0, 4), label="queued")]:
             op = _enter(claim, 1, 2_000, 5_000, tablet.clock_ms + 9_000, permits)
             assert tablet.run(op)[0] == model.run(op)
-        for _ in range(data.draw(st.integers(5, 30), "steps")):
-            kind = data.draw(st.sampled_from(STEPS), "kind")
+        for _ in range(data.draw(st.integers(5, 30), label="steps")):
+            kind = data.draw(st.sampled_from(STEPS), label="kind")
             if kind in ("wait", "expire"):
-                tablet.clock_ms += data.draw(st.sampled_from((1, 500, 2_000, 6_000, 35_000)), "ms")
+                tablet.clock_ms += data.draw(st.sampled_from((1, 500, 2_000, 6_000, 35_000)), label="ms")
                 model.clock = tablet.clock_ms
                 if kind == "expire":
                     tablet.run(commands.expire(1, 1000))
                     model.expire()
             else:
                 is_new = kind == "new" or not answers
-                op = data.draw(_ops(tablet.clock_ms, permits) if is_new else st.sampled_from(answers), "op")
+                op = data.draw(
+                    _ops(tablet.clock_ms, permits) if is_new else st.sampled_from(answers), label="op"
+                )
                 answers.append(op)
                 assert tablet.run(op)[0] == model.run(op)
             _compare(tablet, model)
