@@ -28,14 +28,17 @@ def test_a_damaged_last_copy_is_reported_and_its_readable_keys_are_exported(tmp_
         return {each["key"]: each["value"] for each in map(json.loads, done.stdout.splitlines())}, done.stderr
 
     values = {f"key{number:03}": os.urandom(200).hex() for number in range(500)}
-    with LocalCluster(tmp_path, nodes=1, shards=1) as cluster:
+    with LocalCluster(tmp_path, 1, 1, {"storage": {"wal_segment_bytes": 65536}}) as cluster:
         cluster.start()
         cluster.wait_until_served(120)
         lines = "\n".join(json.dumps({"key": key, "value": value}) for key, value in values.items())
         assert kvctl("import", "-", given=lines).returncode == 0
+        # While the log is complete, an export would not need the tablet.
+        assert kvctl("cluster", "reclaim", "--keep-history").returncode == 0
         assert kvctl("cluster", "verify").returncode == 0
         assert kvctl("cluster", "verify", "7").returncode == 2
-        (table,) = cluster.data["n1"].glob("tablets/0-*/*.sst")
+        assert kvctl("put", "key002", values["key002"]).returncode == 0
+        table = max(cluster.data["n1"].glob("tablets/0-*/*.sst"), key=lambda each: each.stat().st_size)
         tablet, offset = table.parent, table.read_bytes().rindex(values["key250"][:20].encode())
         flip(table, offset)
         verified, doctor = kvctl("cluster", "verify"), kvctl("doctor")
@@ -43,7 +46,7 @@ def test_a_damaged_last_copy_is_reported_and_its_readable_keys_are_exported(tmp_
         assert str(table) in verified.stdout
         assert "damaged tablets" in doctor.stdout
         assert cluster.metrics("n1")["kv_tablet_damaged"] == 1
-        values["key001"] = "only in the log"
+        first_value, values["key001"] = values["key001"][:20].encode(), "only in the log"
         assert kvctl("put", "key001", values["key001"]).returncode == 0
         cluster.kill("n1")
 
@@ -52,7 +55,15 @@ def test_a_damaged_last_copy_is_reported_and_its_readable_keys_are_exported(tmp_
         assert found == {key: value for key, value in values.items() if not after < key < before}
         assert 485 < len(found) < 500
         flip(table, offset)
+        flip(table, offset := table.read_bytes().rindex(first_value))
+        found, warnings = export(7)
+        assert (found["key001"], "doubtful: 'key001'" in warnings) == ("only in the log", True)
+        flip(table, offset)
         (tablet / "CURRENT").unlink()
         assert export(0) == (values, "")
+        newest = max(tablet.glob("*.sst"))
+        newest.rename(tmp_path / "away")
+        assert export(7)[0].keys() == values.keys()
+        (tmp_path / "away").rename(newest)
         flip(next(tablet.glob("MANIFEST-*")), 20)
         assert export(7)[0] == values

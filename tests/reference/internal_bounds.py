@@ -101,7 +101,6 @@ node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
 base.runtime.gathering: WRITES_MIN
-node.repair.salvage: NAMED_MAX
 node.scrub.exchange: RUNNING_MAX
 node.scrub.reading: REST_S_MAX
 node.scrub.repair: LAG_ENTRIES_MAX

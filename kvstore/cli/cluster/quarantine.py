@@ -62,7 +62,8 @@ def lift(settings: Settings, directory: str, is_sure: bool) -> None:
         raise Failure(
             f"{len(findings) - len(intact)} of {len(findings)} replicas must stay in quarantine",
             exit_codes.CHECK_FAILED,
-            "if a majority of the shard is up, rebuild the replica: kvctl shard rebuild SHARD NODE",
+            "if a majority of the shard is up, rebuild the replica: kvctl shard rebuild SHARD NODE; "
+            "if it is the last copy: kvctl quarantine export DIR SHARD",
         )
     if not findings:
         settings.hint("no replica is in quarantine")
@@ -126,13 +127,15 @@ def export(_settings: Settings, directory: str, shard: str, prefix: str) -> None
 
     warn_of_other_cores(directory)
     with open_data_directory(directory) as (files, held):
-        tablets = sorted(Path(directory, "tablets").glob("*-*-*"))
+        logged = offline.read_log(files, held).replicas.values()
+        logs = {name: each for each in logged if not each.destroyed and (name := directory_of(each))}
+        inside = Path(directory, "tablets")
+        tablets = sorted({*inside.glob("*-*-*"), *(inside / name for name in logs)})
         found = [each for each in tablets if shard in (each.name, each.name.partition("-")[0])]
         if len(found) != 1:
             names = ", ".join(each.name for each in found or tablets) or "none"
             code = exit_codes.USAGE if found else exit_codes.NOT_FOUND
             raise Failure(f"expected one tablet of shard {shard!r}, but {directory} has {names}", code)
-        logs = {directory_of(each): each for each in offline.read_log(files, held).replicas.values()}
         tablet_export.export(found[0], key_of(prefix), logs.get(found[0].name), has_log=True)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,9 +15,11 @@ from kvstore.cli.stopped_node import engines_of
 from kvstore.client.item import Item
 from kvstore.core.wal import RecoveredReplica
 from kvstore.files import OsFiles
-from kvstore.node.repair.salvage import with_log
+from kvstore.node.disk.tablets import needs_tablet
+from kvstore.node.repair.salvage import Remains, with_log
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, is_queue_key
-from kvstore.store.engine import walks
+from kvstore.store import MemoryEngines
+from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.kv import ops
 
@@ -31,10 +34,6 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
         problems.append(problem)
         output.warn(problem)
 
-    def on_lost(start: bytes, stop: bytes) -> None:
-        after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"
-        warn(f"lost: the keys {after} {'to the last' if stop == end else f'and before {repr(stop[1:])[1:]}'}")
-
     first = keys.HEAD + prefix
     stem = first.rstrip(b"\xff")
     end, count, stored_count = stem[:-1] + bytes([stem[-1] + 1]), 0, 0
@@ -42,10 +41,11 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
         warn("the replica's log is damaged or lost, so the last writes may be missing")
     with (
         TemporaryDirectory() as scratch,
-        closing(engines_of(OsFiles(), [path]).open_damaged(str(path), scratch, warn)) as stored,
+        closing(_open(path, replica, scratch, warn)) as stored,
     ):
-        engine, clock_ms = with_log(stored, replica, warn)
-        for record_key, record in walks.readable(engine, first, end, on_lost):
+        remains = Remains(stored)
+        engine, clock_ms = with_log(remains, replica, warn)
+        for record_key, record in engine.scan(first, end):
             key = record_key[1:]
             if (key.startswith((ETCD, REDIS)) or is_queue_key(key)) and not prefix.startswith(
                 (ETCD, REDIS, QUEUES)
@@ -54,14 +54,26 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
             elif not key.startswith((LOCKS, ELECTIONS)):
                 output.line(_fields(key, ops.Item(*records.item(record)), clock_ms))
                 count += 1
+    for start, stop in remains.lost:
+        after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"
+        warn(f"lost: the keys {after} {'to the last' if stop == end else f'and before {repr(stop[1:])[1:]}'}")
     if stored_count:
         output.warn(
             f"{stored_count} records of queues and of the etcd and Redis ports are left out: see --help"
         )
     if problems:
         raise Failure(
-            f"{count} keys are exported, but not all", exit_codes.CHECK_FAILED, "take the rest from a backup"
+            f"{count} keys are exported, but some are lost or doubtful",
+            exit_codes.CHECK_FAILED,
+            "take the rest from a backup",
         )
+
+
+def _open(path: Path, replica: RecoveredReplica | None, scratch: str, warn: Callable[[str], None]) -> Engine:
+    if replica is not None and replica.damage is None and not needs_tablet(replica):
+        # The log has every write, so the tablet's damage does not matter.
+        return MemoryEngines(OsFiles()).open(scratch)
+    return engines_of(OsFiles(), [path]).open_damaged(str(path), scratch, warn)
 
 
 def _fields(key: bytes, found: ops.Item, clock_ms: int) -> dict[str, Any]:

@@ -1,9 +1,10 @@
-"""Opens what is left of a damaged replica on a stopped node, for an export. Changes none of its files."""
+"""Reads what is left of a damaged replica on a stopped node, for an export. Changes none of its files."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -12,39 +13,66 @@ from kvstore.core.wal import RecoveredReplica
 from kvstore.errors import DiskFailed, Fatal
 from kvstore.node.disk.tablets import check_fit
 from kvstore.store import commands, ops
+from kvstore.store.engine import walks
 from kvstore.store.engine.interface import Engine
 from kvstore.store.engine.overlay import Overlay
 from kvstore.store.machine import Machine
 
-NAMED_MAX: Final = 20
+
+class Remains:
+    """An `Engine` for reading, in which the records of damaged blocks are absent."""
+
+    def __init__(self, stored: Engine) -> None:
+        self._stored = stored
+        self.lost: list[tuple[bytes, bytes]] = []
+        """The start and the end of each range that a read has left out."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stored, name)
+
+    def get(self, key: bytes) -> bytes | None:
+        with suppress(Fatal):
+            return self._stored.get(key)
+        self.lost.append((key, key + b"\x00"))
+        return None
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False, **_: Any) -> Iterator[walks.Pair]:
+        if reverse:
+            return self._stored.scan(start, end, reverse=True)
+        return walks.readable(self._stored, start, end, lambda *bounds: self.lost.append(bounds))
 
 
 def with_log(
-    stored: Engine, replica: RecoveredReplica | None, warn: Callable[[str], None]
+    remains: Remains, replica: RecoveredReplica | None, warn: Callable[[str], None]
 ) -> tuple[Engine, int]:
-    """Returns the tablet with as much of its log applied as the damage allows, and the shard's clock.
-    `warn` is told why the result may lack acknowledged writes.
+    """Returns the tablet with its log applied, and the shard's clock. `warn` is told which of these writes
+    may be missing, or may have had another result.
 
     Raises: DiskFailed."""
-    engine, applied = Overlay(stored), 0
+    engine, exact_until = Overlay(remains), 0
     entries = [] if replica is None else replica.entries
     clock_ms = max((commands.clock_of(each.payload) for each in entries if each.kind == NORMAL), default=0)
     try:
         machine = Machine(engine)
-        applied, clock_ms = machine.applied, max(clock_ms, machine.clock_ms)
+        exact_until, clock_ms = machine.applied, max(clock_ms, machine.clock_ms)
+        if machine.is_empty and remains.lost:
+            raise Fatal("the tablet's position and clock are lost, so times to live may be too long")
         if replica is not None and replica.damage is None:
-            check_fit(applied, replica)
+            check_fit(machine.applied, replica)
         for entry in entries:
-            if entry.index > applied:
+            if entry.index > machine.applied:
                 machine.apply([entry], wants_results=False)
-                applied = entry.index
+                exact_until = exact_until if remains.lost else entry.index
     except DiskFailed:
         raise
     except Fatal as error:
         warn(f"the log cannot be applied, so keys may be missing or outdated: {error}")
-        if keys := sorted({*_written_keys([each for each in entries if each.index > applied])}):
-            names = ", ".join(repr(key)[1:] for key in keys[:NAMED_MAX])
-            warn(f"the rest of the log writes at least {len(keys)} keys, such as {names}")
+    else:
+        if exact_until < machine.applied:
+            warn("the log needs lost records: its increments and conditional writes may come out wrong")
+    for key in sorted({*_written_keys([each for each in entries if each.index > exact_until])}):
+        warn(f"doubtful: {repr(key)[1:]}")
+    remains.lost.clear()
     return engine, clock_ms
 
 

@@ -228,7 +228,7 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 def _scrubs(_before: ClusterSample, now: ClusterSample) -> Finding:
     if damaged := _troubles(now, "damaged_tablets"):
-        step = "check the disk; if the replica keeps voting, see docs/operations/repair.md"
+        step = "do not restart these nodes before the rebuild; if it waits, see docs/operations/repair.md"
         return Finding("scrubs", FAILED, f"damaged tablets: {_first_few(damaged)}", step)
     if failing := [node for node, metrics in now.metrics() if metrics.total("kv_tablet_damage_found_total")]:
         found = f"damage was found since the last start of {_first_few(failing)}"

@@ -223,6 +223,18 @@ class RocksEngine:
                 raise Corrupt(f"a table of {self.directory} is missing: {error}") from error
             raise _translated(error, f"cannot checkpoint tablet {self.directory}") from error
 
+    def lacks_a_table(self) -> bool:
+        """Whether some table's range can be read at neither of its ends."""
+
+        def fails_in(key: bytes) -> bool:
+            with suppress(Fatal):
+                next(self.scan(key, key + b"\x00"), None)
+                return False
+            return True
+
+        tables = self._database.live_files()
+        return any(fails_in(each["start_key"]) and fails_in(each["end_key"]) for each in tables)
+
     def reload(self) -> Iterator[None]:
         buffer = bytearray(4 * MIB)
         for table in self._database.live_files():
@@ -319,8 +331,14 @@ class RocksEngines:
             current = f"{max(names, key=lambda name: (len(name), name), default='')}\n".encode()
         self._files.write_atomic(join(scratch, "CURRENT"), current)
         with suppress(Corrupt):
-            return self.open_read_only(scratch)
-        warn("the list of the tablet's tables is lost: keys may be missing, outdated, or back after a delete")
+            engine = self.open_read_only(scratch)
+            if not engine.lacks_a_table():
+                return engine
+            engine.close()
+        # A table may span all keys, and would fail every read. The repair lists the intact tables anew.
+        warn(
+            "a table or the list of tables is lost: any key may be missing, outdated, or back after a delete"
+        )
         try:
             Rdict.repair(scratch, self._options())
         except Exception as error:
