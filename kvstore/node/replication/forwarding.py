@@ -199,10 +199,11 @@ class Forwarder:
         return reads
 
     def on_new_link(self, node: NodeId) -> None:
-        """Have the next sweep resend the reads that wait for `node`, whose old link may have lost replies."""
+        """Have the calls that wait for `node` resent, because its old link may have lost replies: reads by
+        the next sweep, and writes with an identity once they are overdue."""
         for forward in self._forwards.values():
-            if forward.node == node and not forward.call.is_write and forward.call.wait_until is None:
-                forward.due = self._now()
+            if forward.node == node and forward.call.wait_until is None:
+                forward.due = min(forward.due, forward.doubt_at) if forward.call.is_write else self._now()
 
     def sweep(self, now: float) -> dict[ShardId, NodeId]:
         """Expire, resend or fail the calls whose reply is no longer expected. Return the shards with a call

@@ -49,6 +49,17 @@ def test_a_read_is_sent_again_when_the_link_that_lost_its_reply_is_back():
     assert read.status == 200
 
 
+@pytest.mark.parametrize(("headers", "status"), [({"Idempotency-Key": "once"}, 201), ({}, 504)])
+def test_a_write_whose_reply_was_lost_is_sent_again_only_with_an_identity(headers, status):
+    script, outsider = with_outsider()
+    script.network.reset(script.leader(), outsider, 0.2)
+    write = script.send(outsider, "PUT", "/v1/kv/new", b"1", headers)
+    script.run(0.2)
+    script.process(script.leader()).dial(script.process(outsider))
+    script.run_until(lambda: write.is_done, 6.0, "the write ends")
+    assert write.status == status
+
+
 def test_probes_end_with_the_call_that_they_serve():
     script, outsider = with_outsider()
     script.part(outsider)
