@@ -57,7 +57,7 @@ class Mirror:
             claimed = self._claim(claim)
             position, cut_ms = None if lost else claimed.get("position"), claimed.get("cut_ms", 0)
             if not position and cut_ms:
-                why = "a shard of the standby has lost data with its majority"
+                why = "a shard of the standby has lost data with its majority, or was set back"
                 if lost:
                     why = f"the mirror cannot go on from the standby's cut: {lost.detail}"
                 if not self._may_recopy:
@@ -78,6 +78,7 @@ class Mirror:
             except StandbyRefused as error:
                 if error.fields.get("reason") != "superseded":
                     raise TargetError(error) from error
+                self._say(f"beginning again: {error.detail}")
             except KvError as error:
                 if not (is_passing(error) or isinstance(error, Compacted)):
                     raise
@@ -167,8 +168,8 @@ class Mirror:
     def _send(self, step: Step, *, may_give_up: bool = False) -> dict[str, Any]:
         """Repeats the step until the standby has done it.
 
-        Raises: StandbyRefused, TargetError; DiskFull if it `may_give_up`."""
-        is_troubled, full_count = False, 0
+        Raises: StandbyRefused, TargetError; DiskFull if it `may_give_up`, or a claim can complete the cut."""
+        is_troubled, is_committed, full_count = False, False, 0
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
             body = codec.pack(step)
@@ -180,6 +181,8 @@ class Mirror:
             except KvError as error:
                 if not is_passing(error):
                     raise TargetError(error) from error
+                if is_committed and isinstance(error, DiskFull):
+                    raise
                 full_count += isinstance(error, DiskFull)
                 if may_give_up and full_count == FULL_TRIES:
                     self._refused_cuts += 1
@@ -193,7 +196,8 @@ class Mirror:
                 if is_troubled:
                     self._say("the standby answers again")
                 return answer
-            step = {**step, "rows": []} if "rows" in step else step
+            # The rows are sent again, because the standby may be set back meanwhile.
+            is_committed = "cut" in step
 
     def _say(self, text: str) -> None:
         self._report(Notice(text))

@@ -16,7 +16,7 @@ from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument, StandbyRefused
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.parts import Part, ask_by_key, ask_shards, read_shards
+from kvstore.node.replication.parts import Part, ask_by_key, ask_shards, grouped, read_shards
 from kvstore.rules.access import directory
 from kvstore.rules.access.directory import EMPTY, ON, Directory
 from kvstore.rules.access.grants import ADMIN
@@ -55,7 +55,7 @@ REVISIONS_PER_S: Final = 1 << 20
 
 class MirrorProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     done: bool
-    """False: repeat the step. The rows of `feed` need not be sent again."""
+    """False: repeat the step."""
     id: bytes = b""
     epoch: int = 0
     """From `claim`, for the steps that follow."""
@@ -77,7 +77,7 @@ class Promotion(msgspec.Struct, frozen=True):
     until_ms: int
     """The cluster has no write that began after this Unix time."""
     whole: bool
-    """False if a shard of the standby has lost data with its majority, and got no full copy since."""
+    """False if a shard of the standby has lost data, and got no full copy since."""
 
 
 class Standbys:
@@ -101,10 +101,10 @@ class Standbys:
         cut = ledger.cut
         if cut is not None and await shards.finish(ledger) is None:
             return MirrorProgress(False)
-        found = await shards.repeat(ops.Drain(ledger.id, mark_of(ledger.epoch, 0), None))
+        found = await shards.repeat(shards.drain(ledger.id, mark_of(ledger.epoch, 0), None))
         if found is None or cut is None:
             return MirrorProgress(found is not None, ledger.id, ledger.epoch)
-        position = cut.position if _are_whole(found) else b""
+        position = cut.position if _are_whole(found, ledger) else b""
         return MirrorProgress(True, ledger.id, ledger.epoch, cut.facts.time_ms, position, cut.facts.until_ms)
 
     async def feed(self, context: Context, step: MirrorFeed) -> MirrorProgress:
@@ -118,17 +118,19 @@ class Standbys:
         if step.records is not None:
             self._backend.access.directory.following(_users_in(step.records), mark)
             quotas_in(step.records.get(QUOTAS_KEY, b""), "source's")
-        is_staged = await shards.stage(step.id, mark, rows)
+        is_staged = await shards.stage(step.id, mark, rows, ends_cut=facts is not None)
         commit = ops.Commit(step.epoch, step.batch, facts if is_staged else None, step.records, step.position)
         ledger = await shards.write_ledger(commit)
         if ledger is not None and ledger.is_promoted:
             raise _promoted()
-        if ledger is None or not is_staged or not may_commit(ledger, step.epoch):
+        if ledger is None or not may_commit(ledger, step.epoch):
             raise StandbyRefused("a later claim has ended this epoch: claim again", reason="superseded")
+        if not is_staged:
+            raise StandbyRefused("the standby lacks earlier batches: claim again", reason="superseded")
         if facts is None:
             return MirrorProgress(True)
         found = await shards.finish(ledger)
-        if found is not None and not _are_whole(found):
+        if found is not None and not _are_whole(found, ledger):
             raise StandbyRefused("a shard of the standby has lost data: claim again", reason="superseded")
         return MirrorProgress(found is not None)
 
@@ -168,7 +170,7 @@ class Standbys:
             ledger.source,
             facts.time_ms,
             facts.until_ms,
-            _are_whole(opened or ()),
+            _are_whole(opened or (), ledger),
         )
 
     def _shards(self, context: Context) -> _AllShards:
@@ -192,6 +194,8 @@ class _AllShards:
         self._router = backend.router
         self._deadline = deadline
         self._until = backend.runtime.now() + WORK_S
+        self._level = backend.view.feature_level()
+        self.drain = ops.DrainGrouped if self._allows(ops.DrainGrouped) else ops.Drain
 
     @property
     def _is_late(self) -> bool:
@@ -212,9 +216,24 @@ class _AllShards:
                 await self.repeat(op)
             raise _not_empty("a client has written to it")
 
-    async def stage(self, standby_id: bytes, mark: bytes, rows: list[Row]) -> bool:
-        """Returns False if a shard is not part of this standby."""
+    async def stage(self, standby_id: bytes, mark: bytes, rows: list[Row], *, ends_cut: bool) -> bool:
+        """Returns False if a shard is not part of this standby, or lacks what came before this batch."""
+        if not self._allows(ops.StageNext):
+            return await self._stage_unchecked(standby_id, mark, rows)
+        places: dict[ShardId, list[int]] = {}
 
+        async def stage_in(shard: ShardId, _is_doubtful: bool) -> bool:
+            if shard not in places:
+                # This is the first shard, or the child of a split.
+                found = grouped(self._router.shard_map, range(len(rows)), lambda place: rows[place].home)
+                places.update({each: found.get(each, []) for each in (shard, *self._router.shards())})
+            op = ops.StageNext(standby_id, mark, [(place, rows[place]) for place in places[shard]], ends_cut)
+            own = standby_of((await self._write(shard, op)).standby)
+            return (own.id, own.phase) == (standby_id, FOLLOWING) and own.has_batch(mark)
+
+        return all((await ask_shards(self._router, self._router.shards(), stage_in)).values())
+
+    async def _stage_unchecked(self, standby_id: bytes, mark: bytes, rows: list[Row]) -> bool:
         async def stage_part(part: Part) -> bool:
             op = ops.Stage(standby_id, mark, [(place, rows[place]) for place in part.positions])
             own = standby_of((await self._write(part.shard, op)).standby)
@@ -230,11 +249,10 @@ class _AllShards:
         assert cut is not None, "only a committed cut is drained"
         if cut.records is not None:
             await self._take_records(cut.mark, cut.records)
-        drain = ops.DrainGrouped if self._allows(ops.DrainGrouped) else ops.Drain
-        return await self.repeat(drain(ledger.id, cut.mark, cut.facts))
+        return await self.repeat(self.drain(ledger.id, cut.mark, cut.facts))
 
     def _allows(self, op: type[BaseOp[R]]) -> bool:
-        return self._backend.view.feature_level() >= op.SPEC.level
+        return self._level >= op.SPEC.level
 
     async def _take_records(self, mark: bytes, records: dict[bytes, bytes]) -> None:
         """The users' record has the mark, and is written last. So a repeated or late step changes nothing."""
@@ -347,8 +365,10 @@ def _not_empty(why: str) -> StandbyRefused:
     return StandbyRefused(f"the target is not empty: {why}", reason="not-empty")
 
 
-def _are_whole(shards: Sequence[Standby]) -> bool:
-    return all(each.need == WHOLE for each in shards)
+def _are_whole(shards: Sequence[Standby], ledger: Ledger) -> bool:
+    """Whether drained shards have just the ledger's cut. They are beyond it if its shard was set back."""
+    cut_ms = ledger.cut and ledger.cut.facts.time_ms
+    return all((each.need, each.cut_ms) == (WHOLE, cut_ms) for each in shards)
 
 
 def _users_in(records: dict[bytes, bytes]) -> Directory:

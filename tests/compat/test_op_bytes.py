@@ -35,6 +35,10 @@ GROUPED_OPS: dict[str, commands.Op] = {
         b"id", MARK, [*enumerate([*ROWS, standby.KeyRow(b"b", b"", origin=(7, 3))])]
     ),
     "grouped-drain": standby.DrainGrouped(b"id", MARK, FACTS._replace(is_full=False)),
+    "next-after-gap": standby.StageNext(b"id", standby.mark_of(7, 3), [], False),
+    "next-stage": standby.StageNext(b"id", standby.mark_of(7, 2), [(0, ROWS[0])], True),
+    "next-drain-after-gap": standby.DrainGrouped(b"id", standby.mark_of(7, 3), FACTS),
+    "next-drop": standby.DrainGrouped(b"id", standby.mark_of(8, 0), None),
 }
 """These each need a tablet without keys."""
 EVENT_OPS: dict[str, commands.Op] = {

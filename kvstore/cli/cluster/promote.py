@@ -43,7 +43,9 @@ def promote(settings: Settings) -> None:
                 failure.next_step = "repeat `kvctl cluster promote` once every shard has a leader"
                 raise failure from error
     if not found["whole"]:
-        output.warn("a shard of this standby has lost data with its majority, so the cut is not whole")
+        output.warn(
+            "a shard of this standby has lost data with its majority or was set back, so the cut is not whole"
+        )
     settings.show({"promoted": True, "source": found["source"], "cut": moment(found["cut_ms"])})
 
 

@@ -95,7 +95,7 @@ class Restoring:
 
     def write_standby(self, batch: WriteBatch, standby: Standby) -> None:
         self._set(self.current, standby)
-        batch.writes[keys.STANDBY] = _encode(standby)
+        batch.writes[keys.STANDBY] = standby.packed()
 
     def is_filled_by(self, restore_id: bytes) -> bool:
         return self.current.state == FILLING and self.current.restore_id == restore_id

@@ -47,6 +47,7 @@ from kvstore.store.standby.ops import (
     Promote,
     Row,
     Stage,
+    StageNext,
     mark_of,
 )
 from kvstore.store.standby.state import FOLLOWING, Ledger, Standby, StoredCut, generation_of, ledger_of
@@ -152,6 +153,22 @@ def _apply_stage(batch: WriteBatch, op: Stage) -> Steps[Result]:
     return _result(batch)
 
 
+@applies(StageNext)
+def _apply_stage_next(batch: WriteBatch, op: StageNext) -> Steps[Result]:
+    own = batch.restoring.standby
+    if _follows(batch, op.id) and continues(own, op.mark):
+        yield from _apply_stage(batch, op)
+        fed_cut = op.mark if op.ends_cut else own.fed_cut
+        batch.restoring.write_standby(batch, replace(own, fed=op.mark, fed_cut=fed_cut))
+    return _result(batch)
+
+
+def continues(own: Standby, mark: bytes) -> bool:
+    """False for a repeated batch, and in a shard that was set back to a snapshot of its disks."""
+    is_drained = not own.fed_cut or own.staged_from >= keys.staged_end(own.fed_cut)
+    return is_drained and int.from_bytes(mark, "big") == int.from_bytes(max(own.fed, own.mark), "big") + 1
+
+
 @applies(DrainGrouped)
 @applies(Drain)
 def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
@@ -161,6 +178,11 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
     # The fields of an applied op are plain lists.
     facts = None if op.facts is None else CutFacts(*op.facts)
     if op.mark > own.mark:
+        if isinstance(op, DrainGrouped):
+            if facts is None:
+                own = replace(own, fed=op.mark)
+            elif own.fed and not own.has_batch(op.mark):
+                own = replace(own, need=state.NEEDS_CLAIM)
         own = _begin_drain(batch, replace(own, mark=op.mark), facts)
     if own.sweep_from is not None:
         own = replace(own, sweep_from=(yield from _clear(batch, own.sweep_from)))

@@ -25,6 +25,7 @@ PROMOTE: Final = 94
 ADOPT: Final = 95
 END_STANDBY: Final = 96
 DRAIN_GROUPED: Final = 112
+STAGE_NEXT: Final = 113
 
 Mark = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StandbyId = Annotated[bytes, Meta(min_length=1, max_length=64)]
@@ -135,6 +136,14 @@ class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):
         except msgspec.ValidationError as error:
             return str(error)
         return None
+
+
+class StageNext(Stage, frozen=True, tag=STAGE_NEXT):
+    """Like `Stage`, but only if the shard has all earlier batches of the epoch, and has drained their cuts.
+    Every shard gets every batch, even one without rows for it."""
+
+    SPEC = Stage.SPEC._replace(level=4)
+    ends_cut: bool
 
 
 class Commit(BaseOp[LedgerResult], frozen=True, tag=COMMIT):

@@ -43,6 +43,18 @@ class Standby(msgspec.Struct, frozen=True, array_like=True):
     sweep_from: bytes | None = None
     """The record keys at which the scans of staged rows, and of keys or leases, go on. Deleted records would
     slow a scan that began earlier."""
+    fed: bytes = b""
+    """The mark up to which the shard has every batch of an epoch. Empty below feature level 4."""
+    fed_cut: bytes = b""
+    """The mark of the last such batch that ends a cut."""
+
+    def has_batch(self, mark: bytes) -> bool:
+        reached = max(self.fed, self.mark)
+        return reached[:8] == mark[:8] and reached >= mark
+
+    def packed(self) -> bytes:
+        """Below feature level 4, the bytes must equal those of a replica of release 0.4."""
+        return pack(self if self.fed else msgspec.structs.astuple(self)[:-2])
 
 
 class StoredCut(msgspec.Struct, frozen=True, array_like=True):

@@ -93,3 +93,14 @@ def promotion_forgets_the_lag() -> Iterator[None]:
 def holds_keep_the_old_clock() -> Iterator[None]:
     with patch.object(apply, "adopt_hold", lambda *_: None):
         yield
+
+
+@planted(
+    0,
+    "a standby that was set back takes any later batch",
+    shown_by="tests/sim/stories/backup/test_standby_set_back.py::test_the_mirror_resumes_before_a_lost_cut",
+    sign="after a gap",
+)
+def standby_skips_batches() -> Iterator[None]:
+    with patch.object(apply, "continues", lambda own, mark: mark > own.fed):
+        yield

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
@@ -13,6 +11,7 @@ from kvstore.core.backup.changes import Diverged
 from kvstore.core.backup.reader import Request
 from tests.sim.clients.stream_clients import Follower
 from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
+from tests.sim.stages.disk_snapshots import snapshot
 from tests.sim.stages.script import N1, N2, N3, Script
 
 
@@ -25,19 +24,6 @@ def alone(level: int | None = None) -> Script:
         script.cluster.machines[N1].supported = level
     script.start()
     return script
-
-
-def snapshot(script: Script) -> Callable[[], None]:
-    """Copies the disk of the running node. The result sets the node back."""
-    files = script.cluster.machines[N1].files
-    saved = deepcopy(files._directories)
-
-    def set_back() -> None:
-        script.kill(N1)
-        files._directories = saved
-        script.start()
-
-    return set_back
 
 
 def assert_refused(follower: Follower) -> None:

@@ -104,3 +104,11 @@ def test_each_side_gets_only_its_own_certificates_and_token(monkeypatch, tmp_pat
         assert run_kvctl(*source, *target).exit_code == 0
     ours = ("ours", "our.ca", None, None)
     assert seen == [ours, ("theirs", None, None, None), ours, (None, "a", "c", "k")]
+
+
+def test_a_repeated_step_keeps_its_rows_and_leaves_a_full_disk_to_the_next_claim() -> None:
+    target, step = Mock(), {"rows": [[0, b"k"]], "cut": []}
+    target.call.side_effect = [{"done": False}, DiskFull("full")]
+    with pytest.raises(DiskFull):
+        Mirror(None, target, print, may_recopy=False)._send(step)
+    assert [msgspec.msgpack.decode(each.args[0].body) for each in target.call.call_args_list] == [step] * 2
