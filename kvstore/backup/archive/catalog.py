@@ -38,6 +38,8 @@ class Catalog:
     ) -> None:
         self.directory = directory
         self.problems: list[str] = []
+        self.splice_count = 0
+        """How many of the problems are no damage, so that every copy of the archive has them."""
         self.manifests: dict[Full, Manifest] = {}
         """The intact full backups."""
         self.runs: list[list[Restorable]] = []
@@ -66,6 +68,7 @@ class Catalog:
     def distrust(self, full: Full, problem: str) -> None:
         """Takes out the moments that this backup serves."""
         self.problems.append(problem)
+        self.splice_count += 1
         others, self.runs = [each for run in self.runs for each in run if each.full != full], []
         for each in others:
             self._append(each)

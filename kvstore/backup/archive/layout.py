@@ -63,7 +63,7 @@ class ChangeFile(NamedTuple):
                 header = reader.header
                 if (header.series, header.number) != (self.series.name, self.number):
                     raise Corrupt(f"{self.name}: it was written as file {header.number} of {header.series}")
-                if after not in (None, header.after):
+                if after is not None and header.after not in (after, after.without_timelines()):
                     raise Corrupt(f"{self.name}: it does not begin where the file before it ends")
                 yield reader
                 return

@@ -36,11 +36,14 @@ def verified(directory: Path, on_block: OnBlock) -> Catalog:
 
 
 def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
-    """Whether two backups lead to `new`, and their follower had no timelines to check the history with."""
+    """Whether two backups lead to `new`, and some follower had no timelines to check the history with."""
     if (old.full, new.full) not in catalog.overlaps:
         return False
-    with old.full.first_changes[0].reader() as reader:
-        return not all(each.timeline for each in reader.header.after.shards)
+    for number in range(old.full.replays_from, new.file.number + 1):
+        with new.file._replace(number=number).reader() as reader:
+            if not all(each.timeline for each in reader.header.after.shards):
+                return True
+    return False
 
 
 def _digest(catalog: Catalog, found: Restorable) -> int:

@@ -118,12 +118,9 @@ def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
                 yield from (KeyRow(*row).key for row in rows if isinstance(part, ShardFile))
 
 
-def require_intact(damaged: list[str]) -> None:
+def require_intact(damaged: list[str], next_step: str = "fetch it again, or use another backup") -> None:
     if damaged:
-        raise CheckFailed(
-            "\n  ".join(["damaged:", *damaged]),
-            "fetch it again, or use another backup",
-        )
+        raise CheckFailed("\n  ".join(["damaged:", *damaged]), next_step)
 
 
 def no_progress(row_count: int, byte_count: int) -> None:

@@ -91,7 +91,10 @@ def verify(settings: Settings, directory: Path) -> None:
     catalog.require_moments()
     spans = [f"{each['from']} to {each['to']}" for each in _moments(catalog)]
     if catalog.problems:
-        require_intact([*catalog.problems, *(f"still restores {span}" for span in spans)])
+        lines = [*catalog.problems, *(f"still restores {span}" for span in spans)]
+        if catalog.splice_count == len(catalog.problems):
+            require_intact(lines, "restore only the moments listed: every copy of the archive has this fault")
+        require_intact(lines)
     settings.hint(progress.text())
     settings.tell(f"intact; restores {', '.join(spans)}")
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.manifest import Manifest, ShardFile
@@ -79,6 +80,10 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
             return None if shard is None else known.get(shard) or origin(parent_of(ShardId(shard)))
 
         return [origin(shard) for shard in shards]
+
+    def without_timelines(self) -> Position:
+        """The position as release 0.4 stores it after reading it."""
+        return replace(self, shards=tuple(replace(each, timeline=0) for each in self.shards))
 
     def has_reached(self, other: Position) -> bool:
         origins = zip(self.shards, other.origins([each.shard for each in self.shards]), strict=True)

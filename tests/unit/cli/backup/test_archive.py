@@ -11,9 +11,11 @@ import subprocess
 import sys
 import threading
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.backup import requests
 from kvstore.backup.archive import folding, following, layout, retention
@@ -24,7 +26,7 @@ from kvstore.backup.errors import BackupError
 from kvstore.backup.full import folder, restoring
 from kvstore.backup.full.files import read_manifest
 from kvstore.backup.full.sources import no_progress
-from kvstore.core.backup.changes import Cut, Diverged, StreamLost
+from kvstore.core.backup.changes import Cut, Diverged, ShardPosition, StreamLost
 from kvstore.files import OsFile, OsFiles
 from tests.support import scripted_stream
 from tests.support.kvctl import run_kvctl
@@ -318,8 +320,29 @@ def test_verify_finds_a_splice_that_a_follower_without_timelines_made(script, fo
     script.follow(followed.parent, until=18)
     verified = run_kvctl("backup", "verify", str(followed.parent), "-o", "json")
     assert (verified.exit_code, "mix two histories" in verified.stderr) == (7, True)
+    assert "restore only the moments listed" in verified.stderr
     spans = [{"from": text_of(at(first)), "to": text_of(at(last))} for first, last in ((1, 6), (16, 18))]
     assert json.loads(verified.stdout)["moments"] == spans
+
+
+@pytest.mark.parametrize("is_spliced", [False, True])
+def test_a_follower_that_drops_the_timelines_continues_an_archive(script, tmp_path, monkeypatch, is_spliced):
+    end_of, state_at = following.writing.end_of, scripted_stream.state_at
+
+    def as_release_0_4(series):
+        file, cut = end_of(series)
+        return file, replace(cut, position=cut.position.without_timelines())
+
+    monkeypatch.setattr(scripted_stream, "ShardPosition", partial(ShardPosition, timeline=7))
+    script.fulls_at = {2, 14}
+    script.follow(tmp_path, until=9)
+    monkeypatch.setattr(following.writing, "end_of", as_release_0_4)
+    script.follow(tmp_path, until=12)
+    assert all_restored(tmp_path) == [*range(1, 13)]
+    if is_spliced:
+        monkeypatch.setattr(scripted_stream, "state_at", lambda number: state_at(number) | {b"unseen": b"v"})
+    script.follow(tmp_path, until=18)
+    assert run_kvctl("backup", "verify", str(tmp_path)).exit_code == (7 if is_spliced else 0)
 
 
 def test_a_restore_warns_of_a_moment_that_a_wrong_clock_has_dated(script, tmp_path, monkeypatch):
