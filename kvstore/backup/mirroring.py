@@ -67,7 +67,8 @@ class Mirror:
             try:
                 if position:
                     self._say(f"resuming after the standby's cut of {_moment(cut_ms)}")
-                    with self._stream(position_of(position)) as stream:
+                    # Without the digest the records come again. Release 0.4 did not store the source's mode.
+                    with self._stream(replace(position_of(position), records_digest=b"")) as stream:
                         self._follow(stream, feeder)
                 else:
                     self._copy_and_follow(feeder, claim["source_id"])

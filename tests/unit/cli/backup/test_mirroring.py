@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from kvstore.backup import mirroring
 from kvstore.backup.archive import following
@@ -112,3 +113,13 @@ def test_a_repeated_step_keeps_its_rows_and_leaves_a_full_disk_to_the_next_claim
     with pytest.raises(DiskFull):
         Mirror(None, target, print, may_recopy=False)._send(step)
     assert [msgspec.msgpack.decode(each.args[0].body) for each in target.call.call_args_list] == [step] * 2
+
+
+def test_a_mirror_that_resumes_asks_for_the_records_again() -> None:
+    position = msgspec.msgpack.encode(replace(cut(1).position, records_digest=b"known"))
+    mirror = Mirror(None, None, print, may_recopy=False)
+    mirror._first_step, mirror._stream = dict, Mock(side_effect=BackupError("stopped"))
+    mirror._claim = lambda _: {"id": b"s", "epoch": 2, "position": position}
+    with pytest.raises(BackupError, match="stopped"):
+        mirror.run()
+    assert mirror._stream.call_args.args[0].records_digest == b""
