@@ -44,7 +44,8 @@ def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
             "--endpoints",
             variable="KVCTL_ENDPOINTS",
             metavar="[https://]HOST:PORT,…",
-            help="Nodes to connect to; one is enough.  [env KVCTL_ENDPOINTS; default 127.0.0.1:7401]",
+            help="Nodes to connect to; name several to outlast the failure of one.  "
+            "[env KVCTL_ENDPOINTS; default 127.0.0.1:7401]",
         ),
         option(
             "--timeout",

@@ -178,7 +178,8 @@ class Settings:
         return self.kept[key]
 
     def driver(self, default_s: float, *, is_long: bool) -> Driver:
-        """Like `client`, but returns the lower-level driver, for calls that `Client` has no method for."""
+        """Like `client`, but returns the lower-level driver, for calls that `Client` has no method for.
+        Calls without a key discover no nodes: behind a tunnel, their addresses may be another cluster's."""
         from kvstore.client.blocking.driver import Driver
 
         endpoints = self.endpoint_list()

@@ -51,6 +51,8 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     After a stop or a crash, run it again: it resumes at its last cut. If the cluster has compacted the later
     changes, it says so and begins with a new full backup. --rate applies to full backups only.
 
+    It connects only to the addresses that you give, so name several nodes in --endpoints.
+
     \b
     Examples:
       kvctl backup follow /backups/archive

@@ -57,6 +57,8 @@ def mirror(
     The global options are for the source. The standby's token comes from KVCTL_TO_TOKEN or --to-context. Both
     need the grant `admin`. After a crash, start the same command again, on any machine.
 
+    It connects only to the addresses that you give, so name several nodes of each cluster.
+
     The exit code is 7 if the target is refused or has been promoted, or if it needs --recopy.
 
     \b
