@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import Self
 
 from msgspec.structs import replace
 
+from kvstore.backup.clocks import skew_ms_in, skew_text
 from kvstore.backup.events import Notice, OnEvent, Trouble, ignore
 from kvstore.client import api_calls, codec
 from kvstore.client.blocking.driver import Driver, Latch
@@ -25,8 +25,6 @@ from kvstore.errors import KvError, NotFound, Unsupported
 
 REPORT_S = 1.0
 """The longest time between two reports. One also follows each `confirm`."""
-SKEW_S = 3.0
-"""A clock that differs from the cluster's by more is reported."""
 SKEW_AGAIN_S = 3600.0
 
 
@@ -130,20 +128,12 @@ class ChangeStream:
     def _dated_body(self, sent_s: float, reply: Reply) -> bytes:
         """Also compares the clocks. The node has dated its answer between `sent_s` and now."""
         body = _packed_body(reply)
-        with suppress(ValueError):
-            # The date is rounded down to seconds, and a node renews it once a second.
-            node_s = parsedate_to_datetime(reply.headers.get("date", "")).timestamp() + 1
-            skew_s = min(max(node_s, sent_s), _now_s()) - node_s
-            self._skew_ms = round(skew_s * 1000) if abs(skew_s) > SKEW_S else 0
+        self._skew_ms = skew_ms_in(reply, sent_s, _now_s())
         if self._skew_ms and time.monotonic() >= self._no_skew_warning_until:
             self._no_skew_warning_until = time.monotonic() + SKEW_AGAIN_S
-            problem = f"this machine's clock is {skew_text(self._skew_ms)}, and it dates the cuts"
+            problem = f"this machine's clock is {skew_text(self._skew_ms)}"
             self._report(Trouble(f"{problem}: synchronize the clocks"))
         return body
-
-
-def skew_text(skew_ms: int) -> str:
-    return f"about {abs(skew_ms) / 1000:,.0f} s {'ahead of' if skew_ms > 0 else 'behind'} the cluster's"
 
 
 def _now_s() -> float:

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from kvstore.backup.change_stream import ChangeStream
+from kvstore.backup.clocks import measure_skew_ms
 from kvstore.backup.errors import BackupError, CheckFailed, TargetError
 from kvstore.backup.events import Notice, OnEvent
 from kvstore.backup.full.copying import Copier
@@ -132,6 +133,7 @@ class Mirror:
         if copier.cluster["id"] != source_id:
             # It may be an empty one that has replaced the lost source.
             raise CheckFailed("another cluster answers at the source's address now")
+        skew_ms = measure_skew_ms(self._source, self._report)
         unfinished = copier.begin()
         position = Position.of_backup(unfinished)
         records: list[Row] = []
@@ -146,7 +148,7 @@ class Mirror:
         with self._stream(position) as stream:
             copied = copier.copy(unfinished, open_part)
             # Leases and records are copied as they are now, so the cut's time comes after them.
-            self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position)])
+            self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position, skew_ms)])
             self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
             self._follow(stream, feeder)
 

@@ -14,7 +14,7 @@ from kvstore.backup.full import files
 from kvstore.backup.full.sources import OnBlock
 from kvstore.core.backup import change_files
 from kvstore.core.backup.change_files import TRAILER_BYTES, Span
-from kvstore.core.backup.changes import Position
+from kvstore.core.backup.changes import Cut, Position
 from kvstore.core.backup.manifest import Manifest
 from kvstore.errors import Corrupt
 
@@ -55,6 +55,16 @@ class Catalog:
     @property
     def spans(self) -> list[Span]:
         return [Span(run[0].span.first_ms, run[-1].span.last_ms) for run in self.runs]
+
+    def newest_skew_ms(self) -> int:
+        """How far the follower's clock was ahead at the newest moment. Reads that moment's file."""
+        skew_ms = 0
+        # An open file has no end.
+        with suppress(Corrupt), self.runs[-1][-1].file.reader() as reader:
+            for item in reader.items():
+                if isinstance(item, Cut):
+                    skew_ms = item.skew_ms
+        return skew_ms
 
     def require_moments(self) -> None:
         if len(clusters := {each.cluster_id for each in self.manifests.values()}) > 1:

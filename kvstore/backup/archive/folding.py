@@ -17,7 +17,7 @@ from kvstore.backup import scratch
 from kvstore.backup.archive import moments
 from kvstore.backup.archive.catalog import Catalog, Restorable
 from kvstore.backup.archive.layout import ChangeFile
-from kvstore.backup.change_stream import skew_text
+from kvstore.backup.clocks import skew_text
 from kvstore.backup.errors import CheckFailed, checked
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.backup.full import files, holds

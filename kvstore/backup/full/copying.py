@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -54,7 +54,9 @@ class Copier:
         *,
         is_partial: bool,
         backup_id: str | None = None,
+        skew_ms: int = 0,
     ) -> None:
+        self._skew = timedelta(milliseconds=skew_ms)
         self.cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
         self._id = backup_id or new_backup_id(self.cluster)
         self._driver = driver
@@ -85,7 +87,7 @@ class Copier:
         ]
         self._lease_marks = {row["id"]: row["lease_mark"] for row in cut["shards"] if "lease_mark" in row}
         self._meta_revision = cut.get("meta_revision")
-        now = datetime.now(UTC).isoformat(timespec="seconds")
+        now = (datetime.now(UTC) - self._skew).isoformat(timespec="seconds")
         self._keepalive_at = time.monotonic() + KEEPALIVE_S
         return Manifest(
             cut.get("format", 1),

@@ -55,7 +55,7 @@ class Choices(NamedTuple):
     rate: float | None
     """In MB/s."""
     skew_ms: int = 0
-    """How far the clock that dated the backup was ahead."""
+    """How far the clock that dated the backup was ahead of this machine's."""
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from kvstore.backup.archive import layout, moments
+from kvstore.backup.clocks import measure_skew_ms
 from kvstore.backup.full import files as backup_files
 from kvstore.backup.full import folder, sources
 from kvstore.backup.full.copying import Copier, write_directory
@@ -94,7 +95,8 @@ def create(
         pace = Pace(None if rate is None else rate * 1e6)
 
         def copier() -> Copier:
-            return Copier(driver, pace, progress.report, is_partial=is_partial)
+            skew_ms = measure_skew_ms(driver, progress.report)
+            return Copier(driver, pace, progress.report, is_partial=is_partial, skew_ms=skew_ms)
 
         if isinstance(directory, str):
             manifest = _write_stream(copier())

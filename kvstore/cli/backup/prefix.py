@@ -11,12 +11,13 @@ from typing import Final
 import click
 
 from kvstore.backup.archive.folding import Moment
+from kvstore.backup.clocks import measure_skew_ms
 from kvstore.backup.full.reverting import PROTECTED, WRITES, Choices, Tally, compared
 from kvstore.backup.full.sources import Source
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.progress import Progress
+from kvstore.cli.progress import Progress, show
 from kvstore.reserved import RESERVED
 
 KINDS: Final = {
@@ -61,14 +62,14 @@ def revert(
         raise click.UsageError(
             "with a partial backup, --delete-new would delete the keys of the missing shards"
         )
-    if isinstance(source, Moment):
-        choices = choices._replace(skew_ms=source.cut.skew_ms)
     with settings.client(is_long=True) as client, ExitStack() as stack:
         cluster = client.fetch("GET", "/v1/cluster", timeout=timeout_s)
         if cluster["id"] != manifest.cluster_id:
             output.warn(
                 f"the backup is of another cluster: {manifest.cluster} with the id {manifest.cluster_id}"
             )
+        skew_ms = source.cut.skew_ms if isinstance(source, Moment) else 0
+        choices = choices._replace(skew_ms=skew_ms - measure_skew_ms(client._driver, show))
         reverter = stack.enter_context(compared(client, source, choices, timeout_s))
         planned, done = reverter.planned, reverter.done
         where = f"that begin with {output.printable(choices.prefix)!r}" if choices.prefix else "of the store"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,7 +51,8 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
     with settings.client() as client:
         findings = findings_of(client, settings)
         if backups is not None:
-            findings.append(_newest_backup(backups, client.fetch("GET", "/v1/cluster").get("id"), age_s))
+            cluster_id = client.fetch("GET", "/v1/cluster").get("id")
+            findings.append(_newest_backup(backups, cluster_id, _cluster_time(client), age_s))
     if settings.form() == "table":
         _print(findings, has_color=settings.has_color and output.is_terminal())
     else:
@@ -70,7 +71,15 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
     return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
 
 
-def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Finding:
+def _cluster_time(client: Client) -> datetime:
+    from kvstore.backup.clocks import measure_skew_ms
+    from kvstore.cli.progress import show
+
+    skew = timedelta(milliseconds=measure_skew_ms(client._driver, show))
+    return datetime.now(UTC) - skew
+
+
+def _newest_moment(directory: Path, cluster_id: str | None, now: datetime, age_s: float) -> Finding:
     """Checks the directory of `kvctl backup follow`, as `kvctl backup inspect` does."""
     from kvstore.backup.archive.catalog import Catalog
     from kvstore.backup.archive.moments import text_of
@@ -79,21 +88,21 @@ def _newest_moment(directory: Path, cluster_id: str | None, age_s: float) -> Fin
     catalog, verify = checked(lambda: Catalog(directory)), f"kvctl backup verify {directory}"
     if not catalog.runs or catalog.manifests[catalog.runs[-1][-1].full].cluster_id != cluster_id:
         return Finding("backup", FAILED, f"{directory} restores no moment of this cluster", verify)
-    newest = text_of(catalog.spans[-1].last_ms)
+    newest = text_of(catalog.spans[-1].last_ms - checked(catalog.newest_skew_ms))
     found = f"the newest moment that can be restored is {newest}"
-    if checks.backup_age(datetime.fromisoformat(newest), datetime.now(UTC), age_s).state != OK:
+    if checks.backup_age(datetime.fromisoformat(newest), now, age_s).state != OK:
         return Finding("backup", FAILED, found, f"kvctl backup follow {directory}")
     if catalog.problems:
         return Finding("backup", WARNING, f"{found}; {catalog.problems[0]}", verify)
     return Finding("backup", OK, found)
 
 
-def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Finding:
+def _newest_backup(backups: Path, cluster_id: str | None, now: datetime, age_s: float) -> Finding:
     """Checks the newest backup that is not partial, by its manifest and file sizes only."""
     from kvstore.backup.archive import layout
 
     if layout.is_archive(backups):
-        return _newest_moment(backups, cluster_id, age_s)
+        return _newest_moment(backups, cluster_id, now, age_s)
     own, unreadable, other_count = list[tuple[datetime, Path, Manifest]](), list[Path](), 0
     for directory in sorted(each.parent for each in backups.glob(f"*/{MANIFEST}")):
         try:
@@ -117,7 +126,7 @@ def _newest_backup(backups: Path, cluster_id: str | None, age_s: float) -> Findi
             f"the newest, {directory}, has {len(lacking)} missing or damaged file(s), such as {lacking[0]}"
         )
         return Finding("backup", FAILED, found, "kvctl backup create DIR")
-    finding = checks.backup_age(created, datetime.now(UTC), age_s)
+    finding = checks.backup_age(created, now, age_s)
     if finding.state == OK and unreadable:
         found = f"{finding.found}; the manifest of {unreadable[0]} cannot be read"
         return Finding("backup", WARNING, found, f"kvctl backup verify {unreadable[0]}")

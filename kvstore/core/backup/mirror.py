@@ -72,7 +72,9 @@ class Feeder:
             yield self._step()
         shards = cut.position.shards
         revision, clock_ms = max(each.revision_max for each in shards), max(each.clock_ms for each in shards)
-        facts = [cut.begun_ms, revision, clock_ms, self._is_full, self._leases_from, cut.time_ms]
+        # By a mirror's clock that is ahead, the cut would look fresh long after the mirror has died.
+        begun_ms, until_ms = cut.begun_ms - cut.skew_ms, cut.time_ms - cut.skew_ms
+        facts = [begun_ms, revision, clock_ms, self._is_full, self._leases_from, until_ms]
         step = self._step(cut=facts, position=msgspec.msgpack.encode(cut.position), records=self._records)
         self._is_full, self._leases_from, self._records = False, 0, None
         yield step

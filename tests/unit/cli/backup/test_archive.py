@@ -26,6 +26,7 @@ from kvstore.backup.errors import BackupError
 from kvstore.backup.full import folder, restoring
 from kvstore.backup.full.files import read_manifest
 from kvstore.backup.full.sources import no_progress
+from kvstore.cli.monitoring import doctor
 from kvstore.core.backup.changes import Cut, Diverged, ShardPosition, StreamLost
 from kvstore.files import OsFile, OsFiles
 from tests.support import scripted_stream
@@ -343,6 +344,14 @@ def test_a_follower_that_drops_the_timelines_continues_an_archive(script, tmp_pa
         monkeypatch.setattr(scripted_stream, "state_at", lambda number: state_at(number) | {b"unseen": b"v"})
     script.follow(tmp_path, until=18)
     assert run_kvctl("backup", "verify", str(tmp_path)).exit_code == (7 if is_spliced else 0)
+
+
+def test_a_clock_that_is_ahead_hides_no_dead_follower_from_the_doctor(script, tmp_path, monkeypatch):
+    monkeypatch.setattr(scripted_stream, "Cut", partial(Cut, skew_ms=60_000))
+    script.follow(tmp_path, until=3)
+    now = datetime.fromtimestamp(at(3) / 1000, UTC)
+    found = [doctor._newest_backup(tmp_path, script.id, now, age_s).state for age_s in (50, 70)]
+    assert found == [doctor.FAILED, doctor.OK]
 
 
 def test_a_restore_warns_of_a_moment_that_a_wrong_clock_has_dated(script, tmp_path, monkeypatch):

@@ -38,17 +38,19 @@ def test_it_never_copies_a_cluster_that_has_taken_the_place_of_the_source() -> N
     assert steps == ["claim"]
 
 
-def test_the_cut_of_a_full_copy_ends_after_its_leases_and_users_were_read(monkeypatch) -> None:
+@pytest.mark.parametrize("skew_ms", [0, -9000])
+def test_the_cut_of_a_full_copy_ends_after_its_leases_and_users_were_read(monkeypatch, skew_ms) -> None:
     script, facts = Script(monkeypatch), []
     copier = following.Copier()
     copier.copy = lambda *_: setattr(script, "now", 5) or SimpleNamespace(keys=0)
     monkeypatch.setattr(mirroring, "Copier", lambda *_, **__: copier)
+    monkeypatch.setattr(mirroring, "measure_skew_ms", lambda *_: skew_ms)
     monkeypatch.setattr(mirroring, "_now_ms", lambda: script.now)
     mirror = Mirror(None, None, print, may_recopy=False)
     mirror._stream = lambda position: nullcontext(())
     mirror._send = lambda step: facts.append(CutFacts(*step["cut"]))
     mirror._copy_and_follow(Feeder(b"s", 1, is_full=True), script.id)
-    assert [(each.time_ms, each.until_ms) for each in facts] == [(0, 5)]
+    assert [(each.time_ms, each.until_ms) for each in facts] == [(-skew_ms, 5 - skew_ms)]
 
 
 def test_a_cut_that_a_full_standby_refuses_is_given_up_for_a_newer_one_but_not_for_ever(monkeypatch) -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime, timedelta
 
 import pytest
 
-from kvstore.backup.full import reverting
+from kvstore.backup import clocks
+from kvstore.backup.full import copying, reverting
 from kvstore.client import Client
 from tests.support.live_cluster import problem
 
@@ -160,3 +162,21 @@ def test_a_prefix_without_keys_says_that_the_ports_are_not_covered(run, backup):
         "does not cover the keys of the etcd and Redis ports"
         in revert(run, backup, prefix="/registry/").stderr
     )
+
+
+@pytest.mark.parametrize(("creator_days", "restorer_days"), [(-1, 0), (0, 1), (1, -1)])
+def test_deadlines_go_by_the_clusters_clock(run, kv, tmp_path, monkeypatch, creator_days, restorer_days):
+    class Wrong(datetime):
+        @classmethod
+        def now(cls, zone):
+            return datetime.now(zone) + timedelta(days)
+
+    for module in (clocks, copying, reverting):
+        monkeypatch.setattr(module, "datetime", Wrong)
+    kv.put("u/timed", "v", ttl=3600)
+    days = creator_days
+    assert ("clock is about" in run("backup", "create", str(tmp_path)).stderr) == bool(days)
+    kv.delete("u/timed")
+    days = restorer_days
+    assert counts(revert(run, str(tmp_path), "--yes")) == {"created": 1}
+    assert round(kv.get("u/timed").ttl_s / 3600) == 1
