@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
@@ -31,10 +32,16 @@ def standby_takes_puts() -> Iterator[None]:
 @planted(0, "a mirror commits after another has claimed", shown_by=UNCOMMITTED, sign="an earlier epoch")
 def any_epoch_commits() -> Iterator[None]:
     with (
+        _at_level_3(),
         patch.object(apply, "may_commit", _unless_promoted),
         patch.object(service, "may_commit", _unless_promoted),
     ):
         yield
+
+
+def _at_level_3() -> AbstractContextManager[object]:
+    """From level 4 on, the shards' check of each batch hides these bugs from the test."""
+    return patch.object(service._AllShards, "_allows", lambda _, op: op.SPEC.level <= 3)
 
 
 def _unless_promoted(ledger: Any, epoch: int) -> bool:
@@ -53,7 +60,7 @@ def claim_keeps_staged_rows() -> Iterator[None]:
             return [service.standby_of(each.standby) for each in (await shards.states()).values()]
         return await repeat(shards, op)
 
-    with patch.object(service._AllShards, "repeat", without_drops):
+    with _at_level_3(), patch.object(service._AllShards, "repeat", without_drops):
         yield
 
 

@@ -65,6 +65,7 @@ def test_rows_that_were_staged_but_not_committed_never_show() -> None:
     late = standby.stage(all_at("crashed"), cut(2))
     standby.claim()
     assert standby.step(late).get("reason") == "superseded", "an earlier epoch has committed"
+    assert standby.claim()["cut_ms"] == cut(1).begun_ms, "an earlier epoch has changed the ledger"
     standby.feed(keys(("k0", "3")), cut(3))
     late = standby.stage(all_at("unfinished"), cut(4))
     assert standby.promote()["cut_ms"] == cut(3).begun_ms
