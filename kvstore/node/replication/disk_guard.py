@@ -17,15 +17,15 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.core.wire.peer import DeleteAllowance
-from kvstore.errors import DiskFull, Fatal, Overloaded
+from kvstore.errors import DiskFull, Fatal, Overloaded, ReadOnly
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands, deletes
 from kvstore.store.kv.ops import Expire, SetLimits
 from kvstore.store.leases.ops import Ended
-from kvstore.store.ops import BaseOp, unpack
-from kvstore.store.results import Ok
+from kvstore.store.ops import BaseOp, Runs, unpack
+from kvstore.store.results import STANDBY_REFUSAL, Ok
 from kvstore.store.standby.ops import Stage
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, node_of
 
@@ -107,6 +107,9 @@ class DiskGuard:
             return True
         ops = [unpack(op) for op in commands.decode(call.payload)[1]]
         if is_full and commands.grows(call.payload) and not all(self._frees(replica, op) for op in ops):
+            if replica.machine.is_standby and any(Runs.ON_STANDBY not in op.SPEC.runs for op in ops):
+                call.fail(ReadOnly(STANDBY_REFUSAL))
+                return False
             nodes = {node_of(voter) for voter in replica.core.configuration.voters}
             full = ", ".join(sorted(nodes & self._host.full_nodes)) or self._host.me
             call.fail(DiskFull(f"the disk of {full} is nearly full: only deletes are accepted"))

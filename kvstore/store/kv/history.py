@@ -145,6 +145,12 @@ class Reader:
             at = replaced
         return None
 
+    def next_marked(self, key: bytes, revision: int) -> int:
+        """The key's first change after `revision` that has a marker, as every deletion has; 0 if none has."""
+        self.cost += _SEEK_COST
+        later = self._engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
+        return next((keys.marker_parts(marker)[1] for marker, _ in later), 0)
+
     def _replaced_at(self, key: bytes, revision: int) -> Replaced:
         for known in self._known:
             if key in (changes := known.at(revision)):

@@ -73,6 +73,10 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
         history.readable(meta, self.revision)
         changes, following = self._changes(engine, last)
         reader, ahead = history.Reader(engine), frozenset(self.ahead)
+
+        def replaces(later: int, revision: int) -> bool:
+            return later > revision and (later <= self.until or later in ahead)
+
         rows: list[Packed] = []
         byte_count = 0
         for (revision, ordinal, key, kind), head in _with_heads(engine, changes):
@@ -80,8 +84,11 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
                 following = revision, ordinal
                 break
             written = 0 if head is None else unpack_head(head)[1]
-            is_replaced = written > revision and (written <= self.until or written in ahead)
-            if is_replaced and not keeps_every_change(key, self.FORMAT):
+            is_needed = kind or written == revision or keeps_every_change(key, self.FORMAT)
+            # A deleted key has no head. A full standby would refuse its put, and never get its deletion.
+            if not is_needed and (
+                replaces(written, revision) or replaces(reader.next_marked(key, revision), revision)
+            ):
                 continue
             record = head if kind or written == revision else reader.replaced_after(key, revision, head)
             rows.append(_row(key, revision, record, self.FORMAT).packed())

@@ -130,6 +130,17 @@ def full_standby_stages_nothing() -> Iterator[None]:
 
 @planted(
     0,
+    "the change stream carries the puts of keys that the same cut deletes",
+    shown_by=f"{PACED}test_a_full_standby_that_is_far_behind_takes_the_deletes_of_all_keys",
+    sign="disk-full",
+)
+def stream_keeps_deleted_puts() -> Iterator[None]:
+    with patch("kvstore.store.kv.history.Reader.next_marked", lambda *_: 0):
+        yield
+
+
+@planted(
+    0,
     "a reclaim cuts off a mirror without need",
     shown_by=f"{STAGED}test_a_reclaim_spares_a_follower_that_is_behind",
     sign="was cut off",

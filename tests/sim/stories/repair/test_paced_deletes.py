@@ -10,7 +10,9 @@ from kvstore.errors import DiskFull
 from kvstore.node.replication import disk_guard
 from kvstore.ports.redis.engine.commands import keys as redis_keys
 from kvstore.ports.redis.service import sweeps
+from kvstore.store.stream import rows
 from kvstore.types import NodeId
+from tests.sim.clients.stream_clients import Follower, full_backup
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, has_run_out, leave_free, prepare
 from tests.sim.stages.redis_stages import OK
 from tests.sim.stages.script import N1, N2, N3
@@ -116,6 +118,32 @@ def test_a_full_standby_takes_deletes_and_the_smaller_puts_beside_them() -> None
     assert list(script.listed()) == ["b", "c"]
     [growing] = script.steps(keys(("d", LARGE)), cut(4))
     assert script.step(growing)["status"] == 507
+
+
+def test_a_full_standby_that_is_far_behind_takes_the_deletes_of_all_keys() -> None:
+    source, standby = SmallDisks(nodes=1), SmallDisks(nodes=1)
+    source.fill(N1, 2, value=LARGE)
+    position, copy = full_backup(source)
+    standby.claim()
+    standby.feed(keys(*copy.rows.values()), cut(1))
+    standby.leave_free(FREE_BYTES_MIN // 2)
+    source.fill(N1, 20, value=LARGE)
+    assert source.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*").status == 200
+    source.put(N1, "after", "v")
+    # The puts are on earlier pages than their deletions.
+    with patch.object(rows, "SLICE_WORK", rows.PUT_WORK):
+        follower = Follower(source, position, copy).restart()
+        follower.caught_up()
+    standby.feed(*follower.items)
+    assert standby.listed() == {"after": "v"}
+
+
+def test_a_full_standby_tells_clients_that_it_is_read_only() -> None:
+    script = SmallDisks(nodes=1)
+    script.claim()
+    script.feed(cut(1))
+    script.leave_free(FREE_BYTES_MIN // 2)
+    assert script.json("PUT", "/v1/kv/k", "v")["code"] == "read-only"
 
 
 def test_a_node_is_not_ready_while_a_replica_cannot_apply() -> None:
