@@ -51,6 +51,18 @@ def test_the_next_leader_sweeps_without_a_command(script, change) -> None:
     assert "service" not in vars(script.process(N2).redis)
 
 
+@pytest.mark.parametrize(("add", "trim"), [("RPUSH k", "LTRIM k 0 0"), ("XADD k * f", "XTRIM k MAXLEN 1")])
+def test_replacing_a_trimmed_collection_with_its_copy_frees_the_removed_items(script, add, trim) -> None:
+    for _ in range(20):
+        script.say(N1, f"{add} {'v' * 10_000}")
+    with patch("kvstore.ports.redis.engine.tree.FREED_WORK_MAX", 1):
+        script.say(N1, trim)
+    assert script.machine().key_count > 10
+    assert script.replies(script.begin(N1, "COPY k new", "RENAME new k")) == [b":1\r\n", OK]
+    script.run(2.0)
+    assert script.machine().key_count <= 3
+
+
 def fill(script: RedisScript) -> None:
     script.say(N2, [b"MSET", *(word for n in range(1500) for word in (b"k%d" % n, b"v"))])
     script.replies(script.begin(N2, *(f"HSET h{n} f v" for n in range(20))))
