@@ -21,6 +21,8 @@ class KnownLeaders:
     def leader_node(self, shard: ShardId) -> NodeId | None:
         replica = self._host.replicas.get(shard)
         if replica is None or replica.is_left_out:
+            if shard in self._host.damaged:
+                self.drop_hint(shard, self._host.me)
             return self._hints.get(shard)
         if replica.core.leader is None:
             return None
@@ -42,8 +44,9 @@ class KnownLeaders:
             self._deposed[shard] = node, replica.core.term
 
     def set_hint(self, shard: ShardId, node: object) -> None:
-        """Record that `node` led the shard a moment ago. Anything but a node id clears the hint."""
-        if isinstance(node, str):
+        """Record that `node` led the shard a moment ago. Anything but another node's id clears the hint:
+        with an outdated hint at this node, calls would wait for ever for a replica that has left."""
+        if isinstance(node, str) and node != self._host.me:
             self._hints[shard] = NodeId(node)
         else:
             self._hints.pop(shard, None)

@@ -60,6 +60,12 @@ def test_a_write_whose_reply_was_lost_is_sent_again_only_with_an_identity(header
     assert write.status == status
 
 
+def test_a_node_without_a_replica_does_not_believe_that_it_leads():
+    script, outsider = with_outsider()
+    script.process(outsider).node.router.hear_leader(SHARD, outsider)
+    assert script.put(outsider, "k", "1").status == 200
+
+
 def test_probes_end_with_the_call_that_they_serve():
     script, outsider = with_outsider()
     script.part(outsider)
