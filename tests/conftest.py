@@ -34,6 +34,9 @@ if hasattr(signal, "SIGHUP"):
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# Otherwise gRPC restarts its threads in a forked child, and they may abort it before it has executed a node.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 WORKERS = 3
 """Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
