@@ -69,7 +69,7 @@ class CutShard(msgspec.Struct, frozen=True):
     revision: int
     clock_ms: int
     timeline: int = 0
-    """Names the history that the revision belongs to. It is 0 below feature level 4."""
+    """Names the history that the revision belongs to. It is 0 below format 3."""
     lease_mark: int | msgspec.UnsetType = msgspec.UNSET
     """In format 3: the `at` with which /v1/changes/{shard}/leases lists the leases of this cut."""
 
@@ -127,7 +127,10 @@ class Backups:
         its end, and the lease of every key was granted before."""
 
         async def marked(shard: CutShard) -> CutShard:
-            return replace(shard, lease_mark=(await self._read(shard.id, Commits(None), deadline)).applied)
+            named = spawn(timelines.current(self._backend, [shard.id], deadline))
+            mark = (await self._read(shard.id, Commits(None), deadline)).applied
+            with _unless_split(shard.id):
+                return replace(shard, lease_mark=mark, timeline=(await named)[0])
 
         found = replace(found, shards=await gather(spawn(marked(each)) for each in found.shards))
         if "meta" in found.missing:
@@ -199,10 +202,8 @@ class Backups:
             # A shard splits only if the cut takes so long that its pin expires.
             with suppress(ShardSealed):
                 points = await cut(router, runtime, serving, deadline, is_partial=bool(missing))
-                ids = await timelines.current(self._backend, sorted(points), deadline)
                 shards = [
-                    CutShard(shard, point.revision, point.clock_ms, timeline)
-                    for (shard, point), timeline in zip(sorted(points.items()), ids, strict=True)
+                    CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())
                 ]
                 return shards, [*missing, "meta"] if lacks_meta else missing
 
