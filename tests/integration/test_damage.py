@@ -67,3 +67,6 @@ def test_a_damaged_last_copy_is_reported_and_its_readable_keys_are_exported(tmp_
         (tmp_path / "away").rename(newest)
         flip(next(tablet.glob("MANIFEST-*")), 20)
         assert export(7)[0] == values
+        tablet.rename(tmp_path / "gone")
+        gone = kvctl("quarantine", "export", str(cluster.data["n1"]), "0")
+        assert (gone.returncode, "is gone" in gone.stderr) == (7, True)

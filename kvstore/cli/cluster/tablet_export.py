@@ -73,6 +73,9 @@ def _open(path: Path, replica: RecoveredReplica | None, scratch: str, warn: Call
     if replica is not None and replica.damage is None and not needs_tablet(replica):
         # The log has every write, so the tablet's damage does not matter.
         return MemoryEngines(OsFiles()).open(scratch)
+    if not path.exists():
+        warn(f"{path} is gone, and the log does not have all its writes")
+        return MemoryEngines(OsFiles()).open(scratch)
     return engines_of(OsFiles(), [path]).open_damaged(str(path), scratch, warn)
 
 
