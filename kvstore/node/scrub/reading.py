@@ -25,9 +25,9 @@ from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 
 LANE: Final = "scrub"
-URGENT, BACKGROUND = 2, 50
+URGENT, BACKGROUND = 2, 100
 """How many times as long as a step the rest after it is."""
-REST_S_MAX: Final = 0.2
+REST_S_MAX: Final = 0.8
 """On a busy node most of a step's time is spent waiting for the event loop, which needs no rest."""
 
 Reading = Generator[bytes | None, None, None]
