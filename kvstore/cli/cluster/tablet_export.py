@@ -57,7 +57,7 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
     for start, stop in remains.lost:
         after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"
         warn(f"lost: the keys {after} {'to the last' if stop == end else f'and before {repr(stop[1:])[1:]}'}")
-    if stored_count:
+    if stored_count and has_log:
         output.warn(
             f"{stored_count} records of queues and of the etcd and Redis ports are left out: see --help"
         )
