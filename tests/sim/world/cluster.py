@@ -6,6 +6,7 @@ router, replica host, Raft, log, store with the memory engine, first boot, snaps
 
 from __future__ import annotations
 
+import math
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -40,7 +41,7 @@ from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
 from tests.sim.world.interpreter import SimInterpreter
-from tests.sim.world.network import Network, SimTransport
+from tests.sim.world.network import Link, Network, SimTransport
 from tests.sim.world.world import DiskTimes, SimRuntime, World
 from tests.support.sim_files import Crashed, SimFiles
 
@@ -397,14 +398,24 @@ class SimCluster:
 
     def reset_links(self, one: NodeId, other: NodeId, down_s: float) -> None:
         """Reset the connections between two nodes, as TCP does. Both dial again after `down_s`."""
-
-        def dial(source: NodeId, target: NodeId) -> None:
-            if source in self.processes and target in self.processes:
-                self.processes[source].runtime.call_soon(self.processes[source].dial, self.processes[target])
-
         for link in ((one, other), (other, one)):
             self.network.reset(*link, down_s)
-            self.world.after(down_s, dial, *link)
+            self.world.after(down_s, self._dial, *link)
+
+    def refuse(self, *links: Link) -> None:
+        """Take links down until `admit`. Unlike a cut, their sources notice it."""
+        for link in links:
+            self.network.reset(*link, math.inf)
+
+    def admit(self, *links: Link) -> None:
+        """Open new connections on the links."""
+        for link in links:
+            self.network.reset(*link, 0.0)
+            self._dial(*link)
+
+    def _dial(self, source: NodeId, target: NodeId) -> None:
+        if source in self.processes and target in self.processes:
+            self.processes[source].runtime.call_soon(self.processes[source].dial, self.processes[target])
 
     def declare_lost(self, name: NodeId) -> None:
         """Declare the replicas that are missing from a stopped node's data directory lost, as an operator."""
@@ -450,6 +461,12 @@ class SimCluster:
             process.runtime.call_soon(lambda: request.on_gone() if request.on_gone is not None else None)
 
     # ---- looking inside --------------------------------------------------------------------------
+
+    def links_to(self, name: NodeId) -> list[Link]:
+        return [(other, name) for other in self.machines if other != name]
+
+    def links_from(self, name: NodeId) -> list[Link]:
+        return [(name, other) for other in self.machines if other != name]
 
     def node_ids(self) -> tuple[NodeId, ...]:
         """The nodes that clients use and faults hit."""

@@ -1,15 +1,23 @@
-"""A seeded network: every frame may be delayed, lost, repeated or overtaken; links may be cut or reset."""
+"""A seeded network: every frame may be delayed, lost, repeated or overtaken.
+
+A *link* leads from one node to another, and may be cut, reset, refused, thin, or pass only small frames. It
+has one *connection* for each lane.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.types import NodeId
+from tests.sim.world.bottleneck import Bottleneck, Connection
 from tests.sim.world.world import SimRuntime, World
+
+Link = tuple[NodeId, NodeId]
+"""Source and target."""
 
 Deliver = Callable[[NodeId, Lane, bytes], None]
 
@@ -35,31 +43,42 @@ class Network:
         self._rng = rng
         self.faults = NetworkFaults()
         self._listeners: dict[NodeId, Deliver] = {}
-        self.cut: set[tuple[NodeId, NodeId]] = set()
+        self.cut: set[Link] = set()
         """Directed links on which nothing arrives."""
-        self.astray: set[tuple[NodeId, NodeId]] = set()
+        self.astray: set[Link] = set()
         """Directed links that are down because the source has a wrong address for the target, or has not
         dialled it since a reset."""
-        self.closed_until: dict[tuple[NodeId, NodeId], float] = {}
+        self.closed_until: dict[Link, float] = {}
         """For each directed link that was reset: the time before which it cannot be dialled."""
-        self._resets: Counter[tuple[NodeId, NodeId]] = Counter()
-        self.stuck: set[tuple[NodeId, NodeId, Lane]] = set()
+        self._resets: Counter[Connection] = Counter()
+        self.frame_bytes_max: dict[Link, int] = {}
+        """Links that drop large packets: a larger frame makes its connection silent."""
+        self.silent: dict[Connection, int] = {}
+        """Connections that deliver nothing until they are closed, with the bytes that wait in each."""
+        self._bottlenecks: dict[Link, Bottleneck] = {}
+        self.sent_bytes: Counter[Connection] = Counter()
+        """What the sources have sent, whether or not it has arrived."""
+        self._carried_bytes: Counter[Connection] = Counter()
+        self.stuck: set[Connection] = set()
         """Single connections that hang, while others between the same nodes do not."""
-        self.delays: dict[tuple[NodeId, NodeId], float] = {}
+        self.delays: dict[Link, float] = {}
         """Extra delay of each directed link, in seconds."""
         self.outbox_bytes_max = 1 << 40
         """A link drops the frames that would bring its bytes in flight above this."""
-        self.in_flight: Counter[tuple[NodeId, NodeId, Lane]] = Counter()
+        self.in_flight: Counter[Connection] = Counter()
         self.counts = {"sent": 0, "lost": 0, "repeated": 0, "reordered": 0, "cut": 0}
         self.sift: Sift | None = None
         """Set by scripted tests that filter single messages."""
-        self._last_arrival: dict[tuple[NodeId, NodeId, Lane], float] = {}
+        self._last_arrival: dict[Connection, float] = {}
 
     def listen(self, node: NodeId, deliver: Deliver) -> None:
         self._listeners[node] = deliver
 
     def leave(self, node: NodeId) -> None:
         self._listeners.pop(node, None)
+        for source, target, *_ in [*self.silent, *self._bottlenecks]:
+            for lane in Lane if node in (source, target) else ():
+                self.close(source, target, lane)
 
     def is_up(self, source: NodeId, target: NodeId) -> bool:
         return target in self._listeners and (source, target) not in self.astray
@@ -73,6 +92,7 @@ class Network:
             passed = [self.sift(source, target, message) for message in peer.decode(frame)]
             frame = peer.encode([message for message in passed if message is not None])
         self._world.stir(frame)
+        self.sent_bytes[link] += len(frame)
         rng, faults = self._rng, self.faults
         if self._is_cut(source, target, lane):
             self.counts["cut"] += 1
@@ -80,21 +100,56 @@ class Network:
         if faults.loss and rng.random() < faults.loss:
             self.counts["lost"] += 1
             return True
-        arrival = self._arrival(source, target, lane)
-        resets = self._resets.get((source, target), 0)
         self.in_flight[link] += len(frame)
-        self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
+        if link in self.silent or len(frame) > self.frame_bytes_max.get((source, target), len(frame)):
+            self.silent[link] = self.silent.get(link, 0) + len(frame)
+        elif bottleneck := self._bottlenecks.get((source, target)):
+            bottleneck.add(link, frame)
+        else:
+            self._carried_bytes[link] += len(frame)
+            self._propagate(link, frame)
+        return True
+
+    def _propagate(self, connection: Connection, frame: bytes) -> None:
+        rng, faults = self._rng, self.faults
+        arrival, resets = self._arrival(*connection), self._resets.get(connection, 0)
+        self._world.at(arrival, self._arrive, resets, *connection, frame)
         if faults.repeat and rng.random() < faults.repeat:
             self.counts["repeated"] += 1
-            self.in_flight[link] += len(frame)
+            self.in_flight[connection] += len(frame)
             arrival += rng.uniform(0, faults.repeat_within_s)
-            self._world.at(arrival, self._arrive, resets, source, target, lane, frame)
-        return True
+            self._world.at(arrival, self._arrive, resets, *connection, frame)
+
+    def throttle(self, links: Iterable[Link], mbit_s: float) -> None:
+        """From now on the links share this bandwidth."""
+        self._bottlenecks |= dict.fromkeys(links, Bottleneck(self._world, mbit_s, self._propagate))
+
+    def silence(self, source: NodeId, target: NodeId, lanes: Iterable[Lane] = Lane) -> None:
+        """The open connections deliver nothing more, as when a firewall has forgotten them. New ones work."""
+        for lane in lanes:
+            self.silent.setdefault((source, target, lane), 0)
+
+    def carried_bytes(self, source: NodeId, target: NodeId, lane: Lane) -> int:
+        """The bytes that have got through. On a thin link they grow while a frame is under way."""
+        connection, bottleneck = (source, target, lane), self._bottlenecks.get((source, target))
+        return self._carried_bytes[connection] + (bottleneck.passed_bytes(connection) if bottleneck else 0)
+
+    def bytes_sent_to(self, node: NodeId) -> int:
+        return sum(count for (_, target, _), count in self.sent_bytes.items() if target == node)
+
+    def close(self, source: NodeId, target: NodeId, lane: Lane) -> None:
+        """Lose what is in flight on a connection. Later frames use a new one."""
+        connection = source, target, lane
+        self._resets[connection] += 1
+        self.in_flight[connection] -= self.silent.pop(connection, 0)
+        if bottleneck := self._bottlenecks.get((source, target)):
+            self.in_flight[connection] -= bottleneck.drop(connection)
 
     def reset(self, source: NodeId, target: NodeId, down_s: float) -> None:
         """Lose what is in flight on a link, and take it down until its source dials again."""
         link = source, target
-        self._resets[link] += 1
+        for lane in Lane:
+            self.close(source, target, lane)
         self.astray.add(link)
         self.closed_until[link] = self._world.now + down_s
 
@@ -125,7 +180,7 @@ class Network:
 
     def _arrive(self, resets: int, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
         self.in_flight[source, target, lane] -= len(frame)
-        if resets == self._resets.get((source, target), 0):
+        if resets == self._resets.get((source, target, lane), 0):
             self._deliver(source, target, lane, frame)
 
     def _deliver(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:

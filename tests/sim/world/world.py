@@ -116,6 +116,13 @@ class DiskTimes:
         self.hung_lane: str | None = None
         """The only lane that hangs; None means all lanes."""
 
+    def slow_down(self, sync_s: float) -> None:
+        """From now on each piece of work takes about `sync_s`."""
+        self.low, self.high = 0.8 * sync_s, 1.2 * sync_s
+
+    def recover(self) -> None:
+        self.__init__()
+
     def sample(self, rng: Random, now: float, lane: str) -> float:
         hangs = self.hung_lane in (None, lane)
         return (max(0.0, self.hung_until - now) if hangs else 0.0) + rng.uniform(self.low, self.high)
