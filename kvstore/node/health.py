@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.node.replication.stuck_leaders import LASTING_CHECKS
 from kvstore.rules.access.directory import ON
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 if TYPE_CHECKING:
     from kvstore.node.node import Node
@@ -129,11 +130,11 @@ class Health:
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if self._lacks_leader(replica)]
         self._has_known_leaders |= not leaderless
-        if isolation := self._isolation():
+        if isolation := self._isolation() or self._broken_links():
             return Check("leaders_known", False, isolation)
         if not leaderless:
             return Check("leaders_known", True)
-        is_ok = any(each.core.leader is not None for each in replicas.values()) and not self._is_joining()
+        is_ok = any(map(self._node.router.leader_node, replicas)) and not self._is_joining()
         if self._node.config.is_supervised and (self._has_known_leaders or not self._is_joining()):
             # A core may have a single replica, and that shard's election must not make its machine unready.
             is_ok = is_ok or self._is_majority_of_a_shard({self._node.me, *self._node.status.reached()})
@@ -143,7 +144,8 @@ class Health:
         """A split is no reason for alarm: a sealed shard loses its leader when it is retired, and its
         children have none until their first election."""
         shard_map = self._node.shard_map
-        if replica.core.leader is not None or shard_map.is_sealed(replica.shard):
+        has_leader = replica.core.leader is not None or self._node.router.leader_node(replica.shard)
+        if has_leader or shard_map.is_sealed(replica.shard):
             return False
         parent = shard_map.parent_of(replica.shard)
         sealed = None if parent is None else self._host.replicas.get(parent)
@@ -159,13 +161,27 @@ class Health:
             # If no replica knows a leader, `_leaders_known` reports that itself.
             is_ok = bool(reached) or not led or any(each.led_term is not None for each in led)
         else:
-            is_ok = self._is_majority_of_a_shard(reached)
+            is_ok = self._is_majority_of_a_shard(reached | self._host.frames.relays.keys())
         if is_ok:
             return ""
         silent = ", ".join(node for node in self._host.peers if node not in reached)
         if not silent:
             return "this node has no replica in service, and no other node has any"
         return f"no answer from {silent}: check that they run and can reach this node's peer address"
+
+    def _broken_links(self) -> str:
+        """Explain that no link to another machine works although other nodes' links do, or return ""."""
+        lanes, mine = self._host.lanes, machine_of(self._node.me)
+        lasting = [node for node, checks in lanes.broken.items() if checks >= LASTING_CHECKS]
+        others = {node for node in self._host.peers if machine_of(node) != mine} if lasting else set()
+        has_links = any(
+            machine_of(other) != machine_of(node)
+            for node in lasting
+            for other in others.difference(lanes.unlinked_of(node))
+        )
+        if not has_links or any(map(lanes.is_sound, others)):
+            return ""
+        return f"the links with {', '.join(sorted(lasting))} lose data: check this machine's network and MTU"
 
     def _is_majority_of_a_shard(self, reached: set[NodeId]) -> bool:
         return any(

@@ -39,6 +39,8 @@ def wal_settings(config: Config) -> WalSettings:
 QUIET_HEARTBEATS = 5
 """The per-node heartbeats for idle shards are sent at half the rate of `timeouts.heartbeat_ms`, but at least
 this many times per election timeout."""
+LINK_CHECK_MS_MIN = 500
+"""However short the election timeout is, TCP gets time to repeat a lost packet."""
 DISTANT_HEARTBEATS = 3
 """Nodes that share no shard exchange this many heartbeats per `timeouts.election_ms_max`, which is the
 silence after which a node is shown as down."""
@@ -56,6 +58,7 @@ def host_settings(config: Config) -> HostSettings:
         tick_s=timeouts.tick_ms / 1000,
         heartbeat_ticks=heartbeat_ticks,
         distant_heartbeats=max(1, distant_ticks // heartbeat_ticks),
+        link_check_ticks=max(1, max(LINK_CHECK_MS_MIN, timeouts.election_ms_min // 2) // timeouts.tick_ms),
         lease_s=min(timeouts.lease_ms, surely_ms) / 1000,
         renewal_s=(timeouts.lease_ms if config.has_lease_ms else timeouts.heartbeat_ms) / 1000,
         inline_sync_s=config.storage.inline_sync_ms / 1000,

@@ -89,7 +89,7 @@ class ClusterControl:
 
         def row(node: NodeId) -> ReclaimedNodeRow:
             if (now := after.get(node)) is None:
-                is_up = self._node.router.is_connected(node)
+                is_up = self._node.router.reaches(node)
                 return ReclaimedNodeRow(node, problem="still working" if is_up else "does not answer")
             freed = max(0, before[node].used_bytes - now.used_bytes) if node in before else None
             return ReclaimedNodeRow(

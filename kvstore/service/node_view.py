@@ -173,8 +173,8 @@ class NodeView:
     # ---- nodes and shards ------------------------------------------------------------------------
 
     def is_up(self, node: NodeId) -> bool:
-        """Whether `node` is connected and has sent a heartbeat recently. A frozen node stays connected."""
-        if node == self.me:
+        """Whether `node` has been heard recently, perhaps through a relay. A frozen node stays connected."""
+        if node == self.me or node in self._host.lanes.broken:
             return True
         heard_at = self._node.heartbeats.heard_at.get(node)
         silence_s = self._config.timeouts.election_ms_max / 1000

@@ -37,6 +37,7 @@ from kvstore.core.wire.cache_messages import (
     CacheIdentity,
     CacheRequest,
 )
+from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Relayed
 from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
@@ -147,6 +148,9 @@ SAMPLES: list[peer.PeerMessage] = [
     ScrubRequest(3, SHARD, A, 99, True, INDEX, False),
     ScrubReply(3, INDEX, b"digest", "damage", "problem"),
     SnapshotDamaged(SHARD),
+    LaneProbe(7, 2, True, b"\0\0"),
+    LaneReport(7, (7, 6, 0), (900, 70_000, 0), (N1,)),
+    Relayed(N1, NodeId("n2"), 1, b"frame"),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

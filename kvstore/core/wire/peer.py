@@ -16,6 +16,7 @@ from msgspec import Meta
 from kvstore.core.raft.messages import Message
 from kvstore.core.wire.boot_messages import BootState, Id16
 from kvstore.core.wire.cache_messages import CacheRequest
+from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Name, Relayed
 from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
@@ -25,7 +26,7 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
-from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
 
 PROTOCOL: Final = 1
 """Incremented when frames change in a way that older nodes cannot read."""
@@ -33,7 +34,6 @@ PROTOCOL: Final = 1
 FRAME_BYTES_MAX: Final = 16 << 20
 
 Text = Annotated[str, Meta(max_length=1024)]
-Name = Annotated[NodeId, Meta(min_length=1, max_length=128)]
 Code = Annotated[str, Meta(max_length=64)]
 RequestId = Annotated[int, Meta(ge=0)]
 FeatureLevel = Annotated[int, Meta(ge=0)]
@@ -579,6 +579,9 @@ PeerMessage = (
     | SnapshotDamaged
     | ScrubRequest
     | ScrubReply
+    | LaneProbe
+    | LaneReport
+    | Relayed
     | Refusal
     | StatusRequest
     | StatusReply

@@ -151,7 +151,7 @@ class Reclaim:
         replies = self._replies[request.id] = {}
         polls = 0
         while True:
-            waited = [n for n in (host.me, *host.peers) if n not in replies and self._router.is_connected(n)]
+            waited = [n for n in (host.me, *host.peers) if n not in replies and self._router.reaches(n)]
             if polls % ASK_AGAIN_POLLS == 0:
                 for node in waited:
                     host.send_control(node, request)

@@ -14,6 +14,7 @@ outbox. Measured with uvloop, a frame of 200 bytes costs 12 us for both ends tog
 
 A peer that vanishes silently is detected by TCP_USER_TIMEOUT on sending sockets and by keepalive on receiving
 ones. Otherwise retransmission back-off would keep a link dead for many seconds after a partition has healed.
+Behind a proxy TCP notices nothing, so `lanes.py` also checks what arrives at the other end.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import logging
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
@@ -42,7 +43,7 @@ from kvstore.core.wire import peer
 from kvstore.core.wire.peer import Hello, PeerProtocolError, Refusal
 from kvstore.errors import Fatal
 from kvstore.node.peers.handshake import Handshake
-from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
+from kvstore.node.peers.in_links import ByteCounter, InLink, InLinks, runs_twice
 from kvstore.types import NodeId, machine_of
 
 log = logging.getLogger(__name__)
@@ -107,6 +108,7 @@ class OutLink:
         self._stalled: Coroutine[Any, Any, None] | None = None
         self._outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
+        self.sent_bytes = 0
 
     @property
     def is_up(self) -> bool:
@@ -136,6 +138,7 @@ class OutLink:
         if self.socket is None:
             self._counters.frames_dropped += 1
             return False
+        self.sent_bytes += len(frame)
         if self._stalled is None:
             return self._write(frame)
         if (
@@ -241,6 +244,17 @@ class PeerLinks:
         links = self._out.get(node)
         return links is not None and links[_CONTROL].socket is not None and links[_APPEND].socket is not None
 
+    def sent_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._out[node][lane].sent_bytes if node in self._out else 0
+
+    def received_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._in_links.received_bytes(node, lane)
+
+    def redial(self, node: NodeId, lane: Lane) -> None:
+        if node in self._out and self._out[node][lane].is_up:
+            self._warn(node, f"nothing that is sent on the {lane.name.lower()} lane arrives: dialling again")
+            self._redial(node, [lane])
+
     # ---- start and stop --------------------------------------------------------------------------
 
     async def listen(self, host: str, port: int) -> int:
@@ -320,9 +334,10 @@ class PeerLinks:
 
     # ---- the sending side ------------------------------------------------------------------------
 
-    def _redial(self, node: NodeId) -> None:
+    def _redial(self, node: NodeId, lanes: Iterable[Lane] = Lane) -> None:
         if self._group is not None:
-            for link in self._out[node].values():
+            for lane in lanes:
+                link = self._out[node][lane]
                 self._stop_dialling(link)
                 self._tasks[link] = self._group.create_task(self._keep_dialling(link))
 
@@ -505,6 +520,8 @@ class PeerLinks:
         await ws.send_bytes(peer.encode([self._handshake.hello(Lane(theirs.lane))]))
         _keep_alive(request.transport, self._settings.silence_s)
         in_link = InLink(theirs, boottime(), request.protocol, partial(_abort, request))
+        if request.transport is not None:
+            request.transport.set_protocol(ByteCounter(request.protocol, in_link))
         self._in_links.add(in_link)
         self._on_hello(theirs)
         self._wake(theirs.node)

@@ -205,6 +205,12 @@ class Forwarder:
             if forward.node == node and forward.call.wait_until is None:
                 forward.due = min(forward.due, forward.doubt_at) if forward.call.is_write else self._now()
 
+    def on_loss(self, node: NodeId) -> None:
+        """Have the next sweep resend all calls that wait for `node` and can safely be sent twice."""
+        for forward in self._forwards.values():
+            if forward.node == node:
+                forward.due = self._now()
+
     def sweep(self, now: float) -> dict[ShardId, NodeId]:
         """Expire, resend or fail the calls whose reply is no longer expected. Return the shards with a call
         that is overdue, each with the silent node."""
@@ -213,7 +219,7 @@ class Forwarder:
             if number not in self._forwards:
                 continue  # the callback of an earlier call has led to `give_up`
             call, node = forward.call, forward.node
-            if forward.doubt_at <= now:
+            if forward.doubt_at <= now and node not in self._host.frames.relays:
                 # The node may hang while its links stay up.
                 self._leaders.drop_hint(call.shard, node)
                 if now < call.deadline:
@@ -225,17 +231,15 @@ class Forwarder:
                 del self._forwards[number]
                 call.is_doubtful = call.is_doubtful or call.is_write
                 self._dispatch(call)
-            elif (
-                not self._host.transport.is_connected(node) and self._leaders.leader_node(call.shard) != node
-            ):
+            elif not self._host.frames.reaches(node) and self._leaders.leader_node(call.shard) != node:
                 # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
                 del self._forwards[number]
                 call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
         return silent
 
     def _is_lost(self, call: Call, node: NodeId) -> bool:
-        """Whether the link to `node` is down, or another node leads the call's shard by now."""
-        if not self._host.transport.is_connected(node):
+        """Whether `node` cannot be reached, or another node leads the call's shard by now."""
+        if not self._host.frames.reaches(node):
             return True
         return self._leaders.leader_node(call.shard) not in (None, node)
 

@@ -8,7 +8,9 @@ from typing import Any
 
 from kvstore.base.runtime.protocols import Lane, Transport
 from kvstore.core.wire import peer
+from kvstore.core.wire.link_messages import Relayed
 from kvstore.node.features import Features
+from kvstore.node.peers.relay import CALLS
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -18,12 +20,23 @@ Handlers = Mapping[type, Callable[[NodeId, Any], None]]
 
 
 class Frames:
-    def __init__(self, transport: Transport, features: Features) -> None:
+    def __init__(self, me: NodeId, transport: Transport, features: Features) -> None:
+        self._me = me
         self._transport = transport
         self._features = features
         self.handlers: Handlers = {}
         self.outbox: dict[tuple[NodeId, Lane], list[peer.PeerMessage]] = {}
+        self.relays: dict[NodeId, NodeId] = {}
+        """For each peer behind a broken link, the node that relays calls to it (`peers/lanes.py`)."""
         self._warnings: set[str] = set()
+
+    def reaches(self, node: NodeId) -> bool:
+        """Whether calls can be sent to a peer, directly or through a relay."""
+        return self._transport.is_connected(node) or node in self.relays
+
+    def room_bytes(self, node: NodeId, lane: Lane) -> int:
+        """The room on the link that calls to `node` take."""
+        return self._transport.room_bytes(self.relays.get(node, node), lane)
 
     def register(self, handlers: Handlers) -> None:
         taken = handlers.keys() & self.handlers.keys()
@@ -52,13 +65,24 @@ class Frames:
 
     def send(self, node: NodeId, lane: Lane, messages: list[peer.PeerMessage]) -> None:
         """Send messages at once. They are split into several frames if one would be too large."""
+        if node not in self.relays:
+            self._send(node, node, lane, messages)
+            return
+        if calls := [each for each in messages if type(each) in CALLS]:
+            self._send(self.relays[node], node, lane, calls)
+        if others := [each for each in messages if type(each) not in CALLS]:
+            self._send(node, node, lane, others)
+
+    def _send(self, hop: NodeId, node: NodeId, lane: Lane, messages: list[peer.PeerMessage]) -> None:
         try:
             frame = peer.encode(messages)
+            if hop != node:
+                frame = peer.encode([Relayed(self._me, node, lane, frame)])
         except peer.PeerProtocolError:
             for part in _halves(messages):
-                self.send(node, lane, part)
+                self._send(hop, node, lane, part)
         else:
-            self._transport.send(node, lane, frame)
+            self._transport.send(hop, lane, frame)
 
     def warn_barred(self, message: object) -> None:
         self._warn_once(f"{type(message).__name__} is not sent: its feature level is not in force")

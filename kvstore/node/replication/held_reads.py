@@ -27,7 +27,7 @@ class HeldReads:
 
     def __init__(self, host: Host, node: NodeId) -> None:
         self._host = host
-        self._room_bytes = partial(host.transport.room_bytes, node, Lane.APPEND)
+        self._room_bytes = partial(host.frames.room_bytes, node, Lane.APPEND)
         self._held: deque[tuple[Rerun, int, float]] = deque()
         self._running_bytes = 0
         self._is_polling = False

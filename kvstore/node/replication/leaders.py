@@ -1,6 +1,7 @@
 """Which node leads each shard, as far as this node knows.
 
 A local replica is the best source. For other shards there are hints, taken from the replies of other nodes.
+Hints also name a leader that the local replica cannot hear, because the link between them is broken.
 """
 
 from __future__ import annotations
@@ -25,10 +26,16 @@ class KnownLeaders:
                 self.drop_hint(shard, self._host.me)
             return self._hints.get(shard)
         if replica.core.leader is None:
-            return None
+            hint = self._hints.get(shard)
+            return hint if hint in self._host.lanes.broken else None
         if self.has_stale_leader(replica) and (hint := self._hints.get(shard)) not in (None, self._host.me):
             return hint
         return node_of(replica.core.leader)
+
+    def is_cut_off(self, replica: Replica) -> bool:
+        """Whether the replica's leader is behind a broken link, so that the replica gets no entries."""
+        broken = self._host.lanes.broken
+        return bool(broken) and self.leader_node(replica.shard) in broken
 
     def has_stale_leader(self, replica: Replica) -> bool:
         """Whether the replica still follows a node that has answered "not the leader". Waiting for the new

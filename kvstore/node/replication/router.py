@@ -65,7 +65,8 @@ class Router:
         self.read_indexes = ReadIndexes(host, self._leaders)
         self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
         self.on_new_link = self._forwarder.on_new_link
-        self._next_probe_at = 0.0
+        host.lanes.on_loss = self._forwarder.on_loss
+        self._next_probe_at = self._next_search_at = 0.0
         self._receiver = ForwardReceiver(host, self._accept_forwarded)
         self.on_unlogged = self._receiver.on_unlogged
         self._waits: dict[Call, None] = {}
@@ -248,10 +249,10 @@ class Router:
             call.fail(Unavailable("this node stops: ask another", retry_after=0))
 
     def local(self, shard: ShardId) -> Replica | None:
-        """The local replica if it is a voter. A learner may not have the shard's data yet, and a damaged
-        follower leaves reads to the leader."""
+        """The local replica if it is a voter. A learner may not have the shard's data yet, and a follower
+        that is damaged or cut off leaves reads to the leader."""
         replica = self._host.replicas.get(shard)
-        if replica is None or not replica.core.is_voter:
+        if replica is None or not replica.core.is_voter or self._leaders.is_cut_off(replica):
             return None
         return replica if replica.damage is None or replica.led_term is not None else None
 
@@ -261,6 +262,10 @@ class Router:
 
     def is_connected(self, node: NodeId) -> bool:
         return node == self._host.me or self._host.transport.is_connected(node)
+
+    def reaches(self, node: NodeId) -> bool:
+        """Like `is_connected`, but a relay counts too. It carries calls, and no entries."""
+        return node == self._host.me or self._host.frames.reaches(node)
 
     def led_term(self, shard: ShardId) -> Term | None:
         """The term in which this node leads the shard, or None."""
@@ -332,6 +337,7 @@ class Router:
             and replica is not None
             and replica.core.is_voter
             and replica.damage is None
+            and not self._leaders.is_cut_off(replica)
             and not self._leaders.has_stale_leader(replica)
             and not self._is_out_of_space(replica)
         ):
@@ -452,7 +458,7 @@ class Router:
 
     def _forward(self, call: Call) -> None:
         node = self.leader_node(call.shard)
-        if node is None or not self._host.transport.is_connected(node):
+        if node is None or not self._host.frames.reaches(node):
             # A local replica will learn of the next leader. Without one, another node must be asked.
             replica = self._host.replicas.get(call.shard)
             node = self._any_node_for(call) if replica is None or replica.is_left_out else None
@@ -468,9 +474,9 @@ class Router:
         """Pick a connected node that may lead the shard or know its leader. If none of the shard's nodes is
         connected, a read goes to any peer. A write does not: if it got lost, its outcome would be unknown."""
         nodes = self.desired_nodes.get(call.shard, ())
-        connected = [node for node in nodes if self._host.transport.is_connected(node)]
+        connected = [node for node in nodes if self._host.frames.reaches(node)]
         if nodes and connected in ([], [self._host.me]) and not call.is_write:
-            connected = [node for node in self._host.peers if self._host.transport.is_connected(node)]
+            connected = [node for node in self._host.peers if self._host.frames.reaches(node)]
         return self._host.runtime.rng.choice(connected) if connected else None
 
     def _accept_forwarded(self, call: Call) -> None:
@@ -496,6 +502,10 @@ class Router:
             self._next_probe_at = now + PROBE_S
             for shard, node in silent.items():
                 self._probe(shard, node, now)
+        if self._host.lanes.broken and now >= self._next_search_at:
+            self._next_search_at = now + PROBE_S
+            for replica in list(self._host.replicas.values()):
+                self._bypass_if_cut_off(replica, now)
         self.read_indexes.sweep(now)
         self.disk_guard.sweep()
         for replica in list(self._host.resting.awake.values()):
@@ -517,10 +527,27 @@ class Router:
         if self.leader_node(shard) is not None or not (replica is None or replica.is_left_out):
             return
         for node in self.desired_nodes.get(shard, ()):
-            if node not in (silent, self._host.me) and self._host.transport.is_connected(node):
-                call = Call(shard, Revision().packed(), now + DOUBT_S, lambda *_: None, None, "linearizable")
-                call.is_direct = call.is_forwarded = True  # It goes to no further node.
-                self._forwarder.send(call, node)
+            if node not in (silent, self._host.me) and self._host.frames.reaches(node):
+                self._ask_for_leader(shard, node, now)
+
+    def _bypass_if_cut_off(self, replica: Replica, now: float) -> None:
+        """Look for a leader behind a broken link, and pass it the reads and watches that wait here."""
+        host, shard = self._host, replica.shard
+        if replica.core.leader is None and not self.shard_map.is_sealed(shard):
+            leader = self.leader_node(shard)
+            voters = {*map(node_of, replica.core.configuration.voters), *self.desired_nodes.get(shard, ())}
+            for node in sorted(voters & host.lanes.broken.keys()) if leader is None else [leader]:
+                self._ask_for_leader(shard, node, now)
+        if self._leaders.is_cut_off(replica):
+            for call in replica.take_reads():
+                self._expire_or(call, now, self.dispatch)
+            if shard in host.on_applied:
+                host.on_applied[shard]()
+
+    def _ask_for_leader(self, shard: ShardId, node: NodeId, now: float) -> None:
+        call = Call(shard, Revision().packed(), now + DOUBT_S, lambda *_: None, None, "linearizable")
+        call.is_direct = call.is_forwarded = True  # It goes to no further node.
+        self._forwarder.send(call, node)
 
     @staticmethod
     def _expire_or(call: Call, now: float, otherwise: Callable[[Call], None]) -> None:

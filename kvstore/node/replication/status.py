@@ -114,7 +114,7 @@ class Status:
         """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
         raises the minimum feature level of its data directory to that level."""
         answers = {self._host.me: self.mine(with_measures=with_measures)}
-        wanted = {node for node in self._host.peers if self._host.transport.is_connected(node)}
+        wanted = {node for node in self._host.peers if self._host.frames.reaches(node)}
         number, promise = self._questions.collect(wanted, answers)
         timer = self._host.runtime.call_later(ASK_S, promise.resolve, answers)
 

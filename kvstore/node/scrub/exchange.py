@@ -65,7 +65,7 @@ class ScrubExchange:
         host, replies = self._host, dict[NodeId, ScrubReply]()
         for _ in range(ASK_TRIES):
             asked = {node: each for each in replicas if (node := node_of(each)) not in replies}
-            if any(node == host.me or host.transport.is_connected(node) for node in asked):
+            if any(node == host.me or host.frames.reaches(node) for node in asked):
                 number, answered = self._questions.collect(asked, replies)
                 host.runtime.call_later(ANSWER_S, answered.resolve, replies)
                 for node, replica in asked.items():

@@ -67,6 +67,8 @@ class Network:
         """A link drops the frames that would bring its bytes in flight above this."""
         self.in_flight: Counter[Connection] = Counter()
         self.counts = {"sent": 0, "lost": 0, "repeated": 0, "reordered": 0, "cut": 0}
+        self.redials: Counter[Connection] = Counter()
+        """How often a source has replaced a connection by its own decision."""
         self.sift: Sift | None = None
         """Set by scripted tests that filter single messages."""
         self._last_arrival: dict[Connection, float] = {}
@@ -199,8 +201,10 @@ class SimTransport:
         self._network = network
         self._me = me
         self._runtime = runtime
+        self._sent_bytes: Counter[tuple[NodeId, Lane]] = Counter()
 
     def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
+        self._sent_bytes[node, lane] += len(frame)
         return bool(self._runtime.when_done(self._network.send, self._me, node, lane, frame))
 
     def room_bytes(self, node: NodeId, lane: Lane) -> int:
@@ -208,3 +212,13 @@ class SimTransport:
 
     def is_connected(self, node: NodeId) -> bool:
         return self._network.is_up(self._me, node)
+
+    def sent_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._sent_bytes[node, lane]
+
+    def received_bytes(self, node: NodeId, lane: Lane) -> int:
+        return self._network.carried_bytes(node, self._me, lane)
+
+    def redial(self, node: NodeId, lane: Lane) -> None:
+        self._network.redials[self._me, node, lane] += 1
+        self._runtime.when_done(self._network.close, self._me, node, lane)

@@ -3,6 +3,7 @@
 import pytest
 
 from kvstore.core.wire import peer
+from kvstore.core.wire.link_messages import Relayed
 from kvstore.node.replication import held_reads
 from tests.sim.stages.script import SHARD, Script
 
@@ -40,6 +41,7 @@ def test_a_lone_read_finds_the_successor_of_a_silent_leader():
 
 def test_a_read_is_sent_again_when_the_link_that_lost_its_reply_is_back():
     script, outsider = with_outsider()
+    script.network.sift = lambda source, target, message: None if type(message) is Relayed else message
     script.network.reset(script.leader(), outsider, 0.2)
     read = script.send(outsider, "GET", "/v1/kv/k")
     script.run(0.2)

@@ -153,7 +153,7 @@ class Sequencer:
         if pending.wait is None:
             is_wanted = pending.has_caller(self._runtime.now())
         else:
-            is_wanted = self._router.is_connected(pending.request.origin)
+            is_wanted = self._router.reaches(pending.request.origin)
         if not is_wanted:
             self._drop(pending, Unavailable("the leader has no link to this node"))
         return is_wanted
