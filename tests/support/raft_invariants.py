@@ -169,7 +169,7 @@ def _check_leader(core: Core) -> None:
         )
         _claim(peer.match <= log.last_index, core, "no peer matches beyond the leader's log")
         _claim(peer.round <= core.round, core, "no answer is to a round that was not opened")
-        _claim(peer.inflight_bytes == sum(size for _, size in peer.inflight), core, "window bytes add up")
+        _claim(peer.inflight_bytes == sum(size for _, size, _ in peer.inflight), core, "window bytes add up")
         _claim(len(peer.inflight) <= core.settings.inflight_messages_max, core, "the window is kept")
         _claim(
             peer.state is ProgressState.REPLICATE or not peer.inflight, core, "only replication has a window"

@@ -173,7 +173,9 @@ def on_append_reply(core: Core, message: AppendReply) -> None:
     if index > core.log.last_index:
         return  # no correct follower of this term sends this
     if index > peer.match:
-        peer.acknowledged(index)
+        # A far peer or a slow disk delays heartbeats too. Only a queue lets them overtake an append.
+        is_overtaken = message.round < peer.round
+        peer.acknowledged(index, core.ticks - core.settings.queue_ticks if is_overtaken else 0)
     elif index < peer.match or peer.state is not ProgressState.PROBE:
         return
     if peer.state is ProgressState.PROBE:

@@ -1,6 +1,6 @@
 """The leader's view of one member's log, and the flow control for that member.
 
-    PROBE      the point where the logs diverge is unknown: send one AppendRequest at a time
+    PROBE      the point where the logs diverge is unknown: send one AppendRequest, and repeat it empty
     REPLICATE  the logs match up to `match`: pipeline, within a window of messages and bytes
     SNAPSHOT   the member needs compacted entries: wait until it has installed a snapshot
 
@@ -13,6 +13,8 @@ from enum import Enum
 
 from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.types import LogIndex, ReplicaId
+
+WINDOW_BYTES_MIN = 64 << 10
 
 
 class ProgressState(Enum):
@@ -38,6 +40,7 @@ class Progress:
         "silent_ticks",
         "snapshot",
         "state",
+        "window_bytes",
     )
 
     def __init__(self, replica: ReplicaId, next_index: int) -> None:
@@ -61,9 +64,12 @@ class Progress:
         was found damaged, so what they acknowledge may be lost."""
         self.commit_sent = 0
         """The commit index that the member will know if no message is lost."""
-        self.inflight: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of each unanswered AppendRequest with entries."""
+        self.inflight: deque[tuple[int, int, int]] = deque()
+        """(last index, bytes, tick of sending) of each unanswered AppendRequest with entries."""
         self.inflight_bytes = 0
+        self.window_bytes = WINDOW_BYTES_MIN
+        """The soft bound on `inflight_bytes`. It follows what the link carries, because forwarded calls and
+        the appends of other shards wait behind these bytes."""
         self.snapshot: SnapshotMeta | None = None
         """The snapshot offered to the member. In the SNAPSHOT state it is None until the node has made
         one."""
@@ -75,6 +81,7 @@ class Progress:
         self.is_probe_sent = self.is_poked = False
         self.inflight.clear()
         self.inflight_bytes = 0
+        self.window_bytes = WINDOW_BYTES_MIN
         self.snapshot = None
         self.offer_ticks = 0
 
@@ -93,20 +100,26 @@ class Progress:
         self._leave_state()
         self.state = ProgressState.SNAPSHOT
 
-    def sent(self, last_index: int, bytes_count: int) -> None:
+    def sent(self, last_index: int, bytes_count: int, tick: int) -> None:
         """Record an append and advance `next` optimistically. Only for the REPLICATE state."""
         self.next = last_index + 1
-        self.inflight.append((last_index, bytes_count))
+        self.inflight.append((last_index, bytes_count, tick))
         self.inflight_bytes += bytes_count
 
-    def acknowledged(self, index: LogIndex) -> None:
-        """Advance `match` and free the window up to `index`."""
+    def acknowledged(self, index: LogIndex, queued_before_tick: int = 0) -> None:
+        """Advance `match` and free the window up to `index`. The window grows, unless the appends were
+        sent before `queued_before_tick`: then it halves in each round trip."""
         self.match = index
         if self.next <= index:
             self.next = index + 1
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
-            self.inflight_bytes -= inflight.popleft()[1]
+            _, bytes_count, tick = inflight.popleft()
+            if tick < queued_before_tick:
+                self.window_bytes = max(WINDOW_BYTES_MIN, self.window_bytes - bytes_count // 2)
+            elif self.window_bytes < 2 * self.inflight_bytes:  # an unused window says nothing of the link
+                self.window_bytes += bytes_count
+            self.inflight_bytes -= bytes_count
 
     def forget(self, last_index: int, round_floor: int) -> None:
         """Discard all acknowledgements of a member whose disk is damaged."""

@@ -77,8 +77,10 @@ def _replicate(core: Core, peer: Progress) -> bool:
     while True:
         prev_index = peer.next - 1
         upto = log.last_index
-        if not is_probing and (
-            len(peer.inflight) >= settings.inflight_messages_max
+        if (
+            (is_probing and peer.is_poked)  # the first probe's entries may still be on their way
+            or len(peer.inflight) >= settings.inflight_messages_max
+            or peer.inflight_bytes >= peer.window_bytes
             or peer.inflight_bytes >= settings.inflight_bytes_max
         ):
             upto = LogIndex(prev_index)
@@ -89,7 +91,8 @@ def _replicate(core: Core, peer: Progress) -> bool:
             want_snapshot(core, peer)
             return has_sent
         if prev_index < upto:
-            entries, bytes_count = log.read(prev_index, upto, settings.append_bytes_max)
+            bytes_max = min(settings.append_bytes_max, peer.window_bytes)
+            entries, bytes_count = log.read(prev_index, upto, bytes_max)
         else:
             entries, bytes_count = (), 0
         core.send_now(
@@ -114,7 +117,7 @@ def _replicate(core: Core, peer: Progress) -> bool:
             peer.is_probe_sent = True
             return True
         if entries:
-            peer.sent(last_sent, bytes_count)
+            peer.sent(last_sent, bytes_count, core.ticks)
 
 
 # --- snapshots

@@ -41,6 +41,11 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
         """How many calls of `tick` in a row a node may skip for an idle core (see `Core.rest`)."""
         return self.election_ticks_min // 2
 
+    @property
+    def queue_ticks(self) -> int:
+        """How long appends may queue on a link before the leader sends fewer at a time."""
+        return self.election_ticks_min // 4
+
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks_min <= self.election_ticks_max:
             raise ValueError("need 0 < heartbeat_ticks < election_ticks_min <= election_ticks_max")

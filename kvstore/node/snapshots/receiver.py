@@ -13,7 +13,7 @@ identical in the new snapshot are not fetched again (pitfall 18).
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -37,6 +37,7 @@ from kvstore.errors import DiskFull, Fatal, Unavailable
 from kvstore.files import Files, is_full, join, parent
 from kvstore.node.scrub.reading import is_damage
 from kvstore.node.snapshots.transfer import (
+    Flow,
     SnapshotSettings,
     TransferPace,
     Yielding,
@@ -87,7 +88,8 @@ class Fetch:
         self.is_over = False
         self.round = 0
         self.missing: deque[ChunkId] = deque()
-        self.asked: dict[ChunkId, float] = {}
+        self.asked: dict[ChunkId, tuple[int, float]] = {}
+        """The turn and the time of each unanswered request."""
         self.writing: set[ChunkId] = set()
         self.written: set[ChunkId] = set()
         self.bytes_done = 0
@@ -153,6 +155,7 @@ class SnapshotReceiver:
         self._on_complete = on_complete
         self._on_failed = on_failed
         self._fetches: dict[ShardId, Fetch] = {}
+        self._flows: dict[NodeId, Flow] = defaultdict(partial(Flow, settings))
         self._pace = TransferPace(settings.bytes_per_s)
         self._yielding = yielding or Yielding()
         self._written_at = 0.0
@@ -259,13 +262,19 @@ class SnapshotReceiver:
     def on_chunk(self, node: NodeId, chunk: SnapshotChunk) -> None:
         fetch = self._fetches.get(chunk.shard)
         chunk_id = (chunk.file, chunk.chunk)
+        now = self._runtime.now()
         if fetch is None or fetch.source != node or fetch.manifest is None or chunk_id not in fetch.asked:
+            if node in self._flows:
+                self._flows[node].on_duplicate(now)
             return
         manifest = fetch.manifest
         if manifest.snapshot != chunk.snapshot:
             return
         file = manifest.files[chunk.file]
-        del fetch.asked[chunk_id]
+        self._flows[node].on_answer(*fetch.asked.pop(chunk_id), now)
+        for other in self._fetches.values():
+            if other.source == node and (other.asked or other.manifest is None) and not other.is_gone:
+                other.progress_at = now  # its answers queue behind this chunk
         if (
             len(chunk.content) != chunk_length(manifest, file, chunk.chunk)
             or int(google_crc32c.value(chunk.content)) != file.chunk_crcs[chunk.chunk]
@@ -320,8 +329,8 @@ class SnapshotReceiver:
             manifest = fetch.manifest
             assert manifest is not None
             chunk_id = fetch.missing.popleft()
-            fetch.asked[chunk_id] = now
             self._turn += 1
+            fetch.asked[chunk_id] = self._turn, now
             fetch.turn = self._turn
             self._pace.take(now, chunk_length(manifest, manifest.files[chunk_id[0]], chunk_id[1]))
             request = SnapshotChunkRequest(fetch.shard, manifest.snapshot, *chunk_id)
@@ -336,7 +345,7 @@ class SnapshotReceiver:
             if fetch.is_prepared
             and not fetch.is_gone
             and fetch.missing
-            and fetch.on_the_way < self._settings.window_chunks
+            and fetch.on_the_way < self._flows[fetch.source].window_chunks
         ]
         return min(able, key=lambda fetch: fetch.turn, default=None)
 
@@ -431,6 +440,8 @@ class SnapshotReceiver:
             elif not fetch.is_gone:
                 self._retry(fetch, now)
         self._pump()
+        for source in list(self._flows):
+            self._probe_if_silent(source, now)
         self._schedule_sweep()
 
     def _retry(self, fetch: Fetch, now: float) -> None:
@@ -445,12 +456,24 @@ class SnapshotReceiver:
             fetch.progress_at = min(now, fetch.progress_at + self._sweep_s)
             self._keep_alive(fetch, now)
             return
-        late = [chunk_id for chunk_id, asked_at in fetch.asked.items() if now - asked_at >= timeout_s]
-        if late:
-            fetch.timeouts += 1
-        for chunk_id in late:
-            del fetch.asked[chunk_id]
-            fetch.missing.appendleft(chunk_id)
+        for chunk_id, (turn, asked_at) in list(fetch.asked.items()):
+            if turn < self._flows[fetch.source].answered_turn and now - asked_at >= self._settings.retry_s:
+                del fetch.asked[chunk_id]
+                fetch.missing.appendleft(chunk_id)
+
+    def _probe_if_silent(self, source: NodeId, now: float) -> None:
+        """Repeat only the newest request. Its answer shows which others are lost, and if the link is merely
+        slow, just one chunk travels twice."""
+        fetches = [fetch for fetch in self._fetches.values() if fetch.source == source]
+        asked = [(when, fetch.shard, chunk_id) for fetch in fetches for chunk_id, when in fetch.asked.items()]
+        if not fetches:
+            del self._flows[source]
+        elif asked:
+            (_turn, asked_at), shard, chunk_id = max(asked)
+            manifest, flow = self._fetches[shard].manifest, self._flows[source]
+            if manifest is not None and flow.is_silent(asked_at, now):
+                flow.on_probe(now)
+                self._send(source, [SnapshotChunkRequest(shard, manifest.snapshot, *chunk_id)])
 
     def _keep_alive(self, fetch: Fetch, now: float) -> None:
         """Request the manifest now and then, or the sender would drop the snapshot and the log after it."""

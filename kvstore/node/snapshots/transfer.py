@@ -31,7 +31,7 @@ class SnapshotSettings(msgspec.Struct, frozen=True):
     window_chunks: int = 8
     """Maximum number of chunks per fetch that are requested or being written."""
     retry_s: float = 1.0
-    """Timeout after which a request is repeated. It doubles, up to three times, while nothing arrives."""
+    """The shortest silence of a sender after which a request is repeated. It doubles up to three times."""
     stall_s: float = 30.0
     """The time without progress after which a fetch is abandoned."""
     keep_s: float = 120.0
@@ -60,6 +60,43 @@ class TransferPace:
     def stretch(self, count: int, seconds: float) -> None:
         """Raise the time charged for `count` bytes, which were already taken, to at least `seconds`."""
         self._free_at += max(0.0, seconds - count * self._seconds_per_byte)
+
+
+class Flow:
+    """What a receiver has learned of the link from one sender. All fetches from that sender share it."""
+
+    def __init__(self, settings: SnapshotSettings) -> None:
+        self._settings = settings
+        self.window_chunks = 1
+        """For each fetch. It grows while chunks arrive within `retry_s`, and shrinks otherwise."""
+        self.answered_turn = 0
+        """The newest request that was answered. The sender answers in order, so older ones are lost."""
+        self._heard_at = self._probed_at = 0.0
+        self._probe_count = 0
+        self._chunk_s = 0.0
+        """How long a chunk has lately taken. On a thin link that is more than `retry_s`."""
+
+    def on_answer(self, turn: int, asked_at: float, now: float) -> None:
+        self.answered_turn = max(self.answered_turn, turn)
+        if not self._probe_count:  # otherwise the time may be that of a loss
+            step = 1 if now - asked_at < self._settings.retry_s else -1
+            self.window_chunks = min(max(1, self.window_chunks + step), self._settings.window_chunks)
+            self._chunk_s = max(now - max(asked_at, self._heard_at), 0.75 * self._chunk_s)
+        self._heard_at, self._probe_count = now, 0
+
+    def on_duplicate(self, now: float) -> None:
+        """A request was repeated too early, and its second answer has followed the first."""
+        self._chunk_s = max(now - self._heard_at, self._chunk_s)
+        self._heard_at, self._probe_count = now, 0
+
+    def on_probe(self, now: float) -> None:
+        self._probed_at = now
+        self._probe_count += 1
+
+    def is_silent(self, asked_at: float, now: float) -> bool:
+        retry_s = self._settings.retry_s
+        timeout_s = min(max(retry_s, 2 * self._chunk_s) * (1 << min(self._probe_count, 3)), 8 * retry_s)
+        return now - max(asked_at, self._heard_at, self._probed_at) >= timeout_s
 
 
 class Yielding:

@@ -18,12 +18,12 @@ def test_new_member_is_probed_from_the_end_of_the_log() -> None:
 
 def test_acknowledgement_frees_the_window_up_to_its_index() -> None:
     peer = replicating(3)
-    peer.sent(4, 100)
-    peer.sent(6, 50)
-    peer.sent(7, 10)
+    peer.sent(4, 100, 0)
+    peer.sent(6, 50, 0)
+    peer.sent(7, 10, 0)
     assert (peer.next, len(peer.inflight), peer.inflight_bytes) == (8, 3, 160)
     peer.acknowledged(LogIndex(6))
-    assert (peer.match, peer.next, list(peer.inflight), peer.inflight_bytes) == (6, 8, [(7, 10)], 10)
+    assert (peer.match, peer.next, list(peer.inflight), peer.inflight_bytes) == (6, 8, [(7, 10, 0)], 10)
 
 
 def test_acknowledgement_beyond_what_was_sent_moves_next() -> None:
@@ -40,7 +40,7 @@ def test_probe_never_starts_at_or_below_the_match() -> None:
 
 def test_probe_forgets_what_was_sent_optimistically() -> None:
     peer = replicating(3)
-    peer.sent(9, 100)
+    peer.sent(9, 100, 0)
     peer.commit_sent = 9
     peer.become_probe(4)
     assert (peer.next, peer.inflight_bytes, len(peer.inflight), peer.commit_sent) == (4, 0, 0, 3)

@@ -233,3 +233,27 @@ def test_offer_for_a_peer_that_needs_none_is_ignored() -> None:
     core.offer_snapshot(rid(2), meta(1, 1))
     core.offer_snapshot(rid(9), meta(1, 1))
     assert sent(core) == []
+
+
+def test_a_repeated_probe_has_no_entries() -> None:
+    core = make_leader(1)
+    [first] = to(2, sent(core))
+    alive(core, 2)
+    [again] = to(2, sent(core))
+    assert first.entries
+    assert (again.prev_index, again.entries) == (first.prev_index, ())
+
+
+def test_the_window_shrinks_only_if_heartbeats_overtake_late_appends() -> None:
+    core = settled_leader(settings=RaftSettings())
+    core.propose([bytes(64 << 10)] * 100)
+    counts = []
+    for is_overtaken in [False] * 5 + [True] * 3:
+        requests = to(2, sent(core))
+        counts.append(sum(len(each.entries) for each in requests))
+        for _ in range(core.settings.queue_ticks + 1):
+            core.tick()
+        if is_overtaken:
+            alive(core, 2)
+        accept(core, 2, requests[-1].entries[-1].index, round=requests[-1].round)
+    assert counts[0] < counts[2] < counts[4] < counts[5] > counts[6] > counts[7]
