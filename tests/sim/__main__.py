@@ -18,11 +18,14 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from tests.sim.checks.coverage import Coverage
+from tests.sim.faults.lasting import FAULTS
+from tests.sim.runs.aim import Aim
 from tests.sim.runs.bad_day.scenario import BadDay
 from tests.sim.runs.cluster_changes import splits_shards
 from tests.sim.runs.copies.scenario import Copies
 from tests.sim.runs.from_one_node import FromOneNode
 from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
+from tests.sim.runs.sick import Sick
 from tests.sim.runs.through_etcd import ThroughEtcd
 from tests.sim.runs.through_redis import ThroughRedis
 from tests.sim.runs.with_cores import WithCores
@@ -35,6 +38,7 @@ KINDS: dict[str, type[Scenario]] = {
     "bad-day": BadDay,
     "cores": WithCores,
     "copies": Copies,
+    "sick": Sick,
 }
 """By the flag that chooses them."""
 
@@ -64,6 +68,8 @@ def main() -> int:
     kinds.add_argument("--bad-day", action="store_true", help="a majority is lost, see bad_day/scenario.py")
     kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
     kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
+    kinds.add_argument("--sick", action="store_true", help="one lasting fault, see sick.py")
+    parser.add_argument("--fault", choices=FAULTS, help="with --sick: this fault in every seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -76,6 +82,10 @@ def main() -> int:
     chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
     kind = KINDS[chosen[0]] if chosen else Scenario
     flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)
+    if options.fault:
+        if not options.sick:
+            parser.error("--fault needs --sick")
+        kind, flags = partial(Sick, aim=Aim(faults=(options.fault,))), f"{flags} --fault {options.fault}"
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:
             parser.error("--seed runs one seed in this process: --aside, --jobs and --minutes are for many")

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from kvstore.base.runtime.promises import Promise
 from tests.support.sim_files import Crashed
 
 EPOCH_S = 1_800_000_000
@@ -57,6 +58,11 @@ class World:
 
     def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Event:
         return self.at(self.now + delay_s, callback, *args)
+
+    def sleep(self, seconds: float) -> Promise[None]:
+        woken: Promise[None] = Promise()
+        self.after(seconds, woken.resolve, None)
+        return woken
 
     def note(self, text: str) -> None:
         """Add a line to the trace. The digest in the line shows where two runs begin to differ."""

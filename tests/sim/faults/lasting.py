@@ -1,0 +1,228 @@
+"""Faults of one machine or link that do not end by themselves. `runs/sick.py` runs one in each seed."""
+
+from __future__ import annotations
+
+from random import Random
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane
+from kvstore.server.process import HAND_OVER_S
+from kvstore.types import NodeId
+from tests.sim.world.cluster import SimCluster
+from tests.sim.world.network import Link
+
+PACKET_BYTES = 1400
+VALUE_BYTES = 256 << 10
+BACKLOG_BYTES = 4 << 20
+CATCH_UP_S = 10.0
+"""A thin link needs this long for the backlog."""
+WASTE_MAX = 1.3
+"""A node that catches up may be sent this multiple of its backlog."""
+
+
+class Lasting:
+    """A fault, and what the cluster must achieve under it."""
+
+    mark_s = 10.0
+    """From this long after the fault has begun, every ready node must serve everything."""
+    may_be_unready = True
+    """Whether the sick node may report that it is not ready. The others never may."""
+    must_not_lead = False
+    """Whether the sick node must lose its leaderships, so that the others answer as fast as ever."""
+    keeps_leaders = False
+
+    def __init__(self, cluster: SimCluster, rng: Random) -> None:
+        self.cluster, self.world, self.network, self.rng = cluster, cluster.world, cluster.network, rng
+        self.sick = cluster.leader_of(rng.choice(cluster.shard_map.shards)).name
+        self.others = [name for name in cluster.node_ids() if name != self.sick]
+        self.failures: list[str] = []
+
+    async def prepare(self) -> None:
+        """What has happened before."""
+
+    async def run(self) -> None:
+        """Cause the fault. The nodes are examined at least until this returns."""
+
+    def _links(self) -> list[Link]:
+        return self.cluster.links_to(self.sick) + self.cluster.links_from(self.sick)
+
+    def _some_links(self) -> list[Link]:
+        into, out = self.cluster.links_to(self.sick), self.cluster.links_from(self.sick)
+        return self._draw("links", into + out, into, out)
+
+    def _draw(self, what: str, *choices):
+        choice = self.rng.choice(choices)
+        self.world.note(f"{what}: {choice}")
+        return choice
+
+
+class Healthy(Lasting):
+    mark_s, may_be_unready, keeps_leaders = 30.0, False, True
+
+
+class AllDisksSlow(Healthy):
+    async def run(self) -> None:
+        sync_s = self._draw("sync_s", 0.05, 0.2)
+        for machine in self.cluster.machines.values():
+            machine.disk.slow_down(sync_s)
+
+
+class BrokenPair(Lasting):
+    """Two nodes cannot reach each other, and both reach all others."""
+
+    mark_s, may_be_unready = 5.0, False
+
+    async def run(self) -> None:
+        other = self._draw("other", *self.others)
+        links = (self.sick, other), (other, self.sick)
+        if self._draw("is refused", True, False):
+            self.cluster.refuse(*links)
+        else:
+            self.network.cut.update(links)
+
+
+class SmallFrames(Lasting):
+    """A wrong MTU. It shows with the first large value."""
+
+    async def run(self) -> None:
+        self.network.frame_bytes_max |= dict.fromkeys(self._some_links(), PACKET_BYTES)
+        for name in self.cluster.node_ids():
+            for shard in self.cluster.shard_map.shards:
+                target = f"/v1/kv/{self.cluster.key_in(shard, 'large')}"
+                self.cluster.request(name, "PUT", target, {}, b"x" * 2 * PACKET_BYTES, lambda _: None)
+
+
+class SilentConnections(Lasting):
+    may_be_unready = False
+
+    async def run(self) -> None:
+        lanes = self._draw("lanes", list(Lane), [Lane.CONTROL], [Lane.APPEND])
+        for link in self._some_links():
+            self.network.silence(*link, lanes)
+
+
+class SlowDisk(Lasting):
+    mark_s, must_not_lead = 30.0, True
+
+    async def run(self) -> None:
+        self.cluster.machines[self.sick].disk.slow_down(self._draw("sync_s", 0.2, 0.8))
+
+
+class FarNode(Lasting):
+    mark_s, may_be_unready, must_not_lead = 30.0, False, True
+
+    async def run(self) -> None:
+        self.network.delays |= dict.fromkeys(self._links(), self._draw("round_trip_s", 0.15, 0.3) / 2)
+
+
+class FlappingNode(Lasting):
+    """It loses its links or its process again and again, and in the end seems well for a while."""
+
+    mark_s, must_not_lead = 30.0, True
+
+    async def run(self) -> None:
+        restarts = self._draw("restarts", True, False)
+        for _ in range(3):
+            if restarts:
+                self.cluster.kill(self.sick, power_loss=False)
+            self.cluster.refuse(*self._links())
+            await self.world.sleep(3.0)
+            self.cluster.admit(*self._links())
+            if restarts:
+                self.cluster.start(self.sick)
+            await self.world.sleep(8.0)
+
+
+class HungNode(Lasting):
+    """It does nothing, and closes no connection."""
+
+    async def run(self) -> None:
+        self.cluster.processes[self.sick].runtime.paused_until = self.world.now + 3600
+
+
+class ThinLink(Lasting):
+    """A node returns far behind, and catches up from the log or by snapshots."""
+
+    mark_s = 0.0
+
+    async def prepare(self) -> None:
+        shards = sorted(
+            {*self.cluster.processes[self.sick].node.host.replicas} & {*self.cluster.shard_map.shards}
+        )
+        await self._stop()
+        for number in range(BACKLOG_BYTES // VALUE_BYTES):
+            key, answer = self.cluster.key_in(shards[number % len(shards)], f"backlog{number}-"), Promise()
+            value = self.rng.randbytes(VALUE_BYTES // 2).hex().encode()
+            self.cluster.request(self.others[0], "PUT", f"/v1/kv/{key}", {}, value, answer.resolve)
+            if (response := await answer).status != 201:
+                self.failures.append(f"a put fails after the clean stop of {self.sick}: {response.body}")
+        await self.world.sleep(3.0)
+        self._missed = {
+            shard: self.cluster.leader_of(shard).node.host.replicas[shard].core.commit for shard in shards
+        }
+        self.network.throttle(self.cluster.links_to(self.sick), BACKLOG_BYTES * 8 / CATCH_UP_S / 1e6)
+
+    async def run(self) -> None:
+        before, until = self.network.bytes_sent_to(self.sick), self.world.now + 2 * CATCH_UP_S
+        self.cluster.start(self.sick)
+        while self._is_behind() and self.world.now < until:
+            await self.world.sleep(0.1)
+        if (waste := (self.network.bytes_sent_to(self.sick) - before) / BACKLOG_BYTES) > WASTE_MAX:
+            self.failures.append(f"{self.sick} was sent {waste:.2f} times its backlog")
+        if self._is_behind():
+            self.failures.append(f"{self.sick} does not catch up")
+
+    def _is_behind(self) -> bool:
+        replicas = self.cluster.processes[self.sick].node.host.replicas
+        return any(
+            shard not in replicas or replicas[shard].machine.applied < index
+            for shard, index in self._missed.items()
+        )
+
+    async def _stop(self) -> None:
+        """As after SIGTERM."""
+        node = self.cluster.processes[self.sick].node
+        node.health.is_leaving = True
+        node.hand_over()
+        await self.world.sleep(HAND_OVER_S)
+        self.cluster.kill(self.sick, power_loss=False)
+
+
+class RollingRestart(ThinLink):
+    """Each node stops as soon as the one before it is ready. The first has much to catch up."""
+
+    async def run(self) -> None:
+        await self._start()
+        for name, down_s in zip(self.others, (6.0, 0.5), strict=False):
+            self.sick = name
+            await self._stop()
+            await self.world.sleep(down_s)
+            await self._start()
+
+    async def _start(self) -> None:
+        self.cluster.start(self.sick)
+        while not is_ready(self.cluster, self.sick):
+            await self.world.sleep(0.1)
+
+
+FAULTS: dict[str, type[Lasting]] = {
+    "healthy": Healthy,
+    "thin_link": ThinLink,
+    "broken_pair": BrokenPair,
+    "small_frames": SmallFrames,
+    "silent_connections": SilentConnections,
+    "slow_disk": SlowDisk,
+    "far_node": FarNode,
+    "flapping_node": FlappingNode,
+    "hung_node": HungNode,
+    "rolling_restart": RollingRestart,
+    "all_disks_slow": AllDisksSlow,
+}
+
+
+def is_ready(cluster: SimCluster, name: NodeId) -> bool:
+    """Whether `/readyz` would answer 200 within a second."""
+    process = cluster.processes.get(name)
+    if process is None or process.runtime.paused_until > cluster.world.now + 1.0:
+        return False
+    return all(check.is_ok for check in process.node.health.readiness())
