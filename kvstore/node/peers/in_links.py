@@ -10,7 +10,6 @@ silent. If it has not, two processes are running as the same node.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -34,24 +33,6 @@ class InLink:
     is_link: bool = False
     """The socket has carried a frame and has not been replaced."""
     received_bytes: int = 0
-
-
-class ByteCounter(asyncio.Protocol):
-    """Stands before a socket's protocol and counts what arrives. On a thin link one frame takes seconds."""
-
-    def __init__(self, protocol: asyncio.Protocol, in_link: InLink) -> None:
-        self._protocol = protocol
-        self._in_link = in_link
-
-    def data_received(self, data: bytes) -> None:
-        self._in_link.received_bytes += len(data)
-        self._protocol.data_received(data)
-
-    def eof_received(self) -> bool | None:
-        return self._protocol.eof_received()
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._protocol.connection_lost(error)
 
 
 class InLinks:

@@ -43,7 +43,7 @@ from kvstore.core.wire import peer
 from kvstore.core.wire.peer import Hello, PeerProtocolError, Refusal
 from kvstore.errors import Fatal
 from kvstore.node.peers.handshake import Handshake
-from kvstore.node.peers.in_links import ByteCounter, InLink, InLinks, runs_twice
+from kvstore.node.peers.in_links import InLink, InLinks, runs_twice
 from kvstore.types import NodeId, machine_of
 
 log = logging.getLogger(__name__)
@@ -180,6 +180,24 @@ class OutLink:
             frame = self._outbox.popleft()
             self._outbox_bytes -= len(frame)
             self._write(frame)
+
+
+class ByteCounter(asyncio.Protocol):
+    """Stands before a socket's protocol and counts what arrives. On a thin link one frame takes seconds."""
+
+    def __init__(self, protocol: asyncio.Protocol, in_link: InLink) -> None:
+        self._protocol = protocol
+        self._in_link = in_link
+
+    def data_received(self, data: bytes) -> None:
+        self._in_link.received_bytes += len(data)
+        self._protocol.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._protocol.connection_lost(error)
 
 
 class PeerLinks:

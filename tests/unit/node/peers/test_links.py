@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import socket
 
 import aiohttp
@@ -418,3 +419,25 @@ async def test_strangers_at_the_peer_port_are_bounded_and_keep_no_peer_out() -> 
         await until(lambda: two.links.is_connected(N1) and one.links.is_connected(N2))
     for _, writer in silent:
         writer.close()
+
+
+async def test_a_lane_is_dialled_again_alone() -> None:
+    a, b = Node(N1), Node(N2)
+    async with running(a, b):
+        await until(lambda: a.links.counters.connects == len(Lane))
+        a.links.redial(N2, Lane.APPEND)
+        await until(lambda: a.links.counters.connects == len(Lane) + 1)
+        a.links.send(N2, Lane.APPEND, b"frame")
+        await until(lambda: b.frames == [(N1, Lane.APPEND, b"frame")])
+        assert a.changes == [(N2, True)]
+        assert a.links.sent_bytes(N2, Lane.APPEND) == len(b"frame")
+
+
+async def test_bytes_count_before_their_frame_is_complete() -> None:
+    a, b = Node(N1), Node(N2)
+    async with running(a, b):
+        await until(lambda: a.links.is_connected(N2))
+        beginning = b"\x82\xfe\x10\x00" + bytes(100)
+        os.write(a.links._out[N2][Lane.APPEND].socket.get_extra_info("socket").fileno(), beginning)
+        await until(lambda: b.links.received_bytes(N1, Lane.APPEND) == len(beginning))
+        assert (b.frames, b.links.received_bytes(N1, Lane.CONTROL)) == ([], 0)
