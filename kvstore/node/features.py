@@ -191,7 +191,7 @@ LEVELS: Final = (
         ),
         ops=commands.parts_of_level(4),
         queries=queries.names_of_level(4),
-        settings=("storage.scrub_s",),
+        settings=("storage.scrub_s", "placement.leader_zones"),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -62,6 +62,7 @@ def host_settings(config: Config) -> HostSettings:
         lease_s=min(timeouts.lease_ms, surely_ms) / 1000,
         renewal_s=(timeouts.lease_ms if config.has_lease_ms else timeouts.heartbeat_ms) / 1000,
         inline_sync_s=config.storage.inline_sync_ms / 1000,
+        lapse_s=(timeouts.election_ms_min + timeouts.election_ms_max) / 2000,
         disk_stalled_s=timeouts.election_ms_max / 1000,
         disk_dead_s=timeouts.disk_dead_s,
     )

@@ -6,6 +6,7 @@ has a sample with the new fields set.
 
 from msgspec.structs import replace
 
+from kvstore.core.placement.vitals import Penalty, Vitals
 from kvstore.core.raft.messages import (
     AppendReply,
     AppendRequest,
@@ -179,6 +180,8 @@ GROWN: list[peer.PeerMessage] = [
         seal_refusal=(SHARD, "the end of a backup"),
         measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
         damaged_tablets=(SHARD,),
+        vitals=Vitals(900, 200, {N1: 350}, (N1,), (N2,)),
+        penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),

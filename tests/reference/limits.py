@@ -216,6 +216,16 @@ GROUPS = {
         ),
         ("replicas that move at a time", "placement.moves_max", "the others wait"),
         (
+            "leaderships that leave sick nodes in a second",
+            "node.meta.steering:TRANSFERS_MAX",
+            "the others wait",
+        ),
+        (
+            "the delay before leaders return to a node",
+            "core.placement.scores:DELAY_S_MAX",
+            "it stops doubling",
+        ),
+        (
             "a node's `weight` times `virtual_nodes`",
             "base.config.checks:RING_POINTS_MAX",
             "the setting is refused",

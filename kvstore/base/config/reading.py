@@ -116,8 +116,9 @@ def _apply_environment(
             continue
         source = f"environment variable {variable}"
         section, _, key = name.partition("_")
-        if name == "browser_hosts":
-            tree[name], variables[name] = text.replace(",", " ").split(), variable
+        if name in ("browser_hosts", "placement_leader_zones"):
+            conversion.override(tree, SETTABLE[name], text.replace(",", " ").split(), file)
+            variables[SETTABLE[name]] = variable
         elif path := SETTABLE.get(name):
             hints = get_type_hints(SECTIONS.get(section, Config), include_extras=True)
             wanted = str if path == "shards" and text.isalpha() else hints[path.rpartition(".")[2]]

@@ -235,6 +235,7 @@ class PlacementSettings(SettingsGroup, frozen=True):
         Seconds, "seconds after which silent nodes are replaced, and damaged replicas rebuilt"
     ] = 600.0
     transfer_s: Annotated[Seconds, "seconds between leadership transfers that balance one shard"] = 60.0
+    leader_zones: Annotated[tuple[Label, ...], "zones in which leaders should be; empty means all"] = ()
 
 
 class EtcdSettings(SettingsGroup, frozen=True):

@@ -4,6 +4,7 @@ scraped."""
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -11,6 +12,8 @@ REQUEST_BOUNDS_S = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.1
 DISK_BOUNDS_S = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 5)
 
 PEAK_S = 60.0
+RECENT_S = 5.0
+RECENT_KEPT = 32
 
 
 class Histogram:
@@ -55,6 +58,25 @@ class Peak:
     def _turn(self, now: float) -> None:
         self._earlier = self._present if now - self._began_at <= 2 * PEAK_S else 0.0
         self._present, self._began_at = 0.0, now
+
+
+class Recent:
+    """The latest values of the last `RECENT_S`."""
+
+    __slots__ = ("_samples",)
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque(maxlen=RECENT_KEPT)
+
+    def note(self, value: float, now: float) -> None:
+        self._samples.append((value, now))
+
+    def read(self, now: float, count_min: int = 1) -> list[float]:
+        """Older values fill the list up to `count_min`. It is empty if they cannot, or if none is recent."""
+        count = sum(now - at < RECENT_S for _, at in self._samples)
+        if not count or len(self._samples) < count_min:
+            return []
+        return [value for value, _ in self._samples][-max(count, count_min) :]
 
 
 @dataclass(slots=True, eq=False)

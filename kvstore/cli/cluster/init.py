@@ -136,7 +136,7 @@ def _scalar(value: Any) -> str:
     """Formats a value as YAML. Text is quoted unless it is a plain word."""
     if isinstance(value, bool):
         return "true" if value else "false"
-    text = str(value)
+    text = str(list(value) if isinstance(value, tuple) else value)
     if not isinstance(value, str) or re.fullmatch(r"[a-z][a-z0-9_-]*", text) and text not in _YAML_WORDS:
         return text
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')

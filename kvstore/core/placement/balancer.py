@@ -32,6 +32,8 @@ class ObservedShard(msgspec.Struct, frozen=True):
     """The live voters that have copied their replica for a split."""
     byte_count: int = 0
     """The size of the leader's tablet."""
+    unfit: frozenset[NodeId] = frozenset()
+    """The live voters that cannot take over now."""
 
     @property
     def lost(self) -> list[NodeId]:

@@ -13,6 +13,7 @@ import google_crc32c
 import msgspec
 from msgspec import Meta
 
+from kvstore.core.placement.vitals import Penalty, Vitals
 from kvstore.core.raft.messages import Message
 from kvstore.core.wire.boot_messages import BootState, Id16
 from kvstore.core.wire.cache_messages import CacheRequest
@@ -257,6 +258,9 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """If the sender leads shards of a standby: the name of its source, and the Unix time of its last cut."""
     damaged_tablets: tuple[ShardId, ...] = ()
     """The shards whose replica is in `hosted` although its tablet is damaged."""
+    vitals: Vitals | None = None
+    penalties: tuple[Penalty, ...] = ()
+    """From a node that runs the balancer, or did in the last hour."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):

@@ -45,6 +45,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.observation import lost_voters, observe
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.splitter import Splitter
+from kvstore.node.meta.steering import Steering
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
@@ -90,6 +91,8 @@ class Balancer:
         self._timer: Timer | None = None
         """Starts the next check. None while a check runs."""
         self._goals = self._present_goals()
+        self.steering = Steering(settings.leader_zones, hand_over)
+        self._steers = bool(settings.moves_max or settings.leader_zones)
         self._reset()
 
     def _reset(self) -> None:
@@ -107,6 +110,7 @@ class Balancer:
         self._splits_seen = self._map.splits, self._observed_at
         """The record of the splits, and since when it has been unchanged."""
         self._splitter.refusal = None
+        self.steering.reset()
 
     def start(self) -> None:
         self._map.on_change.append(self._on_map)
@@ -114,7 +118,7 @@ class Balancer:
 
     def waits_for(self) -> str:
         """Describe for operators what blocks moves. Empty unless this node leads the meta shard."""
-        waiting = self._steps.waiting
+        waiting = (*self._steps.waiting, *self.steering.problems)
         if self._term is not None and self._have_splits_stalled():
             waiting = (f"no split has advanced for {self._settings.replace_s:.0f} s", *waiting)
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
@@ -142,7 +146,7 @@ class Balancer:
         if term != self._term:
             self._reset()
             self._term = term
-        has_work = self._settings.moves_max or self._map.splits.is_auto or self._is_splitting()
+        has_work = self._steers or self._map.splits.is_auto or self._is_splitting()
         if term is None or not self._host.features.may_move or not has_work:
             self._check_in(CHECK_S)
         else:
@@ -170,9 +174,9 @@ class Balancer:
         auto_shards = self._auto_shards(shard_map, observed)
         if self._map.splits != self._splits_seen[0] or not self._is_splitting():
             self._splits_seen = self._map.splits, self._host.runtime.now()
-        is_busy = False
+        is_busy = self._steers and self._steer(observed, statuses)
         if self._settings.moves_max:
-            is_busy = await self._move(term, shard_map, observed, auto_shards)
+            is_busy |= await self._move(term, shard_map, observed, auto_shards)
         if self._leads(term) and self._host.features.may_split:
             await self._split(shard_map, observed, led, auto_shards)
         return is_busy
@@ -309,7 +313,14 @@ class Balancer:
             if reason not in before.waiting:
                 log.warning("%s", reason)
 
-    def _spread_leaders(self, observed: Observation, plan: Placement, held: Collection[ShardId]) -> bool:
+    def _steer(self, observed: Observation, statuses: Mapping[NodeId, StatusReply]) -> bool:
+        self._pin_transferred(observed)
+        now = self._host.runtime.now()
+        for node in sorted(statuses.keys() - {self._host.me}):
+            self.steering.penalties.adopt(statuses[node].penalties, now)
+        return self.steering.check(observed, statuses, self._handed_over, now)
+
+    def _pin_transferred(self, observed: Observation) -> None:
         now, rest_s = self._host.runtime.now(), self._settings.transfer_s
         self._handed_over = {shard: at for shard, at in self._handed_over.items() if now - at < rest_s}
         for shard, group in observed.groups.items():
@@ -320,11 +331,13 @@ class Balancer:
                 self._handed_over[shard] = self._handed_over[META_SHARD] = now
         known = self._last_leaders | {shard: group.leader for shard, group in observed.groups.items()}
         self._last_leaders = {shard: node for shard, node in known.items() if shard in observed.desired}
-        transfer = next_transfer(observed, plan, {*self._handed_over, *held})
+
+    def _spread_leaders(self, observed: Observation, plan: Placement, held: Collection[ShardId]) -> bool:
+        transfer = next_transfer(observed, plan, {*self._handed_over, *held, *self.steering.shards})
         if transfer is None:
             return False
         shard, target = transfer
-        self._handed_over[shard] = now
+        self._handed_over[shard] = self._host.runtime.now()
         log.info("shard=%d leadership is transferred to %s to balance the leaders", shard, target)
         self._hand_over(shard, target)
         return True

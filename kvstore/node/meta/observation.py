@@ -46,6 +46,7 @@ def observe(
             frozenset(live),
             frozenset(node for node in live if each.shard in statuses[node].ready_to_seal),
             sizes.get((leader, each.shard), 0),
+            frozenset(node for node in live if each.shard in statuses[node].damaged_tablets),
         )
 
     return Observation(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
+from kvstore.core.placement.vitals import Penalty, Vitals
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply, StatusRequest
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.questions import Questions
@@ -13,7 +14,8 @@ from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, ShardId, node_of
 
 ASK_S = 0.5
-"""How long `ask_all` waits for a slow peer before it returns without that peer's status."""
+"""How long `ask_all` waits for a slow peer before it returns without that peer's status. The longest
+round trip is added, up to as much again."""
 
 
 def led_shard(replica: Replica) -> LedShard:
@@ -65,6 +67,8 @@ class Status:
         reached: Callable[[], tuple[NodeId, ...]],
         sealed: Callable[[], int],
         seal_refusal: Callable[[], tuple[ShardId, str] | None],
+        vitals: Callable[[], Vitals],
+        penalties: Callable[[], tuple[Penalty, ...]],
         on_leader: Callable[[ShardId, NodeId], None],
         on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
@@ -76,6 +80,8 @@ class Status:
         self.reached = reached
         self._sealed = sealed
         self._seal_refusal = seal_refusal
+        self._vitals = vitals
+        self._penalties = penalties
         self._on_leader = on_leader
         self._on_min_level = on_min_level
         self._questions = Questions[StatusReply]()
@@ -106,6 +112,8 @@ class Status:
             self.measure() if with_measures else None,
             standby=last_cut(led),
             damaged_tablets=tuple(shard for shard, each in self._host.replicas.items() if each.damage),
+            vitals=self._vitals(),
+            penalties=self._penalties(),
         )
 
     def ask_all(
@@ -116,7 +124,8 @@ class Status:
         answers = {self._host.me: self.mine(with_measures=with_measures)}
         wanted = {node for node in self._host.peers if self._host.frames.reaches(node)}
         number, promise = self._questions.collect(wanted, answers)
-        timer = self._host.runtime.call_later(ASK_S, promise.resolve, answers)
+        farthest_s = max(self._vitals().round_trips_us.values(), default=0) / 1e6
+        timer = self._host.runtime.call_later(ASK_S + min(farthest_s, ASK_S), promise.resolve, answers)
 
         def finish(_: object) -> None:
             timer.cancel()

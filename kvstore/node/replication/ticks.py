@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.base.runtime.measures import Peak
+from kvstore.base.runtime.measures import Peak, Recent
 
 BACKLOG_S = 0.1
 """A tick that is overdue by more than this indicates a stall. For the same time after a stall, incoming
@@ -13,7 +13,7 @@ class Ticks:
     def __init__(self, tick_s: float) -> None:
         self._tick_s = tick_s
         self.count = 0
-        self.delay = Peak()
+        self.delay, self.recent_delays = Peak(), Recent()
         """Seconds by which recent ticks were late."""
         self.steady_s = 0.0
         """The time of the last tick, on a clock that counts only what the ticks' timers have waited. It may
@@ -27,6 +27,7 @@ class Ticks:
         """Record how late the tick is that runs now."""
         self.steady_s, self._began_at = self.steady_at(now), now
         self.delay.note(now - self._due_at, now)
+        self.recent_delays.note(now - self._due_at, now)
         if now - self._due_at > BACKLOG_S:
             self._note_stall(now)
 

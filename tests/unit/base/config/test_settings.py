@@ -29,7 +29,7 @@ def test_a_file_with_every_default_written_out_means_the_same() -> None:
     lines: dict[str, list[str]] = {}
     for path, default, _ in describe_settings():
         section, _, name = path.partition(".")
-        lines.setdefault(section, []).append(f"  {name}: {default}")
+        lines.setdefault(section, []).append(f"  {name}: {[] if default == () else default}")
     text = "\n".join(f"{section}:\n" + "\n".join(rows) for section, rows in lines.items())
     # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
     assert parse_config(f"{TEXT}{text}\n") == replace(
@@ -77,3 +77,9 @@ def test_a_lease_length_that_is_set_to_its_default_is_passed_on_to_joining_nodes
     for config in (in_file, in_variable):
         assert (config.has_lease_ms, as_tree(config)["timeouts"]) == (True, {"lease_ms": 700})
     assert not parse_config(TEXT).has_lease_ms
+
+
+def test_leader_zones_come_from_the_file_or_a_variable() -> None:
+    assert parse_config(f"{TEXT}placement: {{leader_zones: [a, b]}}\n").placement.leader_zones == ("a", "b")
+    config = parse_config(TEXT, environment={"KVSTORE_PLACEMENT_LEADER_ZONES": "a,b"})
+    assert config.placement.leader_zones == ("a", "b")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base.runtime.promises import Promise
+from kvstore.core.placement.vitals import Vitals
 from kvstore.core.wire.peer import StatusReply
 from kvstore.node.replication.status import ASK_S, Status
 from kvstore.store import commands
@@ -20,6 +21,8 @@ def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
         reached=tuple,
         sealed=lambda: 0,
         seal_refusal=lambda: None,
+        vitals=lambda: Vitals(None, 0, {}),
+        penalties=tuple,
         on_leader=ignore,
         on_min_level=ignore,
     )
