@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client import arguments, codec
+from kvstore.client import arguments, codec, probes
 from kvstore.client.api_calls import JSON_BODY
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import Event, Reply, Sleep
@@ -196,6 +196,7 @@ class ClaimQueue(NamedTuple):
             key=self.key,
             wait_s=wait_s,
             waiting=waiting,
+            place_probe=probes.of_lock(self.path, self.permits),
             on_identity=on_identity,
         )
 

@@ -43,6 +43,25 @@ class Failure(NamedTuple):
 
 CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
 """The answer to every request of a closed client. It ends the call that made the request."""
+QUIET = Failure(Fault.TIMED_OUT, "the request is still open")
+
+
+class Pending:
+    """Lets a plan do something else while a request is open. If no response has begun after `quiet_s`, the
+    driver leaves the connection here and reports QUIET. The next Send with this object sends nothing, and
+    goes on waiting. The plan must close it."""
+
+    def __init__(self, quiet_s: float) -> None:
+        self.quiet_s = quiet_s
+        self.connection: Any = None
+
+    def take(self) -> Any:
+        connection, self.connection = self.connection, None
+        return connection
+
+    def close(self) -> None:
+        if self.connection is not None:
+            self.take().close()
 
 
 class Send(NamedTuple):
@@ -51,6 +70,7 @@ class Send(NamedTuple):
     address: str
     request: Request
     timeout_s: float
+    pending: Pending | None = None
 
 
 class Open(NamedTuple):

@@ -16,6 +16,7 @@ The rules:
    rejected. Errors at the deadline list what happened at each node.
 
 Each attempt has its own, growing timeout, so that a frozen node costs one attempt and not the entire call.
+A long attempt ends early if its node fails a probe (`probes.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from collections.abc import Callable, Generator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
-from kvstore.client import arguments, codec, telemetry
+from kvstore.client import arguments, codec, probes, telemetry
 from kvstore.client.codec import Garbled
 from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.routes import Routes
@@ -143,6 +144,8 @@ class ApiCall(NamedTuple, Generic[T]):
     waiting: Callable[[float], tuple[str, bytes]] | None = None
     """For a long poll: builds the URL path with query, and the body, for the remaining seconds of the
     wait."""
+    place_probe: probes.Probe | None = None
+    """Set for a long poll that has a place in a lock's queue: how its node is probed."""
     on_identity: Callable[[Ticket], None] | None = None
     """Is called with each identity under which the write is sent."""
     uses_leader_epoch: bool = False
@@ -274,6 +277,7 @@ class _Execution(Generic[T]):
         call, failed_at = self.call, None
         if self.timeout_s <= 0:
             raise Unavailable("there was no time left to send it")
+        probing = self.probing() if call.wait_s or call.is_long else None
         try:
             while True:
                 if self.core.is_routing and call.key is not None and self.routes.is_fetch_due(self.now):
@@ -286,7 +290,8 @@ class _Execution(Generic[T]):
                 attempt_s = self.attempt_s()
                 if failed_at is not None:
                     self.log_retry(failed_at, address)
-                event = yield Send(address, self.request(is_direct, attempt_s), attempt_s)
+                send = Send(address, self.request(is_direct, attempt_s), attempt_s)
+                event = (yield send) if probing is None else (yield from probing.send(send, self.now))
                 if event.reply is not None or event.now - self.now > CONTACT_S_MIN:
                     self.contact_at = event.now
                 self.now, self.rng = event.now, event.rng
@@ -302,10 +307,20 @@ class _Execution(Generic[T]):
                     )
                 self.give_up_if_over()
         finally:
+            if probing is not None:
+                probing.close()
             if self.ticket is not None:
                 self.ticket.finish()
 
     # Before an attempt.
+
+    def probing(self) -> probes.Probing | None:
+        if self.call.wait_s:
+            probe = self.call.place_probe
+            return probes.Probing(self.routes, probe or probes.READY, has_place=probe is not None)
+        if len(self.routes.addresses) == 1:
+            return None  # long work would only start again at the same node
+        return probes.Probing(self.routes, probes.ALIVE, has_place=False)
 
     def fetch_routes(self) -> Plan[None]:
         fetched = yield from _fetch_routes(self.routes, self.deadline, Event(self.now, self.rng))
@@ -391,6 +406,9 @@ class _Execution(Generic[T]):
             assert event.failure is not None
             if event.failure is CLOSED:
                 self.tried[address], self.deadline = CLOSED.detail, self.now
+                raise _Again(0.0)
+            if event.failure is probes.OVERDUE:  # no fault of the node
+                self.is_maybe_applied |= self.call.is_write
                 raise _Again(0.0)
             self.note_failure(address, event.failure)
             raise _Again(None)

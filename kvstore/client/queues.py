@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument, ItemLost, NotApplied
 from kvstore.reserved import queue_tag
 
 POLL_S = 10.0
-"""How long one request waits for an item. It also bounds the time that a frozen node costs a worker."""
+"""How long one request waits for an item."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ ROUTES_AGE_S_MAX = 60.0
 """Routes are fetched again after this time even if nothing has failed."""
 FETCH_GAP_S_MIN = 0.2
 """The minimum interval between two fetches of the routes."""
+PROBE_GAP_S_MIN = 1.0
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0
 CLOCK_AGE_S_MAX = 60.0
@@ -117,6 +118,7 @@ class Routes:
         self._clocks: dict[int, tuple[int, float]] = {}
         self._leader_epochs: dict[int, int] = {}
         self._suspects: dict[str, _Suspect] = {}
+        self._probed_at: dict[str, float] = {}
         self.epoch: str | None = None
         self._fetched_at: float | None = None
         self._asked_at: float | None = None
@@ -141,6 +143,15 @@ class Routes:
         if is_fresh and not self._is_stale:
             return False
         self._asked_at = now
+        return True
+
+    def is_probe_due(self, address: str, now: float) -> bool:
+        """Whether the caller should probe the node. Returning True counts as a probe, so that many waits at a
+        healthy node share one."""
+        last = self._probed_at.get(address)
+        if last is not None and now - last < PROBE_GAP_S_MIN and address not in self._suspects:
+            return False
+        self._probed_at[address] = now
         return True
 
     def shard_of(self, key: bytes) -> int | None:

@@ -16,11 +16,11 @@ from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from kvstore.client import api_calls, arguments, codec, op, telemetry
+from kvstore.client import api_calls, arguments, codec, op, probes, telemetry
 from kvstore.client.batch import ItemWithoutTtl, ShardBatch
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Event, Open, Receive, Request, Send, Sleep
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Request, Send, Sleep
 from kvstore.client.item import Item
 from kvstore.client.plan import (
     ANSWER_SHARE,
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 OPEN_S_MAX = 3.0
 """The timeout for opening a stream."""
 SILENCE_S_MAX = 20.0
-"""A silent stream is abandoned after this time. A node sends a line every 10 s as long as it hears from the
-leaders of all watched shards."""
+"""A silent stream is abandoned after this time even if its node passes the probes. A node sends a line every
+10 s as long as it hears from the leaders of all watched shards."""
 SOUND_S_MIN = 1.0
 """A stream that has lasted this long resets the backoff, even if it brought no change."""
 LINE_BYTES_MAX = 16 << 20
@@ -278,9 +278,9 @@ class _Follower:
         return Request("GET", target, headers, b"")
 
     def read(self, address: str) -> WatchPlan:
-        rest, limit_s = b"", max(0.01, min(OPEN_S_MAX, self.left_s()))
+        rest = b""
+        event = self.step((yield Receive(max(0.01, min(OPEN_S_MAX, self.left_s())))))
         while True:
-            event = self.step((yield Receive(limit_s)))
             if event.failure is not None:
                 yield from self.on_silence(address, describe_failure(event.failure))
                 return
@@ -298,7 +298,22 @@ class _Follower:
             if end is not None:
                 yield from self.on_end(address, end)
                 return
-            limit_s = SILENCE_S_MAX
+            event = self.step((yield from self.receive(address)))
+
+    def receive(self, address: str) -> Generator[Receive | Send, Event, Event]:
+        """Wait for more of the stream, for as long as its node passes the probes."""
+        until, wait_s = self.now + SILENCE_S_MAX, probes.READY.interval_s
+        failure = None
+        while True:
+            event = yield Receive(wait_s)
+            if event.failure is None or event.failure.fault is not Fault.TIMED_OUT:
+                return event
+            if failure is not None or event.now >= until - probes.LAST_LOOK_S:
+                silence = Failure(Fault.TIMED_OUT, f"nothing for {SILENCE_S_MAX:g} s")
+                return event._replace(failure=failure or silence)
+            event = yield from probes.ask(self.routes, address, probes.READY, event)
+            failure = event.failure
+            wait_s = probes.LAST_LOOK_S if failure else max(0.0, min(wait_s, until - event.now))
 
     def take(self, lines: list[bytes]) -> Generator[Emit, Event, dict[str, Any] | None]:
         """Emit the changes in these lines. Return the line that ends the stream, or None."""

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
-from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
+from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
 from kvstore.client.resolver import Resolver
 
@@ -45,7 +45,7 @@ class Connections:
 
     async def exchange(self, send: Send) -> Reply | Failure:
         until = asyncio.get_running_loop().time() + send.timeout_s
-        begun = await self._ask(send, until, _Until.COMPLETE)
+        begun = await self._ask(send, until, _Until.COMPLETE, send.pending)
         if isinstance(begun, Failure):
             return begun
         self.recycle(send.address, begun)
@@ -66,10 +66,13 @@ class Connections:
         self.recycle(opening.address, begun)
         return Reply(answer.status, answer.headers, begun.take()), None
 
-    async def _ask(self, effect: Send | Open, until: float, what: _Until) -> _Connection | Failure:
+    async def _ask(
+        self, effect: Send | Open, until: float, what: _Until, pending: Pending | None = None
+    ) -> _Connection | Failure:
         """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
-        connection = self._take(effect.address)
+        resumed: _Connection | None = pending.take() if pending else None
+        connection = resumed or self._take(effect.address)
         if connection is None:
             if self.is_closed:
                 return CLOSED
@@ -77,10 +80,17 @@ class Connections:
                 connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE)
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
-        if self.is_closed:
-            connection.close()
-            return CLOSED
-        connection.ask(encoded)
+        if resumed is None:
+            if self.is_closed:
+                connection.close()
+                return CLOSED
+            connection.ask(encoded)
+        if pending and (quiet_at := asyncio.get_running_loop().time() + pending.quiet_s) < until:
+            pending.connection = connection  # before the wait, so that the plan closes it if cancelled
+            failure = await connection.wait(_Until.SOME, quiet_at)
+            if failure is not None and failure.fault is Fault.TIMED_OUT:
+                return QUIET
+            pending.take()
         return await connection.wait(what, until) or connection
 
     async def _connect(self, address: str, timeout_s: float) -> _Connection:
@@ -261,6 +271,8 @@ class _Connection(asyncio.Protocol):
         begun_at, is_there = self._loop.time(), self._is_there(what)
         if not is_there and self._failure is None:
             self._awaited, self._waiter = what, self._loop.create_future()
+            if self._pieces:
+                self._resume_reading()
             timer = self._loop.call_at(until, self._wake)
             try:
                 await self._waiter
@@ -283,9 +295,12 @@ class _Connection(asyncio.Protocol):
     def take(self) -> bytes:
         """Remove and return the part of the body that has arrived."""
         pieces, self._pieces = self._pieces, []
+        self._resume_reading()
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def _resume_reading(self) -> None:
         if self._transport is not None and not self._transport.is_reading():
             self._transport.resume_reading()
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
         # Do not abort in a forked child: that would remove the socket from the selector shared with the

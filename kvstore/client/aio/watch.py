@@ -8,11 +8,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from kvstore.client import probes
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.http import Stream
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.changes import Change, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
 from kvstore.client.watching import Emit, optional_seconds
 from kvstore.errors import Unavailable
@@ -30,6 +31,9 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
 
     _driver: Driver
     _is_over = False
+    _probe: asyncio.Task[Event] | None = None
+    """Outlives a cancelled wait, or a caller with timeouts below a round trip would never get past it. It
+    ends by its own timeout, or with the client's connections."""
 
     async def __aenter__(self) -> Watch:
         try:
@@ -115,13 +119,18 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
                 if self._stream is None:
                     return event(Failure(Fault.LOST, "closed"))
                 outcome = await self._stream.receive(left_s)
-                if not isinstance(outcome, bytes):
+                if isinstance(outcome, Failure) and outcome.fault is not Fault.TIMED_OUT:
                     self._close_stream()
                 return event(outcome)
             case Open():
                 self._close_stream()
                 reply, self._stream = await self._driver.connections.open(effect)
                 return event(reply)
+            case Send() if effect.request.target == probes.READY.target:
+                self._probe = self._probe or asyncio.create_task(self._driver.perform(effect))
+                happened = await asyncio.shield(self._probe)
+                self._probe = None
+                return event(happened.reply or happened.failure)
             case _:
                 self._close_stream()
                 return await self._driver.perform(effect)

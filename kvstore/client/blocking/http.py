@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.client.exchange import CLOSED, Failure, Fault, Open, Reply, Send
+from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
 from kvstore.client.http1 import Response, describe_error, encode
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Pool:
 
     def exchange(self, send: Send) -> Reply | Failure:
         deadline = now_s() + send.timeout_s
-        connection = self._ask(send, deadline)
+        connection = self._ask(send, deadline, send.pending)
         return connection if isinstance(connection, Failure) else self._read(send, connection, deadline)
 
     def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
@@ -96,10 +96,13 @@ class Pool:
             stream.close()
         return Reply(200, connection.answer.headers, b""), stream
 
-    def _ask(self, effect: Send | Open, deadline: float) -> _Connection | Failure:
+    def _ask(
+        self, effect: Send | Open, deadline: float, pending: Pending | None = None
+    ) -> _Connection | Failure:
         """Send a request, and wait for the head of its response."""
         encoded = encode(effect.request, effect.address, self._token)
-        connection = self._take(effect.address)
+        resumed: _Connection | None = pending.take() if pending else None
+        connection = resumed or self._take(effect.address)
         if connection is None:
             if self.is_closed:
                 return CLOSED
@@ -107,11 +110,15 @@ class Pool:
                 connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s))
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
-        if self.is_closed:
+        if self.is_closed and resumed is None:
             connection.close()
             return CLOSED
         try:
-            connection.ask(encoded, deadline)
+            if resumed is None:
+                connection.ask(encoded, deadline)
+            if pending and now_s() + pending.quiet_s < deadline and connection.is_quiet_for(pending.quiet_s):
+                pending.connection = connection
+                return QUIET
             while not connection.answer.status:
                 connection.receive(deadline)
             return connection
@@ -250,6 +257,13 @@ class _Connection:
         self.answer.end()
         if not self.answer.is_complete:
             raise ConnectionResetError("closed")
+
+    def is_quiet_for(self, seconds: float) -> bool:
+        try:
+            self.receive(now_s() + seconds)
+        except TimeoutError:
+            return True
+        return False
 
     def take(self) -> bytes:
         """Remove and return the part of the body that has arrived."""

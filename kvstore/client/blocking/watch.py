@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.base.forks import now_s
+from kvstore.client import probes
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
 from kvstore.client.changes import Change, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Sleep
+from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
 from kvstore.errors import Unavailable
@@ -127,6 +128,8 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
                 if self._closed.is_set():
                     self._close_stream()
                 return event(reply)
+            case Send() if effect.request.target == probes.READY.target:
+                return self._driver.perform(effect)
             case _:
                 self._close_stream()
                 return self._driver.perform(effect)
@@ -138,7 +141,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         outcome = stream.receive(max(0.0, min(self._until, deadline) - now_s()))
         if isinstance(outcome, Failure):
             if outcome.fault is Fault.TIMED_OUT:
-                self._unless_over(deadline, event())
+                return self._unless_over(deadline, event(outcome))
             self._close_stream()
         return event(outcome)
 
