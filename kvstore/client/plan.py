@@ -25,9 +25,9 @@ from collections.abc import Callable, Generator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
-from kvstore.client import arguments, codec, probes, telemetry
+from kvstore.client import arguments, codec, telemetry
 from kvstore.client.codec import Garbled
-from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Reply, Request, Send, Sleep
+from kvstore.client.exchange import CLOSED, OVERDUE, Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.routes import Routes
 from kvstore.client.session import Sessions, Ticket
 from kvstore.errors import (
@@ -49,6 +49,7 @@ from kvstore.errors import (
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.probes import Probe, Probing
 
 T = TypeVar("T")
 Plan = Generator[Send | Sleep, Event, T]
@@ -144,7 +145,7 @@ class ApiCall(NamedTuple, Generic[T]):
     waiting: Callable[[float], tuple[str, bytes]] | None = None
     """For a long poll: builds the URL path with query, and the body, for the remaining seconds of the
     wait."""
-    place_probe: probes.Probe | None = None
+    place_probe: Probe | None = None
     """Set for a long poll that has a place in a lock's queue: how its node is probed."""
     on_identity: Callable[[Ticket], None] | None = None
     """Is called with each identity under which the write is sent."""
@@ -314,7 +315,9 @@ class _Execution(Generic[T]):
 
     # Before an attempt.
 
-    def probing(self) -> probes.Probing | None:
+    def probing(self) -> Probing | None:
+        from kvstore.client import probes  # late, so that one-shot commands start faster
+
         if self.call.wait_s:
             probe = self.call.place_probe
             return probes.Probing(self.routes, probe or probes.READY, has_place=probe is not None)
@@ -407,7 +410,7 @@ class _Execution(Generic[T]):
             if event.failure is CLOSED:
                 self.tried[address], self.deadline = CLOSED.detail, self.now
                 raise _Again(0.0)
-            if event.failure is probes.OVERDUE:  # no fault of the node
+            if event.failure is OVERDUE:  # no fault of the node
                 self.is_maybe_applied |= self.call.is_write
                 raise _Again(0.0)
             self.note_failure(address, event.failure)

@@ -10,7 +10,7 @@ from collections.abc import Container, Generator
 from typing import NamedTuple
 
 from kvstore.client import codec
-from kvstore.client.exchange import QUIET, Event, Failure, Fault, Pending, Request, Send
+from kvstore.client.exchange import OVERDUE, QUIET, Event, Failure, Fault, Pending, Request, Send
 from kvstore.client.routes import Routes
 
 LAST_LOOK_S = 0.25
@@ -18,7 +18,6 @@ LAST_LOOK_S = 0.25
 SILENCE_S_MAX = 30.0
 """A long poll is sent again after this time even if its probes pass. Its connection alone may be dead, or a
 load balancer may pass the probes to other nodes."""
-OVERDUE = Failure(Fault.TIMED_OUT, f"after {SILENCE_S_MAX:g} s")
 UNAVAILABLE = (502, 503, 504)
 MANY_PERMITS = 16
 """A larger semaphore is too costly to read as a probe, because the answer lists its holders."""

@@ -50,7 +50,7 @@ class Driver(BaseDriver):
         self.open_claims: WeakSet[OpenClaim] = WeakSet()
         """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._background = set[asyncio.Task[None]]()
+        self._background = set[asyncio.Task[Any]]()
         self._closing: asyncio.Task[None] | None = None
         self._claimants: dict[asyncio.Future[None], asyncio.Timeout] = {}
         """For each running `claim`: a future that is done at its end, and the scope that interrupts it."""
@@ -144,9 +144,10 @@ class Driver(BaseDriver):
 
     def in_background(self, plan: Plan[Any]) -> asyncio.Task[None]:
         """Run a plan in a task. Its errors are ignored."""
-        return self._in_task(self._try(plan))
+        return self.in_task(self._try(plan))
 
-    def _in_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def in_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a task, for which closing the client waits briefly."""
         task = asyncio.get_running_loop().create_task(work, name="kvstore-background")
         self._background.add(task)
         task.add_done_callback(self._background.discard)
@@ -177,7 +178,7 @@ class Driver(BaseDriver):
                         assert stream is not None, "nothing was opened"
                         happened = event(await stream.receive(effect.timeout_s))
                     case Spawn():
-                        begun.append(self._in_task(self.drive(effect.plan, effect.effect)))
+                        begun.append(self.in_task(self.drive(effect.plan, effect.effect)))
                         happened = event()
                 forks.check_call(began_in)
         except StopIteration:

@@ -32,8 +32,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     _driver: Driver
     _is_over = False
     _probe: asyncio.Task[Event] | None = None
-    """Outlives a cancelled wait, or a caller with timeouts below a round trip would never get past it. It
-    ends by its own timeout, or with the client's connections."""
+    """Outlives a cancelled wait, or a caller with timeouts below a round trip would never get past it."""
 
     async def __aenter__(self) -> Watch:
         try:
@@ -127,7 +126,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
                 reply, self._stream = await self._driver.connections.open(effect)
                 return event(reply)
             case Send() if effect.request.target == probes.READY.target:
-                self._probe = self._probe or asyncio.create_task(self._driver.perform(effect))
+                self._probe = self._probe or self._driver.in_task(self._driver.perform(effect))
                 happened = await asyncio.shield(self._probe)
                 self._probe = None
                 return event(happened.reply or happened.failure)

@@ -26,7 +26,7 @@ from kvstore.cli import global_settings, output
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.blocking import driver
-from kvstore.client.exchange import CLOSED, Failure, Fault, Reply, Send
+from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Reply, Send
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Event, Future, Program, this_program
@@ -75,19 +75,34 @@ def node_at(clusters: list[SimCluster], address: str) -> tuple[SimCluster, str]:
 def exchange(clusters: list[SimCluster], send: Send) -> Reply | Failure:
     """Sends a request to the node with that address, and waits for the answer."""
     cluster, name = node_at(clusters, send.address)
-    answer, process = Future(), cluster.processes.get(name)
-    if process is None:
-        return Failure(Fault.NOT_SENT, "connection refused")
-    request, until = cluster.request(name, *send.request, answer.settle), cluster.world.now + send.timeout_s
-    while not answer.ended.wait(0.1):
-        if not process.runtime.is_alive:
+    pending, began = send.pending, cluster.world.now
+    connection = pending and pending.take()
+    if connection is None:
+        if name not in cluster.processes:
+            return Failure(Fault.NOT_SENT, "connection refused")
+        connection = _Connection(cluster, name, send)
+    while not connection.answer.ended.wait(0.1):
+        if not connection.process.runtime.is_alive:
             return Failure(Fault.LOST, "connection reset")
-        if cluster.world.now >= until:
-            cluster.hang_up(name, request)
+        if cluster.world.now >= began + send.timeout_s:
+            connection.close()
             return Failure(Fault.TIMED_OUT, "no answer")
-    response = answer.result()
+        if pending and cluster.world.now >= began + pending.quiet_s:
+            pending.connection = connection
+            return QUIET
+    response = connection.answer.result()
     headers = {name.lower(): value for name, value in response.headers.items()}
     return Reply(response.status, headers, bytes(response.body))
+
+
+class _Connection:
+    def __init__(self, cluster: SimCluster, name: str, send: Send) -> None:
+        self.answer, self.process = Future(), cluster.processes[name]
+        self._request = cluster.request(name, *send.request, self.answer.settle)
+
+    def close(self) -> None:
+        if self.process.runtime.is_alive and not self.answer.ended.is_set():
+            self.process.cluster.hang_up(self.process.name, self._request)
 
 
 class _Pool:

@@ -101,9 +101,26 @@ def test_a_dead_node_is_left_for_another_at_once() -> None:
 
 def test_a_silent_stream_is_taken_for_dead() -> None:
     script = begun()
-    assert isinstance(script.effect, Receive)
-    assert script.effect.timeout_s == SILENCE_S_MAX
     script.fall_silent()
+    while isinstance(script.effect, Send):
+        script.reply(200, {"status": "ok"})
+        script.fall_silent()
+    assert script.now == pytest.approx(SILENCE_S_MAX, abs=0.1)
+    assert script.open.request.target.endswith("from=p0")
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+def test_a_stream_is_left_early_if_its_node_fails_a_probe(hangs: bool) -> None:
+    script = begun()
+    script.fall_silent()
+    probe = script.send
+    if hangs:
+        script.fail(Fault.TIMED_OUT, probe.timeout_s)
+    else:
+        script.reply(503, {"code": "not-ready"})
+    script.fall_silent()
+    assert script.now < 6
+    assert script.open.address != probe.address
     assert script.open.request.target.endswith("from=p0")
 
 

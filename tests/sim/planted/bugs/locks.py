@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.client import probes
 from kvstore.ports.etcd.service.queue_reads import QueueReads
 from kvstore.store.locks.ops import ENTER_SEMAPHORE
 from kvstore.store.locks.queue import Queue
@@ -14,6 +15,7 @@ from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 SEMAPHORES = "tests/sim/stories/apps/test_semaphores.py::"
+WAITS = "tests/sim/stories/apps/test_hung_waits.py::"
 IN_ORDER = SEMAPHORES + "test_permits_go_to_the_waiters_in_order_whichever_holder_leaves"
 
 
@@ -97,4 +99,32 @@ def waiter_shares_an_earlier_read() -> Iterator[None]:
         return latest[reads, key]
 
     with patch.object(QueueReads, "read", sharing):
+        yield
+
+
+@planted(
+    44,
+    "a waiter ignores a failed probe",
+    shown_by=WAITS + "test_a_standby_takes_over_in_its_turn",
+    sign="a standby leads",
+)
+def waiter_stays_at_a_hung_node() -> Iterator[None]:
+    ask = probes.ask
+
+    def always_passes(*arguments: Any) -> Any:
+        return (yield from ask(*arguments))._replace(failure=None)
+
+    with patch.object(probes, "ask", always_passes):
+        yield
+
+
+@planted(
+    44,
+    "a waiter hangs up before it has asked again",
+    shown_by=WAITS + "test_waiters_keep_their_order_at_a_node_that_lives",
+    sign="out of turn",
+)
+def waiter_gives_up_its_place() -> Iterator[None]:
+    probing = probes.Probing
+    with patch.object(probes, "Probing", lambda *given, **_: probing(*given, has_place=False)):
         yield

@@ -60,7 +60,7 @@ class Witness:
         if route == "/v1/mirror" and self._rng.random() < LATE_SHARE:
             self._world.after(self._rng.uniform(0, LATE_S), self._send_again, send)
         if route in self._routes:
-            return self._cut(send)
+            return self._cut(send._replace(pending=None))  # a sighting spans the whole request
         reply = exchange(self._clusters, send)
         if route.endswith("/leases") and self.cuts:
             self.cuts[-1].has_new_replica = self._counts[OPENED] > self.cuts[-1].opened_count
