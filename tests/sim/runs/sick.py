@@ -17,6 +17,7 @@ from kvstore.base.config.settings import PlacementSettings
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.node.disk.trim import TrimSettings
 from kvstore.types import NodeId, ShardId
+from tests.sim.clients.backup_clients import BackupClient
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.checkup import Checkup
 from tests.sim.clients.crowd import Stage, gather
@@ -58,7 +59,9 @@ class Sick(Scenario):
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
         kinds = self.aim.clients or ("registers", *self.rng.sample(CLIENTS, 2))
-        return gather(stage._replace(has_all_kinds=True, has_queues=True), kinds)
+        clients = gather(stage._replace(has_all_kinds=True, has_queues=True), kinds)
+        # A backup pauses transactions on purpose.
+        return [each for each in clients if not isinstance(each, BackupClient)]
 
     def _run_with_faults(self) -> None:
         self._run_for(SETTLE_S)

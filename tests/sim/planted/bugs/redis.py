@@ -22,6 +22,7 @@ from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.execution.snapshot import Snapshot
 from kvstore.ports.redis.service.key_counts import KeyCounts
+from kvstore.ports.redis.service.leader import group_commit
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.origin import script_store, sender
@@ -167,6 +168,21 @@ def redis_cancelled_wait_pops() -> Iterator[None]:
 )
 def redis_frozen_waiter_pops() -> Iterator[None]:
     with patch.object(Confirmations, "_must_ask", lambda *_: False):
+        yield
+
+
+ONE_ROUND_TRIP = "tests/sim/stories/redis/test_waits.py::test_one_round_trip_confirms_the_waiters_of_a_batch"
+
+
+@planted(0, "waiters are confirmed only as their turn comes", shown_by=ONE_ROUND_TRIP, sign="round trips")
+def redis_waiters_not_foreseen() -> Iterator[None]:
+    with patch.object(group_commit, "likely_served", lambda *_: iter(())):
+        yield
+
+
+@planted(0, "the wait for a confirmation fills the batch", shown_by=ONE_ROUND_TRIP, sign="round trips")
+def redis_confirmation_ends_batch() -> Iterator[None]:
+    with patch.object(Executor, "extend"):
         yield
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from itertools import permutations
 from unittest.mock import patch
 
 import pytest
@@ -13,7 +15,7 @@ from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.types import ShardId
 from tests.sim.stages import split_stages
-from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, bulk, popped
+from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, Step, bulk, multi, popped
 from tests.sim.stages.script import N1, N2, N3
 
 
@@ -122,6 +124,53 @@ def test_a_waiter_behind_a_slow_link_is_served(script) -> None:
     script.network.delays = {(N1, N2): CONFIRM_S_MAX, (N2, N1): CONFIRM_S_MAX}
     script.say(N1, "RPUSH q a")
     assert script.replies(waiter, 2.0) == [popped("q", "a")]
+
+
+def round_trips_for_40_jobs(wait: str, push: Callable[[int], Step], trip_s: float = 0.12) -> float:
+    """The workers are at the followers. The first job comes early, and so has a batch to itself."""
+    script = RedisScript()
+    script.say(N1, "EVAL return 0")  # starts Lua
+    workers = [script.begin((N2, N3)[number % 2], wait.format(number)) for number in range(40)]
+    script.run(0.1)
+    script.network.delays = dict.fromkeys(permutations((N1, N2, N3), 2), trip_s / 2)
+    began, pushes = script.world.now, []
+    for number in range(40):
+        pushes.append(script.begin(N1, push(number)))
+        script.run(0.0005)
+    script.run_until(lambda: all(each.is_done for each in pushes + workers), 4.0, "too many round trips")
+    assert not any(each.replies[0].startswith(b"-") for each in pushes)
+    assert len({each.replies[0] for each in workers}) == 40
+    return (script.world.now - began) / trip_s
+
+
+def test_one_round_trip_confirms_the_waiters_of_a_batch() -> None:
+    assert round_trips_for_40_jobs("BLPOP q 0", "RPUSH q {}".format) < 5, "too many round trips"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wait", "push"),
+    [
+        ("BLPOP q{} 0", "RPUSH q{} job".format),
+        ("BRPOP q0 q1 0", lambda number: multi("INCR n", f"LPUSH q{number % 2} {number}")),
+        ("BZPOPMIN q 0", "ZADD q 1 {}".format),
+        ("BLPOP q 0", "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]) 1 q {}".format),
+    ],
+)
+def test_one_round_trip_confirms_the_waiters_of_other_keys_and_commands(wait, push) -> None:
+    assert round_trips_for_40_jobs(wait, push) < 5
+
+
+def test_waiters_too_far_away_to_be_waited_for_are_served_together() -> None:
+    assert round_trips_for_40_jobs("BLPOP q 0", "RPUSH q {}".format, 1.5 * CONFIRM_S_MAX) < 6
+
+
+def test_only_as_many_waiters_are_confirmed_as_there_are_jobs(script) -> None:
+    waiters, resent = [script.block(N2, "BLPOP q 0") for _ in range(10)], []
+    script.hold(lambda *link: resent.append(isinstance(link[2], peer.ForwardRedis)))
+    script.begin(N1, "EVAL return 1 q", database=16)
+    script.replies(script.begin(N1, "RPUSH q a b c", "RPUSH", "ZADD q", "LMOVE q", "EVAL"))
+    assert (script.replies(waiters[2]), sum(resent)) == ([popped("q", "c")], 3)
 
 
 def test_the_keys_of_a_wait_are_bounded(script) -> None:

@@ -110,6 +110,10 @@ class Executor:
             or self._now() >= self._full_at
         )
 
+    def extend(self, seconds: float) -> None:
+        """Lets the batch start commands for this much longer."""
+        self._full_at += seconds
+
     async def drive(self, work: Work[T]) -> T:
         """Runs the generator `work` to its end. It may yield a pause, a promise to wait for, or a request to
         Lua. If the running command has exceeded a limit by then, `TooLarge` is thrown into it.

@@ -3,7 +3,8 @@
 An element that is popped for a client that has gone is lost, and a frozen or cut-off node cannot report such
 a disconnect. So the leader first answers `Waiting`, which makes the client's node resend the request at once.
 The running batch of commands waits for the resend, so blocked clients are still served in order and before
-the next command. If the node stays silent, its client is skipped until the request is resent."""
+the next command. If the node stays silent, its client is skipped until the request is resent.
+The first question of a batch covers all clients that the batch is likely to serve (`forecast.py`)."""
 
 from __future__ import annotations
 
@@ -34,8 +35,8 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """To save round trips, checking that one blocked client is connected also checks this many clients
-        queued behind it. The number starts at 0 in each batch, and about doubles with each round trip."""
+        """Where the forecast has missed a blocked client, this many clients queued behind it are checked with
+        it. The number starts at 0 in each batch, and about doubles with each round trip."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
@@ -56,14 +57,23 @@ class Confirmations:
             wait.is_skipped = True
         return wait.is_skipped or pending.request.ends_early
 
-    def confirm(self, pending: PendingRequest, wait: Wait, later: Iterator[PendingRequest]) -> Work[bool]:
-        """Returns whether the blocked client is known to be connected, and so may be served now. `later` are
-        the requests that wait behind it for the same key. Call `turns_down` first."""
+    def confirm(
+        self,
+        pending: PendingRequest,
+        wait: Wait,
+        likely: Iterator[PendingRequest],
+        later: Iterator[PendingRequest],
+    ) -> Work[bool]:
+        """Returns whether the blocked client is known to be connected, and so may be served now. `likely` are
+        the requests that the batch is expected to serve, and `later` those that wait behind this one for the
+        same key. Call `turns_down` first."""
         if self._must_ask(pending):
-            for each in (pending, *islice(later, self._ahead_count)):
-                if self._must_ask(each) and each.calls:
-                    self._ask(each)
-            self._ahead_count = min(2 * self._ahead_count + 1, _AHEAD_MAX)
+            if pending.calls or not self._ahead_count:
+                ahead = islice(later, self._ahead_count) if self._ahead_count else islice(likely, _AHEAD_MAX)
+                for each in (pending, *ahead):
+                    if self._must_ask(each) and each.calls:
+                        self._ask(each)
+                self._ahead_count = min(2 * self._ahead_count + 1, _AHEAD_MAX)
             yield from self._await(pending)
             if self._must_ask(pending):
                 wait.is_skipped = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,7 +15,8 @@ from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, encode
 from kvstore.ports.redis.service.error_replies import error_reply
 from kvstore.ports.redis.service.execution.executor import FULL_S, Executor
-from kvstore.ports.redis.service.leader.confirmations import Confirmations
+from kvstore.ports.redis.service.leader.confirmations import CONFIRM_S_MAX, Confirmations
+from kvstore.ports.redis.service.leader.forecast import likely_served
 from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
 from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
@@ -61,6 +63,9 @@ class GroupCommit:
         self.woken_keys: dict[bytes, None] = {}
         """The keys whose blocked commands this batch retried. If this batch fails to commit, the next batch
         retries those commands again."""
+        self._arrived: list[PendingRequest] = []
+        self._spare_s = CONFIRM_S_MAX
+        """This much more waiting for confirmations does not count towards the batch's time."""
 
     @property
     def _is_full(self) -> bool:
@@ -70,6 +75,8 @@ class GroupCommit:
         """Runs queued requests until this batch is full. Requests that arrive meanwhile wait for the next
         batch, because this one's snapshot may lack writes that they must see."""
         arrived_count = len(queue)
+        if self._waiters.count:
+            self._arrived = list(islice(queue, REQUESTS_MAX))
         self._confirmations.begin_commit()
         if self._waiters.ready:
             yield from self._wake()
@@ -210,9 +217,9 @@ class GroupCommit:
         Asking the client's node costs a round trip, so that is done only once the command has found
         something. A client that is already in doubt is skipped before its command runs: undone writes count
         towards the batch's size limit, so it could fill every batch and starve the clients behind it."""
-        mark, confirmations = self._overlay.mark(), self._confirmations
+        mark = self._overlay.mark()
         if not self._replay(pending):
-            if confirmations.turns_down(pending, wait):
+            if self._confirmations.turns_down(pending, wait):
                 return True
             pipeline = replace(pending.request.pipelines[0], commands=[wait.command])
             overrun, self.executor.overrun = self.executor.overrun, partial(self._overrun, None)
@@ -222,8 +229,7 @@ class GroupCommit:
                 self._waiters.postponed[key] = None
             if isinstance(outcome, Blocked | NotRun):
                 return False
-            later = self._waiters.all_after(key, pending)
-            if not (yield from confirmations.confirm(pending, wait, later)):
+            if not (yield from self._confirm(key, pending, wait)):
                 self._overlay.undo(mark)
                 return True
             self._finish(pending, [outcome], mark)
@@ -231,3 +237,12 @@ class GroupCommit:
         if not pending.is_in_commit:
             self._take(pending)
         return True
+
+    def _confirm(self, key: bytes, pending: PendingRequest, wait: Wait) -> Work[bool]:
+        likely, later = likely_served(self._arrived, self._waiters), self._waiters.all_after(key, pending)
+        began_s = self._now()
+        is_connected = yield from self._confirmations.confirm(pending, wait, likely, later)
+        waited_s = min(self._now() - began_s, self._spare_s)
+        self._spare_s -= waited_s
+        self.executor.extend(waited_s)
+        return is_connected
