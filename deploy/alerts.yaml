@@ -14,6 +14,38 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
 
+      # The next four use what the nodes see of each other, so they also fire for a target that has vanished.
+      - alert: KvstoreNodeUnreachable
+        expr: avg by (job, namespace, peer) (kv_peer_up) < 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} does not answer the other nodes: it is down or cut off"
+
+      - alert: KvstoreLinkBroken
+        expr: |
+          max without (node) (
+            kv_peer_link_up == 0 and on (job, namespace, peer) avg by (job, namespace, peer) (kv_peer_up) >= 0.5
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no working link with {{ $labels.peer }}, which runs"
+
+      - alert: KvstoreShardsLackVoters
+        expr: count by (job, namespace) (kv_raft_live_voters < kv_raft_voters)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards run without some of their voters: `kvctl doctor` says why"
+
+      - alert: KvstoreLeadersAvoidNode
+        expr: max by (job, namespace, nodes, reason) (kv_raft_leaders_avoid{reason=~"slow_disk|flapping"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "leaders avoid {{ $labels.nodes }}: {{ $labels.reason }}"
+
       - alert: KvstoreCoreDown
         expr: kv_core_up == 0
         for: 1m

@@ -232,3 +232,44 @@ tests:
         eval_time: 8m
         exp_samples:
           - {labels: '{quota="logs"}', value: 1}
+
+  - name: the other nodes tell a node without a target from a broken link
+    interval: 1m
+    input_series:
+      - {series: 'kv_peer_up{job="kvstore", instance="n1", peer="n3"}', values: "0x9"}
+      - {series: 'kv_peer_link_up{job="kvstore", instance="n1", peer="n3"}', values: "0x9"}
+      - {series: 'kv_peer_up{job="kvstore", instance="n1", peer="n2"}', values: "1x9"}
+      - {series: 'kv_peer_link_up{job="kvstore", instance="n1", peer="n2"}', values: "0x9"}
+      - {series: 'kv_raft_voters{job="kvstore", instance="n1", shard="0"}', values: "3x9"}
+      - {series: 'kv_raft_live_voters{job="kvstore", instance="n1", shard="0"}', values: "2x9"}
+      - {series: 'kv_raft_voters{job="kvstore", instance="n1", shard="1"}', values: "3x9"}
+      - {series: 'kv_raft_live_voters{job="kvstore", instance="n1", shard="1"}', values: "2x9"}
+      - {series: 'kv_raft_voters{job="kvstore", instance="n1", shard="2"}', values: "3x9"}
+      - {series: 'kv_raft_live_voters{job="kvstore", instance="n1", shard="2"}', values: "3x9"}
+      - {series: 'kv_raft_leaders_avoid{job="kvstore", instance="n1", nodes="n4", reason="slow_disk"}', values: "1x9"}
+      - {series: 'kv_raft_leaders_avoid{job="kvstore", instance="n1", nodes="n5", reason="far"}', values: "1x9"}
+    alert_rule_test:
+      - alertname: KvstoreNodeUnreachable
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore, peer: n3}
+            exp_annotations:
+              summary: "n3 does not answer the other nodes: it is down or cut off"
+      - alertname: KvstoreLinkBroken
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore, instance: n1, peer: n2}
+            exp_annotations:
+              summary: "n1 has no working link with n2, which runs"
+      - alertname: KvstoreShardsLackVoters
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore}
+            exp_annotations:
+              summary: "2 shards run without some of their voters: `kvctl doctor` says why"
+      - alertname: KvstoreLeadersAvoidNode
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore, nodes: n4, reason: slow_disk}
+            exp_annotations:
+              summary: "leaders avoid n4: slow_disk"

@@ -80,6 +80,7 @@ class Health:
         if not node.is_ready:
             return [Check("member", False, "; ".join(node.waiting_for()))]
         running, log = self.liveness()
+        broken = self._lastingly_broken()
         if self.is_leaving:
             running = Check("running", False, "this node is stopping")
         return [
@@ -103,6 +104,7 @@ class Health:
             _warning("strangers", self._strangers()),
             *([_warning(PUT_ASIDE, aside)] if (aside := node.aside.describe()) else []),
             *([_warning("cores", node.extra_nodes.problem)] if node.extra_nodes.problem else []),
+            *([_warning("links", f"no working link with {', '.join(broken)}")] if broken else []),
             running,
             log,
         ]
@@ -169,10 +171,13 @@ class Health:
             return "this node has no replica in service, and no other node has any"
         return f"no answer from {silent}: check that they run and can reach this node's peer address"
 
+    def _lastingly_broken(self) -> list[NodeId]:
+        return [node for node, checks in self._host.lanes.broken.items() if checks >= LASTING_CHECKS]
+
     def _broken_links(self) -> str:
         """Explain that no link to another machine works although other nodes' links do, or return ""."""
         lanes, mine = self._host.lanes, machine_of(self._node.me)
-        lasting = [node for node, checks in lanes.broken.items() if checks >= LASTING_CHECKS]
+        lasting = self._lastingly_broken()
         others = {node for node in self._host.peers if machine_of(node) != mine} if lasting else set()
         has_links = any(
             machine_of(other) != machine_of(node)

@@ -66,6 +66,7 @@ def scraper(
         metrics.scrub_age_seconds.of().value = max(map(findings.age_s, host.replicas.values()), default=0)
         metrics.scrub_interval_seconds.of().value = node.config.storage.scrub_s
         metrics.forget_replicas()
+        fill_peers(metrics, node)
         for replica in host.replicas.values():
             _fill_replica(metrics, replica)
             metrics.tablet_damaged.of(str(replica.shard)).value = int(replica.damage is not None)
@@ -85,6 +86,28 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
     cut = last_cut(node.host.replicas.values())
     metrics.standby.of().value = cut is not None
     metrics.standby_cut_timestamp_seconds.of().value = cut[1] / 1000 if cut else 0
+
+
+def fill_peers(metrics: NodeMetrics, node: Node) -> None:
+    """What this node sees of the others, so that alerts need no scrape of a node that is gone."""
+    host, vitals = node.host, node.heartbeats.vitals.read(node.status.reached())
+    linked = vitals.round_trips_us.keys() - vitals.broken
+    for family in (metrics.peer_up, metrics.link_up, metrics.round_trip_min_seconds, metrics.leaders_avoid):
+        family.cells.clear()
+    for peer in host.peers:
+        metrics.peer_up.of(peer).value = peer in linked or peer in vitals.broken
+        metrics.link_up.of(peer).value = peer in linked
+    for peer, us in vitals.round_trips_us.items():
+        metrics.round_trip_min_seconds.of(peer).value = us / 1e6
+    for kind, nodes in sorted(node.balancer.steering.penalized):
+        metrics.leaders_avoid.of(kind, " and ".join(nodes)).value = 1
+    for shard, replica in host.replicas.items():
+        core = replica.core
+        if core.is_leader:
+            voters = core.configuration.voters
+            followers = [each for each in voters if node_of(each) in linked and core.progress[each].match]
+            metrics.raft_voters.of(str(shard)).value = len(voters)
+            metrics.raft_live_voters.of(str(shard)).value = len(followers) + (replica.me in voters)
 
 
 def fill_quotas(metrics: NodeMetrics, node: Node) -> None:

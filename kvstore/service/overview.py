@@ -11,7 +11,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_state import ClusterRow, NodeRow, ShardRow
 from kvstore.service.context import Context
-from kvstore.service.diagnosis import checks
+from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
 from kvstore.service.node_view import Survey
@@ -34,7 +34,8 @@ class FindingRow(TypedDict):
 
 
 class Overview(msgspec.Struct, frozen=True):
-    """`load` covers the last `interval_s` seconds. The meta shard is the last of `shards`."""
+    """`load` covers the last `interval_s` seconds. The meta shard is the last of `shards`. `links` has
+    the round trip in ms from each node to each peer, or null without a working link."""
 
     cluster: ClusterRow
     nodes: list[NodeRow]
@@ -42,6 +43,7 @@ class Overview(msgspec.Struct, frozen=True):
     interval_s: float
     load: ClusterLoad
     findings: list[FindingRow]
+    links: links.Matrix
 
 
 class Overviews:
@@ -75,7 +77,13 @@ class Overviews:
         ]
         interval_s = round(now.at_s - before.at_s, 3)
         return Overview(
-            survey.cluster, survey.nodes, survey.shards, interval_s, cluster_load(before, now), findings
+            survey.cluster,
+            survey.nodes,
+            survey.shards,
+            interval_s,
+            cluster_load(before, now),
+            findings,
+            links.matrix(now),
         )
 
 

@@ -137,6 +137,18 @@ def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page,
     cluster.wait_until(lambda: put(api, b"load", b"") and rate.inner_text() != "0", 60, "a rate above 0")
 
 
+def test_the_links_are_shown_as_a_matrix(page, api):
+    overview = api("GET", "/v1/overview")
+    assert overview["links"]["n2"].keys() == {"n1", "n3"}
+    overview["links"]["n1"] = {"n2": None, "n3": 40}
+    page.route("**/v1/overview", lambda route: route.fulfill(json=overview))
+    page.goto("#/overview")
+    page.get_by_text("Round trips between all nodes").click()
+    expect(page.locator("details[open] tbody tr:first-child td")).to_have_text(
+        ["n1", "–", "no link", "40 ms"]
+    )
+
+
 def test_moves_splits_and_lag_are_drawn(page, api):
     overview = api("GET", "/v1/overview")
     overview["cluster"] |= {"splitting": [1], "shards_wanted": 8}

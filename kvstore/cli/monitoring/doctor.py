@@ -17,11 +17,12 @@ from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt, Unsupported
-from kvstore.service.diagnosis import checks
+from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
+    from kvstore.service.diagnosis.samples import ClusterSample
 
 INTERVAL_S = 1.0
 """Time between the two samples whose difference shows rates and trends."""
@@ -33,22 +34,30 @@ _COLORS = {OK: "green", WARNING: "yellow", FAILED: "red"}
               help="Directory with one subdirectory per backup: check this cluster's newest.")  # fmt: skip
 @click.option("--backup-age", "age_s", type=DURATION, default="25h", show_default=True,
               help="Maximum age of the newest backup.")  # fmt: skip
-def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
+@click.option("--links", "shows_links", is_flag=True, help="Print the round trips between all nodes instead.")
+def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: bool) -> None:
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
-    nodes, leaders, whether the store is serving, replicas and their number, splits, lag, transactions, disk
-    space, sync times, processor, open files, clocks, versions, interpreter and settings. Changes nothing.
+    nodes, links, leaders and what they avoid, whether the store is serving, replicas and their number,
+    splits, lag, transactions, disk space, sync times, processor, open files, clocks, versions, interpreter
+    and settings. Changes nothing.
 
     Exits 7 if a check fails. Warnings do not affect the exit code.
 
     \b
     Examples:
       kvctl doctor
+      kvctl doctor --links
       kvctl doctor -o json | jq '.checks[] | select(.state != "ok")'
       kvctl doctor --backups /backups || notify-somebody
     """
     if backups is None:
         warn_unused("without --backups: no backup is checked", "age_s")
+    elif shows_links:
+        raise click.UsageError("--links runs no checks: leave out --backups")
     with settings.client() as client:
+        if shows_links:
+            _print_links(links.matrix(samples.take(client, settings)), settings)
+            return
         findings = findings_of(client, settings)
         if backups is not None:
             cluster_id = client.fetch("GET", "/v1/cluster").get("id")
@@ -62,10 +71,17 @@ def doctor(settings: Settings, backups: Path | None, age_s: float) -> None:
 
 
 def findings_of(client: Client, settings: Settings) -> list[Finding]:
+    before = samples.take(client, settings)
+    if address := links.better_witness(before):
+        with settings.client_of(address) as other:
+            return _examine(before, other, settings)
+    return _examine(before, client, settings)
+
+
+def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[Finding]:
     # These are slow to import, and not needed for --help.
     from kvstore.cli.monitoring import stored_experiments, stored_patterns
 
-    before = samples.take(client, settings)
     time.sleep(INTERVAL_S)
     findings = checks.examine(before, samples.take(client, settings))
     return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
@@ -140,3 +156,18 @@ def _print(findings: list[Finding], *, has_color: bool) -> None:
         step = f" -> {each.next}" if each.next else ""
         shown = click.style(state, fg=_COLORS[each.state]) if has_color else state
         click.echo(f"{shown}  {each.check:<{width}}  {output.cell(each.found + step)}")
+
+
+def _print_links(matrix: links.Matrix, settings: Settings) -> None:
+    if not matrix:
+        settings.tell("no node reports a link: that takes two nodes, and release 0.5")
+    if settings.form() != "table":
+        rows = [{"from": a, "to": b, "round_trip_ms": ms} for a in matrix for b, ms in matrix[a].items()]
+        settings.show_rows("links", rows, ("from", "to", "round_trip_ms"))
+    elif matrix:
+        peers = sorted({*matrix}.union(*matrix.values()))
+        cells = {
+            node: {peer: "no link" if ms is None else f"{ms:.1f} ms" for peer, ms in row.items()}
+            for node, row in matrix.items()
+        }
+        output.table(["from", *peers], [[node, *map(row.get, peers)] for node, row in cells.items()])

@@ -24,7 +24,7 @@ class Steering:
         self._zones = zones
         self._hand_over = hand_over
         self._asked_at: dict[ShardId, float] = {}
-        self._penalized: set[scores.Symptom] = set()
+        self.penalized: set[scores.Symptom] = set()
         self.penalties = scores.Penalties()
         self.shards: set[ShardId] = set()
         """The shards whose leaders the rest of the balancer must leave alone."""
@@ -33,6 +33,7 @@ class Steering:
     def reset(self) -> None:
         """Called when the meta shard changes its leader. The penalties stay, for the next one to adopt."""
         self.penalties.suspected.clear()
+        self.penalized.clear()
         self.problems.clear()
 
     def check(
@@ -45,7 +46,7 @@ class Steering:
         """Score the nodes and ask for transfers. Return whether more may soon follow."""
         in_zones = self._in_zones(observed)
         self._score(statuses, in_zones, now)
-        penalized, suspected = self._penalized, self.penalties.suspected.keys()
+        penalized, suspected = self.penalized, self.penalties.suspected.keys()
         self.shards = preference.unequal_shards(observed, penalized, in_zones)
         if unconfirmed := suspected - penalized:
             self.shards |= preference.unequal_shards(observed, penalized | unconfirmed, in_zones)
@@ -67,8 +68,8 @@ class Steering:
     def _score(self, statuses: Mapping[NodeId, StatusReply], in_zones: set[NodeId], now: float) -> None:
         vitals = {node: each.vitals for node, each in statuses.items() if each.vitals and each.hosted}
         self.penalties.note(scores.symptoms(vitals, in_zones), now)
-        before, self._penalized = self._penalized, self.penalties.in_force(now)
-        for kind, nodes in sorted(self._penalized - before):
+        before, self.penalized = self.penalized, self.penalties.in_force(now)
+        for kind, nodes in sorted(self.penalized - before):
             log.warning("leaders avoid %s: %s", " and ".join(nodes), kind)
-        for kind, nodes in sorted(before - self._penalized):
+        for kind, nodes in sorted(before - self.penalized):
             log.info("leaders may return to %s after: %s", " and ".join(nodes), kind)

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
+from kvstore.service.diagnosis import links
 from kvstore.service.diagnosis.samples import ClusterSample, quantile, single_nodes
 from kvstore.types import NodeId, by_machine, is_extra, machine_of, shard_name
 
@@ -32,10 +33,12 @@ SCRUB_GRACE_S = 3600.0
 NAMED_MAX = 5
 RECLAIM_LEVEL = 3
 METRICS: Final = (
+    *links.METRICS,
     "kv_disk_free_bytes",
     "kv_event_loop_lag_seconds",
     "kv_follower_lag_seconds",
     "kv_interpreter_info",
+    "kv_raft_leaders_avoid",
     "kv_quota_limit",
     "kv_quota_used",
     "kv_raft_replication_lag_entries",
@@ -47,6 +50,13 @@ METRICS: Final = (
     "process_open_fds",
 )
 """The metrics that the checks read."""
+_AVOIDED: Final = {
+    "slow_disk": ("the slow disk of {}", "check the disk: SMART, kernel log"),
+    "flapping": ("{}, which keeps going silent", "see its log, and check its machine and network"),
+    "bad_link": ("the link between {}", "check the network"),
+    "far": ("{}, which is far from the others", "if the distance is intended, set placement.leader_zones"),
+}
+"""The words and the remedy for each reason in `kv_raft_leaders_avoid`."""
 
 
 class Finding(NamedTuple):
@@ -117,7 +127,8 @@ def _followers(now: ClusterSample) -> list[Finding]:
 
 def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
     reserved = [each["id"] for each in single_nodes(now.nodes) if _is_reserved(each)]
-    down = [each["id"] for each in now.nodes if not each.get("up", True) and not _is_reserved(each)]
+    up = by_machine(links.running(now))
+    down = [each["id"] for each in now.nodes if each["id"] not in up and not _is_reserved(each)]
     if down:
         return Finding(
             "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they stopped"
@@ -143,12 +154,47 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
     return Finding("nodes", OK, f"all {len(now.nodes)} are up")
 
 
+def _links(before: ClusterSample, now: ClusterSample) -> Finding:
+    """A link must be broken in both samples, because a node that has just started is still dialling."""
+    if broken := links.broken(before) & links.broken(now):
+        pairs = sorted({(machine_of(NodeId(one)), machine_of(NodeId(other))) for one, other in broken})
+        counts, peer_count = Counter(end for pair in pairs for end in pair), len(now.nodes) - 1
+        cut_off = [node for node in sorted(counts) if counts[node] >= max(2, peer_count)]
+        named = [f"{node} and every other node" for node in cut_off]
+        named += [" and ".join(pair) for pair in pairs if {*pair}.isdisjoint(cut_off)]
+        step = "these nodes run: check firewalls, routes and MTU between their peer addresses, and their logs"
+        return Finding("links", FAILED, f"no working link between {_first_few(named)}", step)
+    if reported := _troubles(now, "links"):
+        return Finding("links", WARNING, _first_few(reported), "if this persists, check the network")
+    rows = links.matrix(now).items()
+    if times := [(ms, node, peer) for node, row in rows for peer, ms in row.items() if ms is not None]:
+        ms, node, peer = max(times)
+        return Finding("links", OK, f"the longest round trip is {_milliseconds(ms / 1000)}, {node} to {peer}")
+    return Finding("links", OK, "no round trips to measure")
+
+
+def _scores(_before: ClusterSample, now: ClusterSample) -> Finding:
+    avoided = [
+        (words.format(of["nodes"]), step)
+        for reason, (words, step) in _AVOIDED.items()
+        for _, metrics in now.metrics()
+        for of, _ in metrics.of("kv_raft_leaders_avoid")
+        if of["reason"] == reason
+    ]
+    if avoided:
+        found = f"leaders avoid {_first_few([words for words, _ in avoided])}"
+        return Finding("scores", WARNING, found, f"{avoided[0][1]}; leaders return by themselves")
+    return Finding("scores", OK, "leaders avoid no node")
+
+
 def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
     without = _leaderless(now)
     if without:
         step = "all nodes are up; if this persists, check their network, then see: kvctl cluster recover"
         if _down(now):
             step = "start the nodes that hold them: kvctl shard ls; if lost for good: kvctl cluster recover"
+        if links.broken(now):
+            step = "repair the network first: see the check `links`"
         return Finding("leaders", FAILED, f"no leader: shard {_first_few(without)}", step)
     cut_off = _troubles(now, "leaders_known")
     if cut_off:
@@ -492,6 +538,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "put_aside",
         "certificates",
         "core_down",
+        "links",
     }
     found = [
         f"{each.get('name')}: {_describe(each)}"
@@ -505,7 +552,9 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 _CHECKS: Final[dict[Callable[[ClusterSample, ClusterSample], Finding], tuple[str, ...]]] = {
     _nodes: (),
+    _links: (),
     _leaders: (),
+    _scores: (),
     _serving: ("troubles",),
     _replicas: ("troubles",),
     _state_hashes: ("troubles",),
@@ -548,7 +597,8 @@ def _is_reserved(node: Mapping[str, Any]) -> bool:
 
 
 def _down(now: ClusterSample) -> list[str]:
-    return [each["id"] for each in single_nodes(now.nodes) if not each.get("up", True)]
+    up = links.running(now)
+    return [each["id"] for each in single_nodes(now.nodes) if each["id"] not in up]
 
 
 def _all_shards(now: ClusterSample) -> list[Mapping[str, Any]]:

@@ -1,4 +1,4 @@
-// The page "Overview": health, load, nodes, shards and the findings of doctor.
+// The page "Overview": health, load, nodes, shards, links and the findings of doctor.
 
 import { get } from "./api.js";
 import { h, patch } from "./dom.js";
@@ -24,10 +24,11 @@ const TONES = {
 let points = [];
 
 export function overview(page) {
-  const [top, map, shards, checks] = [h("div.stack"), h("div"), h("div"), h("div")];
+  const [top, map, shards, links, checks] = [h("div.stack"), h("div"), h("div"), h("div"), h("div")];
   let latest;
   const allShards = h("details", { ontoggle: () => draw() }, h("summary", "All shards as a table"), shards);
-  const rest = h("div.stack", { hidden: true }, card("Shards", map, allShards), card("Doctor", checks));
+  const allLinks = h("details", { ontoggle: () => draw() }, h("summary", "Round trips between all nodes"), links);
+  const rest = h("div.stack", { hidden: true }, card("Shards", map, allShards), card("Doctor", checks, allLinks));
   const draw = () => {
     if (!latest) return;
     rest.hidden = false;
@@ -38,6 +39,7 @@ export function overview(page) {
     patch(top, health(latest, grouped(warnings).length), failures, plots(), card("Nodes", nodeTable(latest)));
     patch(map, shardMap(latest, map.clientWidth));
     patch(shards, allShards.open && shardTable(latest));
+    patch(links, allLinks.open && linkTable(latest));
     patch(
       checks,
       problems(warnings),
@@ -126,4 +128,15 @@ function nodeTable({ nodes, load }) {
   });
   const columns = ["Node", "State", "#Leads", "#Ops/s", "#p99", "#Sync p99", "#CPU", "#Memory", "#Disk free"];
   return h("div.unbroken", table(columns, rows));
+}
+
+function linkTable({ links }) {
+  const rows = Object.entries(links).map(([node, row]) => [node, new Map(Object.entries(row))]);
+  const peers = [...new Set(rows.flatMap(([node, row]) => [node, ...row.keys()]))].sort();
+  const cell = (ms) => (ms === null ? badge("bad", "no link") : milliseconds(ms));
+  return table(
+    ["From", ...peers.map((peer) => `#${peer}`)],
+    rows.map(([node, row]) => [h("b", node), ...peers.map((peer) => cell(row.get(peer)))]),
+    "No node reports a link.",
+  );
 }

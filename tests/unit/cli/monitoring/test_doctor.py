@@ -354,3 +354,16 @@ def test_doctor_fails_a_backup_that_would_not_bring_this_store_back(
         (directory / "manifest.json").write_bytes(encode(replace(read_manifest(directory), **changed)))
     done = run("doctor", "--backups", str(tmp_path))
     assert (done.exit_code, done.stdout.splitlines()[-1].split()[:2]) == (7, [FAILED, "backup"])
+
+
+def test_what_leaders_avoid_is_named() -> None:
+    now = survey('kv_raft_leaders_avoid{reason="slow_disk",nodes="n2"} 1\n')
+    assert findings(now, now)["scores"][1:3] == (WARNING, "leaders avoid the slow disk of n2")
+
+
+def test_the_links_are_printed_as_a_matrix(run: Run, cluster: LiveCluster) -> None:
+    links = 'kv_peer_link_up{peer="n8"} 0\nkv_peer_link_up{peer="n9"} 1\n'
+    script_metrics(cluster, links + 'kv_peer_round_trip_min_seconds{peer="n9"} 0.04\n')
+    assert run("doctor", "--links").stdout.splitlines()[1].endswith("no link  40.0 ms")
+    rows = json.loads(run("doctor", "--links", "-o", "json").stdout)["links"]
+    assert rows[0] == {"from": "n1", "to": "n8", "round_trip_ms": None}

@@ -1,0 +1,53 @@
+"""The links between the nodes. They are read from each node's own metrics, because one node alone cannot tell
+a dead peer from a broken link."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.service.diagnosis.samples import ClusterSample, single_nodes
+
+METRICS: Final = ("kv_peer_link_up", "kv_peer_round_trip_min_seconds")
+
+Matrix = dict[str, dict[str, float | None]]
+"""The round trip in ms from each node to each of its peers, or None without a working link. Nodes that are
+not measured, or run a release before 0.5, have no row."""
+
+
+def matrix(sample: ClusterSample) -> Matrix:
+    rows: Matrix = {}
+    for node, metrics in sample.metrics():
+        times_ms = {of["peer"]: round(s * 1000, 2) for of, s in metrics.of("kv_peer_round_trip_min_seconds")}
+        for of, is_up in metrics.of("kv_peer_link_up"):
+            rows.setdefault(node, {})[of["peer"]] = times_ms.get(of["peer"]) if is_up else None
+    return rows
+
+
+def running(sample: ClusterSample) -> set[str]:
+    """The nodes that answer the observer or any other node."""
+    found = {str(each["id"]) for each in single_nodes(sample.nodes) if each.get("up", True)}
+    for _, metrics in sample.metrics():
+        # The label counts, because a new node may have the address of a dead one.
+        found.update(of.get("node", "") for of, _ in metrics.of("kv_build_info"))
+        found.update(of["peer"] for of, is_up in metrics.of("kv_peer_link_up") if is_up)
+    return found
+
+
+def broken(sample: ClusterSample) -> set[tuple[str, str]]:
+    """The pairs of running nodes whose link fails in some direction."""
+    up = running(sample)
+    pairs = [(node, peer) for node, row in matrix(sample).items() for peer in row if row[peer] is None]
+    if asked := sample.cluster.get("node"):
+        pairs += [(asked, each["id"]) for each in single_nodes(sample.nodes) if not each.get("up", True)]
+    return {(min(pair), max(pair)) for pair in pairs if up.issuperset(pair)}
+
+
+def better_witness(sample: ClusterSample) -> str | None:
+    """If the node that described the cluster misses running nodes: the client address of the node with the
+    most working links."""
+    nodes, up = single_nodes(sample.nodes), running(sample)
+    if all(each.get("up", True) or each["id"] not in up for each in nodes):
+        return None
+    counts = {node: sum(ms is not None for ms in row.values()) for node, row in matrix(sample).items()}
+    best = max(nodes, key=lambda each: counts.get(each["id"], 0))
+    return str(best["client"]) if counts.get(best["id"]) else None
