@@ -140,8 +140,40 @@ class Slow(LinkFault):
     def _choose(self) -> tuple[list[str], Links]:
         name = self._some()
         rule = {"bytes_per_s": self.rng.choice([3_000, 15_000])}
-        others = self._others(name)
-        return [name], {(a, b): rule for other in others for a, b in ((name, other), (other, name))}
+        return [name], between([name], self._others(name), rule)
+
+
+class Far(LinkFault):
+    """A leader is far from its peers: a round trip takes 40 to 300 ms."""
+
+    kind = "far"
+    fates = ("delayed",)
+
+    def _choose(self) -> tuple[list[str], Links]:
+        name, one_way_ms = self._leader() or self._some(), self.rng.choice([20, 75, 150])
+        return [name], between([name], self._others(name), {"delay_ms": [one_way_ms, one_way_ms]})
+
+
+class SmallPackets(LinkFault):
+    """A leader's links pass only small packets, as with a wrong MTU."""
+
+    kind = "small-packets"
+    BYTES_MAX = 400
+    """Far below a real MTU, because the workloads' values are small."""
+
+    def _choose(self) -> tuple[list[str], Links]:
+        name = self._leader() or self._some()
+        return [name], between([name], self._others(name), {"packet_bytes_max": self.BYTES_MAX})
+
+
+class Silent(LinkFault):
+    """A leader's connections to its peers go silent, as if a firewall forgot them. New ones work."""
+
+    kind = "silent"
+
+    def _choose(self) -> tuple[list[str], Links]:
+        name = self._leader() or self._some()
+        return [name], silenced(self.network, between([name], self._others(name)))
 
 
 class Flap(LinkFault):
@@ -186,12 +218,32 @@ class Flap(LinkFault):
         super().end(fault, now_s)
 
 
-def between(some: Iterable[str], others: Iterable[str]) -> Links:
-    """The rules that cut all links between two groups, in both directions."""
+def between(some: Iterable[str], others: Iterable[str], rule: dict[str, Any] = CUT) -> Links:
+    """One rule for all links between two groups, in both directions."""
     reached = list(others)
-    return {pair: CUT for a in some for b in reached for pair in ((a, b), (b, a))}
+    return {pair: rule for a in some for b in reached for pair in ((a, b), (b, a))}
+
+
+def silenced(cluster: NetworkedCluster, links: Iterable[tuple[str, str]]) -> Links:
+    """The rules that drop the packets of the connections that these links have now."""
+    address = cluster.address
+    return {(a, b): {"silent": cluster.network.connections(address[a], address[b])} for a, b in links}
 
 
 NETWORK_NEMESES: dict[str, type[LinkFault]] = {
-    kind.kind: kind for kind in (Partition, CutLeader, OneWay, Bridge, CutClients, Loss, Delay, Slow, Flap)
+    kind.kind: kind
+    for kind in (
+        Partition,
+        CutLeader,
+        OneWay,
+        Bridge,
+        CutClients,
+        Loss,
+        Delay,
+        Slow,
+        Far,
+        SmallPackets,
+        Silent,
+        Flap,
+    )
 }

@@ -230,6 +230,12 @@ def tables_of(address: str, rules: Mapping[tuple[str, str], Rule]) -> str:
         if target == address:
             if rule.cut:
                 received.append(f"-A INPUT -s {source} -j DROP")
+            if rule.packet_bytes_max:
+                received.append(
+                    f"-A INPUT -s {source} -m length ! --length 0:{rule.packet_bytes_max} -j DROP"
+                )
+            for theirs, ours in sorted(rule.silent):
+                received.append(f"-A INPUT -s {source} -p tcp --sport {theirs} --dport {ours} -j DROP")
             if rule.loss:
                 received.append(f"-A INPUT -s {source} {_share(rule.loss)} -j DROP")
             if any(rule.delay_ms):

@@ -7,6 +7,7 @@ moves into a namespace of the same network (`enter`), so that client links can b
 import ctypes
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -58,6 +59,12 @@ class Network:
         """Packets by `source>target fate`."""
         found: dict[str, int] = self._send({"counters": True})
         return found
+
+    def connections(self, source: str, target: str) -> list[tuple[int, int]]:
+        """The established TCP connections between two addresses, as their ports at `source` and `target`."""
+        command = ["nsenter", f"--net={self.namespaces[source]}", "ss", "-Htn", "state", "established"]
+        listed = subprocess.check_output([*command, "dst", target], text=True)
+        return [(int(own), int(other)) for own, other in re.findall(r":(\d+) +\S+:(\d+)", listed)]
 
     def _send(self, command: Mapping[str, Any]) -> Any:
         assert self._switch.stdin is not None
@@ -139,6 +146,8 @@ def both(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
         rule["loss"] = 1 - (1 - one["loss"]) * (1 - other["loss"])
     if "bytes_per_s" in one and "bytes_per_s" in other:
         rule["bytes_per_s"] = min(one["bytes_per_s"], other["bytes_per_s"])
+    if "silent" in one and "silent" in other:
+        rule["silent"] = [*one["silent"], *other["silent"]]
     return rule
 
 
@@ -146,7 +155,9 @@ def can_make_networks(target: str) -> str | None:
     """The missing requirement, or None if this target's network (netns or hosts) can be created."""
     if os.geteuid():
         return "needs root for network namespaces"
-    tools = ["ip", "nsenter"] + (["iptables-restore", "iptables-save", "tc"] if target == "hosts" else [])
+    tools = ["ip", "ss", "nsenter"] + (
+        ["iptables-restore", "iptables-save", "tc"] if target == "hosts" else []
+    )
     missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
         return f"needs {', '.join(missing)}"

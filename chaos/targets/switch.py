@@ -20,6 +20,7 @@ import json
 import os
 import random
 import select
+import socket
 import struct
 import subprocess
 import sys
@@ -48,6 +49,10 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Bounds of each packet's random delay. Unequal bounds reorder packets."""
     bytes_per_s: int = 0
     """0 means unlimited."""
+    packet_bytes_max: int = 0
+    """Larger packets are dropped without notice, as on a path with a wrong MTU. 0 means unlimited."""
+    silent: frozenset[tuple[int, int]] = frozenset()
+    """The TCP connections whose packets are dropped, by source port and target port."""
 
 
 class Fates:
@@ -67,13 +72,16 @@ class Fates:
         self.rules = rules
         self._busy_until.clear()
 
-    def delays(self, source: str, target: str, count: int, now_s: float) -> Iterable[float]:
+    def delays(
+        self, source: str, target: str, count: int, now_s: float, ports: tuple[int, int] | None = None
+    ) -> Iterable[float]:
         """The delay in seconds of each copy of a packet of `count` bytes; empty if the packet is lost."""
         rule = self.rules.get((source, target))
         if rule is None:
             return (0.0,)
         link = f"{source}>{target}"
-        if rule.cut or (rule.loss and self._rng.random() < rule.loss):
+        is_blocked = rule.cut or 0 < rule.packet_bytes_max < count or ports in rule.silent
+        if is_blocked or (rule.loss and self._rng.random() < rule.loss):
             self.counters[f"{link} dropped"] += 1
             return ()
         wait_s = self._transmission(rule, (source, target), count, now_s)
@@ -167,7 +175,7 @@ class Switch:
                 continue
             target, address = known
             now = time.monotonic()
-            for delay_s in self.fates.delays(source, address, len(packet), now):
+            for delay_s in self.fates.delays(source, address, len(packet), now, _tcp_ports(packet)):
                 if delay_s <= 0:
                     _write(target, packet)
                 else:
@@ -179,6 +187,11 @@ class Switch:
         while self._late and self._late[0][0] <= now:
             _, _, target, packet = heapq.heappop(self._late)
             _write(target, packet)
+
+
+def _tcp_ports(packet: bytes) -> tuple[int, int] | None:
+    header_bytes = 4 * (packet[0] & 15)
+    return struct.unpack_from("!HH", packet, header_bytes) if packet[9] == socket.IPPROTO_TCP else None
 
 
 def _write(device: int, packet: bytes) -> None:

@@ -1,9 +1,11 @@
 """The networks of the chaos targets apply the requested faults to packets, and count them. Needs root."""
 
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -117,3 +119,36 @@ def test_a_narrow_link_holds_packets_up(link: Link) -> None:
     assert numbers == sorted(numbers)
     assert max(waits) > 0.3
     assert counted["delayed"] > 10
+
+
+@pytest.mark.parametrize(("bytes_max", "passed"), [(1039, 0), (1040, SENT)])
+def test_only_small_packets_pass(link: Link, bytes_max: int, passed: int) -> None:
+    numbers, _, counted = link.carry({"packet_bytes_max": bytes_max})
+    assert (len(numbers), counted.get("dropped", 0)) == (passed, SENT - passed)
+
+
+def test_a_silent_connection_carries_nothing_and_a_new_one_works(link: Link) -> None:
+    network = link.network
+    network.set_links({})
+
+    def socket_at(address: str) -> socket.socket:
+        with ThreadPoolExecutor(1, initializer=network.enter, initargs=(address,)) as thread:
+            made = thread.submit(socket.socket).result()
+        made.settimeout(30)
+        return made
+
+    with socket_at(B) as server, socket_at(A) as old, socket_at(A) as new:
+        server.bind((B, 9))
+        server.listen()
+        old.connect((B, 9))
+        with server.accept()[0] as old_end:
+            network.set_links({f"{A}>{B}": {"silent": network.connections(A, B)}})
+            old.sendall(b"old")
+            new.connect((B, 9))
+            new.sendall(b"new")
+            with server.accept()[0] as new_end:
+                assert new_end.recv(3) == b"new"
+            with pytest.raises(BlockingIOError):
+                old_end.recv(3, socket.MSG_DONTWAIT)
+            network.set_links({})
+            assert old_end.recv(3) == b"old"
