@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ETCD_VERSION = "v3.7.5"
-SOURCES = ("load.go", "load_redis.go")
+SOURCES = ("load.go", "load_redis.go", "load_paced.go")
 
 
 class Measured(NamedTuple):
@@ -47,6 +47,11 @@ class Load:
     def measure(self, api: str, address: str, kind: str, callers: int, seconds: float) -> Measured:
         output = self._run(api, address, f"-kind={kind}", f"-callers={callers}", f"-seconds={seconds}")
         return Measured(**json.loads(output))
+
+    def paced(self, addresses: str, seconds: float, per_s: int, value_bytes: int) -> list[tuple[float, bool]]:
+        """Calls etcd at a fixed rate. Returns each call's seconds and whether it succeeded, in order."""
+        flags = f"-seconds={seconds}", f"-rate={per_s}", f"-bytes={value_bytes}"
+        return json.loads(self._run("etcd", addresses, "-kind=paced", *flags))
 
     def _go(self, *arguments: str) -> None:
         subprocess.run(["go", *arguments], cwd=self._directory, check=True)
