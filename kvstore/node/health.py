@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.node.replication.stuck_leaders import LASTING_CHECKS
 from kvstore.rules.access.directory import ON
-from kvstore.types import NodeId, machine_of
+from kvstore.types import NodeId, ReplicaId, ShardId, machine_of
 
 if TYPE_CHECKING:
     from kvstore.node.node import Node
@@ -43,6 +43,8 @@ class Health:
         self._node = node
         self._has_known_leaders = False
         self._host = node.host
+        self.opened: set[tuple[ShardId, ReplicaId]] = set()
+        """The replicas that the node had at its start. Only these can delay its readiness."""
         self.is_leaving = False
         """A clean stop has begun. The node still serves, but reports that it is not ready."""
 
@@ -86,6 +88,7 @@ class Health:
         return [
             self._member(),
             self._leaders_known(),
+            self._caught_up(),
             self._restored(),
             _warning("no_quarantine", self._damage()),
             _warning(
@@ -152,6 +155,24 @@ class Health:
         parent = shard_map.parent_of(replica.shard)
         sealed = None if parent is None else self._host.replicas.get(parent)
         return sealed is None or sealed.core.leader is None
+
+    def _caught_up(self) -> Check:
+        """Fails after a start until the voters have applied the first commit index that they heard. A shard
+        that has long had no leader does not count: it may need the node that is to be started next."""
+        now, behind, is_ok = self._host.runtime.now(), [], True
+        for shard, replica in self._host.replicas.items():
+            lag, core = replica.lag, replica.core
+            if self._node.shard_map.is_sealed(shard):
+                continue
+            has_leader = now - lag.heard_at < JOIN_S
+            if replica.machine.applied < lag.first_commit and (shard, replica.me) in self.opened:
+                if has_leader or (self._is_joining() and not core.is_leader):
+                    behind.append(shard)
+                is_ok &= not (has_leader and core.is_voter and replica.damage is None)
+            elif lag.is_lagging and has_leader and core.is_voter and not core.is_leader:
+                behind.append(shard)
+        detail = f"shards {behind} are catching up" if behind else ""
+        return Check("caught_up", is_ok, detail, is_warning=is_ok and bool(behind))
 
     def _isolation(self) -> str:
         """Explain how this node is cut off from its peers, or return "". The check uses replies to heartbeats

@@ -18,6 +18,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.cluster_control import ClusterControl
 from kvstore.service.cluster_state import (
     AddedNodeRow,
+    CanStopRow,
     ClusterRow,
     MoveRow,
     MovesRow,
@@ -87,6 +88,10 @@ class Admin:
         added = await self._control.add_node(node, context.deadline)
         audit_change(context, "node add", subject=node.id)
         return added
+
+    async def can_stop(self, context: Context, node: NodeId) -> CanStopRow:
+        context.caller.use(ADMIN)
+        return await self._control.can_stop(node, context.deadline)
 
     async def drain_node(self, context: Context, node: NodeId, *, undo: bool = False) -> MovesRow:
         context.caller.use(ADMIN)

@@ -12,6 +12,7 @@ from kvstore.errors import (
     InvalidArgument,
     KvError,
     NoLeader,
+    NotFound,
     NotReady,
     OutcomeUnknown,
     Overloaded,
@@ -27,12 +28,16 @@ from kvstore.node.meta.cluster_map import (
     encode,
     placement_key,
 )
+from kvstore.node.meta.observation import living_shards
+from kvstore.node.meta.stopping import LASTING, shards_at_risk
 from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
+from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.status import newest_leaders
 from kvstore.node.scrub.comparison import compare
 from kvstore.service.cluster_state import (
     AddedNodeRow,
+    CanStopRow,
     KeptHistoryRow,
     LostShardRow,
     MoveRow,
@@ -57,6 +62,7 @@ from kvstore.types import (
 )
 
 TRANSFER_POLL_S: Final = 0.02
+CAN_STOP_POLL_S: Final = 0.25
 VERIFY_WAIT_S = 2.0
 VERIFY_POLL_S = 0.05
 REBUILD_POLL_S: Final = 0.1
@@ -140,6 +146,24 @@ class ClusterControl:
         command = f"kvstored --join {scheme}{address} --node {node} --data data/{node}"
         return f"{command} --tls certs" if tls.peer or tls.client else command
 
+    async def can_stop(self, node: NodeId, deadline: float) -> CanStopRow:
+        """Say whether every shard would serve without the node. A main node stands for its machine."""
+        self._require_member()
+        cluster_map, router = self._node.cluster_map, self._node.router
+        if node not in (present := cluster_map.present()):
+            raise NotFound(f"there is no node {node}: {', '.join(present)} are", node=node)
+        before = await self._node.status.ask_all()
+        until = min(self._runtime.now() + LAG_S, deadline - LAG_S)
+        while True:
+            after = await self._node.status.ask_all()
+            router.learn_sealed(max(each.sealed for each in after.values()))
+            desired = {shard: router.desired_nodes.get(shard, ()) for shard in living_shards(router)}
+            shards = shards_at_risk({node, *cluster_map.extras_of(node)}, desired, before, after)
+            should_wait = any(each.reason not in LASTING for each in shards)
+            if not should_wait or self._runtime.now() >= until:
+                return CanStopRow(node, not shards, should_wait, shards)
+            await sleep(self._runtime, CAN_STOP_POLL_S)
+
     async def drain_node(self, node: NodeId, deadline: float, *, undo: bool) -> int:
         """Start moving all replicas off a node, or cancel that. Return how many replicas it still has."""
         if undo:
@@ -170,7 +194,8 @@ class ClusterControl:
             if self._node.full_nodes.shuns(to, nodes):
                 raise InvalidArgument(f"the disk of {to} is nearly full, so it leads no shard: free up space")
             if self._runtime.now() > deadline:
-                raise NoLeader(f"shard {shard} was not handed to {to} before the deadline", retry_after=1)
+                detail = f"shard {shard} was not handed to {to} before the deadline: it may be down or behind"
+                raise NoLeader(detail, retry_after=1)
             self._node.ask_transfer(shard, to)
             await sleep(self._runtime, TRANSFER_POLL_S)
 

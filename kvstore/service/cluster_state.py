@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.node.meta.stopping import ShardAtRisk
 from kvstore.node.moves.progress import Move
 from kvstore.node.scrub.comparison import VerifiedReplica
 from kvstore.types import NodeId, ReplicaId, ShardId
@@ -115,6 +116,14 @@ class AddedNodeRow(msgspec.Struct, frozen=True):
 class MovesRow(msgspec.Struct, frozen=True):
     moves: int
     """How many replicas have yet to move off the node."""
+
+
+class CanStopRow(msgspec.Struct, frozen=True):
+    node: NodeId
+    can_stop: bool
+    should_wait: bool
+    """Some shard is at risk for a reason that may pass."""
+    shards: list[ShardAtRisk]
 
 
 class RouteRow(msgspec.Struct, frozen=True):

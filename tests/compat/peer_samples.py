@@ -98,7 +98,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.StatusRequest(12),
     peer.StatusReply(
         12,
-        (peer.LedShard(SHARD, TERM, A, (A, B), (), ((B, INDEX),), INDEX, 41),),
+        (peer.LedShard(SHARD, TERM, A, (A, B), (), ((B, INDEX),), INDEX, 41, ((A, B), (A,))),),
         ((SHARD, B),),
         ((SHARD, A),),
     ),

@@ -104,7 +104,14 @@ def test_a_rolling_restart_fails_no_call(tmp_path: Path) -> None:
         for caller in callers:
             caller.start()
         for name in cluster.names:
+            allowed = kvctl(cluster, "node", "can-stop", name, "--wait")
+            assert allowed.returncode == 0, allowed.stderr
             assert cluster.stop(name) == 0
+            other = next(each for each in cluster.names if each != name)
+            assert kvctl(cluster, "node", "can-stop", other, asked=other).returncode == 7
+            with Client(cluster.client[other], timeout=30) as client:
+                for number in range(32):
+                    client.put(f"missed-{number}", bytes(256 << 10))
             cluster.start(name)
             ready = partial(cluster.get, name, "/readyz?verbose=1")
             cluster.wait_until(lambda ready=ready: bool(ready()), 60, f"{name} is not ready")

@@ -40,6 +40,7 @@ from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
 from kvstore.service.cluster_state import (
     AddedNodeRow,
+    CanStopRow,
     ClusterRow,
     LostShardRow,
     MoveRow,
@@ -465,6 +466,9 @@ class StubCluster:
     def add_node(self, body: NewNode, deadline: float) -> Promise[AddedNodeRow]:
         self.changes.append(("add", body.id))
         return _known(AddedNodeRow(NodeId(body.id), "joining", f"kvstored --join a:1 --node {body.id}"))
+
+    def can_stop(self, node: NodeId, deadline: float) -> Promise[CanStopRow]:
+        return _known(CanStopRow(node, True, False, []))
 
     def drain_node(self, node: NodeId, deadline: float, *, undo: bool) -> Promise[int]:
         self.changes.append(("keep" if undo else "drain", node))

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import output
+from kvstore.cli.cluster.can_stop import can_stop
 from kvstore.cli.cluster.responses import as_object, cores_up, rows_of, troubles_of
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
@@ -27,6 +28,9 @@ _COLUMNS = (
 @click.group(cls=LazyGroup)
 def node() -> None:
     """List, add, drain and remove nodes."""
+
+
+node.add_command(can_stop)
 
 
 @node.command("ls", short_help="List the nodes.")

@@ -60,6 +60,7 @@ class Core:
         "_handlers",
         "applied_index",
         "asked_to_lead_tick",
+        "checked_commits",
         "clock_ms",
         "clock_term",
         "commit",
@@ -208,6 +209,8 @@ class Core:
         has the whole log and answers a later round must have received the current commit index."""
         self.term_start = LogIndex(0)
         """Leader: the index of its term's first entry. Reads wait until that entry is committed."""
+        self.checked_commits = (0, 0)
+        """Leader: the commit index at the last two quorum checks, the older first."""
         self.uncommitted_bytes = 0
         self.lease_forbidden = False
         """Leader: it must not serve reads on its lease for the rest of the term, because it has sent a
@@ -294,6 +297,12 @@ class Core:
     def can_be_quiet(self) -> bool:
         """Whether all members have the whole log and know the commit index, so that heartbeats may pause."""
         return self.is_leader and not self.has_ready() and leader.can_be_quiet(self)
+
+    def keeps_up(self, member: ReplicaId) -> bool:
+        """Leader: whether the member has what was committed one or two election timeouts ago. A transfer to
+        one that has not would stop the writes, and probably fail."""
+        peer, (older, newer) = self.progress[member], self.checked_commits
+        return peer.match >= older and max(peer.match, peer.next - 1) >= newer
 
     # --- inputs
 

@@ -39,6 +39,7 @@ def begin_term(core: Core) -> None:
     """Append the no-op entry with which a leader starts its term (Raft 8), and contact every peer."""
     core.round = core.confirmed_round = core.settled_round = 0
     core.progress = {}
+    core.checked_commits = (0, core.commit)
     core.term_start = LogIndex(core.log.last_index + 1)
     uncommitted = core.log.between(core.commit, core.log.last_index)
     core.uncommitted_bytes = sum(len(entry.payload) for entry in uncommitted)
@@ -321,6 +322,7 @@ def _check_quorum(core: Core) -> bool:
     if not quorum.has_quorum(core.configuration, present):
         return False
     core.elapsed = 0
+    core.checked_commits = (core.checked_commits[1], core.commit)
     for peer in core.peers:
         peer.is_active = False
     return True

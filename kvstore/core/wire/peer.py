@@ -206,6 +206,8 @@ class LedShard(msgspec.Struct, frozen=True, array_like=True):
     matches: tuple[tuple[ReplicaId, LogIndex], ...]
     applied: LogIndex
     keys: int
+    joint: tuple[tuple[ReplicaId, ...], ...] | None = None
+    """The new and the old voters of a joint configuration, or else empty. None before release 0.5."""
 
 
 class SnapshotFetch(msgspec.Struct, frozen=True, array_like=True):

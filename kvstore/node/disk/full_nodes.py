@@ -73,7 +73,7 @@ class FullNodes:
 
         def is_able(voter: ReplicaId) -> bool:
             node = node_of(voter)
-            is_near = core.progress[voter].match + LAG_ENTRIES_MAX >= core.commit
+            is_near = core.progress[voter].match + LAG_ENTRIES_MAX >= core.commit and core.keeps_up(voter)
             return is_near and node not in self._host.full_nodes and self._router.is_connected(node)
 
         able = list(filter(is_able, core.configuration.voters))

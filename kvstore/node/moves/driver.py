@@ -147,7 +147,7 @@ class Moves:
         candidates = [
             voter
             for voter in core.configuration.voters
-            if voter not in change.removed and self.is_live(replica, voter)
+            if voter not in change.removed and self.is_live(replica, voter) and core.keeps_up(voter)
         ]
         if candidates:
             self._handed_over[replica.shard] = self._host.runtime.now()

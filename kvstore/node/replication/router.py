@@ -337,6 +337,7 @@ class Router:
             and replica is not None
             and replica.core.is_voter
             and replica.damage is None
+            and not replica.lag.is_lagging
             and not self._leaders.is_cut_off(replica)
             and not self._leaders.has_stale_leader(replica)
             and not self._is_out_of_space(replica)

@@ -30,6 +30,7 @@ def led_shard(replica: Replica) -> LedShard:
         tuple((peer, progress.match) for peer, progress in core.progress.items()),
         replica.machine.applied,
         replica.machine.key_count,
+        (core.configuration.voters, core.configuration.outgoing) if core.configuration.is_joint else (),
     )
 
 

@@ -118,7 +118,7 @@ class Repair:
     def _hand_over(self, replica: Replica, healthy: list[ReplicaId]) -> None:
         core, successor = replica.core, self._host.runtime.rng.choice(healthy)
         may_transfer = core.is_leader and core.transfer_target is None and self._is_in_service(replica)
-        if may_transfer and successor in core.configuration.voters:
+        if may_transfer and successor in core.configuration.voters and core.keeps_up(successor):
             self._host.mark_dirty(replica)
             core.transfer_leadership(successor)
 

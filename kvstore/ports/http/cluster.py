@@ -10,6 +10,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster_state import (
     AddedNodeRow,
+    CanStopRow,
     ClusterRow,
     MovesRow,
     NodeRow,
@@ -137,3 +138,10 @@ async def node_drain(exchange: Exchange, encoded_node: str) -> None:
     undo, node = api.flag_of(exchange.query, "undo"), NodeId(api.path_text(encoded_node, "the node"))
     left = await exchange.service.admin.drain_node(exchange, node, undo=undo)
     exchange.reply(left, 202 if left.moves else 200)
+
+
+@routes.add("GET", "/v1/nodes/{id}/can-stop", answers={200: ("Yes or no.", CanStopRow)}, errors=(404, 503))
+async def node_can_stop(exchange: Exchange, encoded_node: str) -> None:
+    """Check that every shard keeps a majority of up-to-date replicas if a node stops."""
+    node = NodeId(api.path_text(encoded_node, "the node"))
+    exchange.reply(await exchange.service.admin.can_stop(exchange, node))

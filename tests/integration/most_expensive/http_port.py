@@ -40,6 +40,7 @@ CASES = Cases()
 EXEMPT = {
     "node_add node_remove node_drain shard_move rebuild": "needs another node or a damaged replica; the data "
     "then moves as files, in chunks of `snapshot.chunk_bytes`",
+    "node_can_stop": "reads only the status reports, as `nodes` does",
     "recover": "needs a lost majority",
     "mirror promote": "a cluster can be a standby only once; a step is one body of `batch_bytes_max`, and an "
     "op drains 8 MiB at most",

@@ -110,3 +110,12 @@ def test_a_recovery_removes_the_dead_machines_with_all_their_cores(is_moving: bo
         assert [*map(machine_of, nodes)] == [N1]
     recovering.recover(story)
     assert story.rest().members() == [N1, "n1+2"]
+
+
+def test_whether_a_machine_can_stop_depends_on_all_its_cores() -> None:
+    story = Machines(2, 1, 1, shards=4).rest()
+    assert story.order("GET", "/v1/nodes/n1/can-stop")[1]["can_stop"]
+    story.part(N3)
+    story.run(4.0)
+    machine, core = (story.order("GET", f"/v1/nodes/{node}/can-stop")[1]["shards"] for node in ("n1", "n1+2"))
+    assert 0 < len(core) < len(machine) == 5

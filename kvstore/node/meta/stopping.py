@@ -1,0 +1,96 @@
+"""Decides whether nodes can stop: whether every shard keeps a majority of voters that are up to date.
+
+It compares two rounds of status reports. A voter is up to date if, by the second, it has synced all that its
+leader had in the first. What is not known counts against stopping.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from typing import Final
+
+import msgspec
+
+from kvstore.core.raft.quorum import majority
+from kvstore.core.wire.peer import LedShard, StatusReply
+from kvstore.node.replication.status import newest_leaders
+from kvstore.types import NodeId, ReplicaId, ShardId, node_of
+
+Statuses = Mapping[NodeId, StatusReply]
+
+LASTING: Final = ("single_copy", "too_few_copies")
+"""The reasons that would hold even if every node were healthy."""
+
+
+class ShardAtRisk(msgspec.Struct, frozen=True):
+    shard: ShardId
+    reason: str
+    """single_copy, too_few_copies, no_majority, changing or no_leader."""
+    detail: str
+
+
+def shards_at_risk(
+    stopping: Set[NodeId], desired: Mapping[ShardId, Sequence[NodeId]], before: Statuses, after: Statuses
+) -> list[ShardAtRisk]:
+    """Return those shards of `desired` that may not serve without the nodes `stopping`."""
+    led_before, led_after = newest_leaders(before), newest_leaders(after)
+    found = []
+    for shard, nodes in sorted(desired.items()):
+        if shard in led_before and shard in led_after:
+            if risk := _risk(stopping, len(nodes), led_before[shard], led_after[shard], after):
+                found.append(ShardAtRisk(shard, *risk))
+        elif any(node in nodes or _may_host(after.get(node), shard) for node in stopping):
+            found.append(ShardAtRisk(shard, "no_leader", "no leader answers"))
+    return found
+
+
+def _may_host(status: StatusReply | None, shard: ShardId) -> bool:
+    return status is None or status.hosted is None or shard in dict(status.hosted)
+
+
+def _risk(
+    stopping: Set[NodeId], desired_count: int, before: LedShard, led: LedShard, statuses: Statuses
+) -> tuple[str, str] | None:
+    if stopping.isdisjoint(map(node_of, led.voters)):
+        return None
+    changing = "changing", "its voters are being changed"
+    is_resizing = len(led.voters) != desired_count
+    # An older leader does not say whether its configuration is joint.
+    if led.voters != before.voters or (led.joint is None and is_resizing):
+        return changing
+    goal = max(before.applied, dict(before.matches).get(before.leader, 0))
+    for voters in led.joint or (led.voters,):
+        others = [voter for voter in voters if node_of(voter) not in stopping]
+        needed = majority(len(voters))
+        if len(others) < needed:
+            if led.joint or is_resizing:
+                return changing
+            if len(voters) == 1:
+                return "single_copy", f"its only copy is on {_nodes(voters)}"
+            return "too_few_copies", f"it needs {needed} of its copies on {_nodes(voters)}"
+        problems = [
+            f"{node_of(each)} {why}" for each in others if (why := _problem(each, goal, led, statuses))
+        ]
+        if len(others) - len(problems) < needed:
+            return "no_majority", ", ".join(problems)
+    return None
+
+
+def _problem(voter: ReplicaId, goal: int, led: LedShard, statuses: Statuses) -> str:
+    """Say why the shard cannot rely on this voter, or return ""."""
+    node, leader = node_of(voter), node_of(led.leader)
+    status = statuses.get(node)
+    if status is None:
+        return "does not answer"
+    if "running" in dict(status.troubles):
+        return "is stopping"
+    if (led.shard, voter) not in (status.hosted or ()) or led.shard in status.damaged_tablets:
+        return "has no healthy replica"
+    if node != leader and node not in statuses[leader].reached:
+        return f"does not answer {leader}"
+    is_behind = dict(led.matches).get(voter, -1) < goal or "caught_up" in dict(status.troubles)
+    return "is behind" if is_behind else ""
+
+
+def _nodes(voters: Iterable[ReplicaId]) -> str:
+    return ", ".join(map(node_of, voters))

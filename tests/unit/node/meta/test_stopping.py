@@ -1,0 +1,75 @@
+"""Nodes are single letters here. `a` leads, and `b` is to stop."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.core.wire.peer import LedShard, StatusReply
+from kvstore.node.meta.stopping import shards_at_risk
+
+
+def replicas(nodes: str) -> tuple[Any, ...]:
+    return tuple(f"{node}/1" for node in nodes)
+
+
+def reports(voters: str, behind: str = "", joint: Any = (), index: int = 9) -> dict[Any, StatusReply]:
+    matches = tuple((each, index - (each[0] in behind)) for each in replicas(voters))
+    led = LedShard(
+        0, 1, "a/1", replicas(voters), (), matches, index, 0, joint and tuple(map(replicas, joint))
+    )
+    return {
+        node: StatusReply(0, (led,) * (node == "a"), (), ((0, f"{node}/1"),), reached=tuple(voters))
+        for node in voters
+    }
+
+
+def reason(desired: str, before: Any, after: Any = None, stopping: str = "b") -> str:
+    return "".join(each.reason for each in shards_at_risk({*stopping}, {0: desired}, before, after or before))
+
+
+@pytest.mark.parametrize(
+    ("desired", "statuses", "expected"),
+    [
+        ("abc", reports("abc"), ""),
+        ("abc", reports("abc", behind="b"), ""),
+        ("abc", reports("abc", behind="c"), "no_majority"),
+        ("abcde", reports("abcde", behind="c"), ""),
+        ("acd", reports("acd", behind="c"), ""),
+        ("ab", reports("ab"), "too_few_copies"),
+        ("abc", reports("ab"), "changing"),
+        ("abcde", reports("abcde", behind="d", joint=("abcde", "abc")), ""),
+        ("abcde", reports("abcde", behind="c", joint=("abcde", "abc")), "no_majority"),
+        ("abc", reports("abc", joint=None), ""),
+        ("abc", reports("abcd", joint=None), "changing"),
+        ("abc", reports("bc"), "no_leader"),
+        ("acd", reports("cd"), "no_leader"),
+        ("acd", reports("cd") | {"b": StatusReply(0, (), (), ())}, ""),
+    ],
+)
+def test_every_set_of_voters_must_keep_its_majority(desired: str, statuses: Any, expected: str) -> None:
+    assert reason(desired, statuses) == expected
+
+
+def test_a_single_copy_is_told_apart() -> None:
+    assert reason("a", reports("a"), stopping="a") == "single_copy"
+
+
+def test_new_writes_do_not_make_a_voter_behind() -> None:
+    assert reason("abc", reports("abc", behind="c"), reports("abc", behind="c", index=10)) == ""
+
+
+@pytest.mark.parametrize(
+    ("node", "change"),
+    [
+        ("c", {"hosted": None}),
+        ("c", {"damaged_tablets": (0,)}),
+        ("c", {"troubles": (("running", ""),)}),
+        ("c", {"troubles": (("caught_up", ""),)}),
+        ("a", {"reached": ("b",)}),
+    ],
+)
+def test_a_complete_log_is_not_enough(node: str, change: dict[str, Any]) -> None:
+    statuses = reports("abc")
+    statuses[node] = replace(statuses[node], **change)
+    assert reason("abc", statuses) == "no_majority"
