@@ -98,7 +98,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.StatusRequest(12),
     peer.StatusReply(
         12,
-        (peer.LedShard(SHARD, TERM, A, (A, B), (), ((B, INDEX),), INDEX, 41, ((A, B), (A,))),),
+        (peer.LedShard(SHARD, TERM, A, (A, B), (), ((B, INDEX),), INDEX, 41),),
         ((SHARD, B),),
         ((SHARD, A),),
     ),
