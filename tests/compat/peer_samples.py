@@ -167,6 +167,7 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.NodeHeartbeatReply], held_us=25),
     replace(
         _by_kind[peer.StatusReply],
+        led=(peer.LedShard(SHARD, TERM, A, (A, B), (), ((B, INDEX),), INDEX, 41, ((A, B), (A,))),),
         level=1,
         supported=2,
         min_level=2,

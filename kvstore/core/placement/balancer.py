@@ -180,7 +180,7 @@ def next_transfer(
         if (
             led[group.leader] > share[group.leader] * LEADERS_FACTOR_MAX
             and preferred != group.leader
-            and preferred in group.live
+            and preferred in group.live - group.unfit
             and preferred not in observed.silent | observed.full
             and shard not in pinned
             and not is_moving(shard, observed)

@@ -35,6 +35,7 @@ def observe(
     shards = living_shards(router)
     hosted = {node: frozenset(status.hosted or ()) for node, status in statuses.items()}
     sizes = {(node, shard): size for node, status in statuses.items() for shard, size in status.sizes}
+    lagging = {node for node, status in statuses.items() if "caught_up" in dict(status.troubles)}
 
     def group(each: LedShard) -> ObservedShard:
         leader = node_of(each.leader)
@@ -46,7 +47,9 @@ def observe(
             frozenset(live),
             frozenset(node for node in live if each.shard in statuses[node].ready_to_seal),
             sizes.get((leader, each.shard), 0),
-            frozenset(node for node in live if each.shard in statuses[node].damaged_tablets),
+            frozenset(
+                node for node in live if node in lagging or each.shard in statuses[node].damaged_tablets
+            ),
         )
 
     return Observation(

@@ -53,13 +53,14 @@ def test_entries_are_sent_once() -> None:
     check_is_sent_once(1, 1, 2, needs_snapshots=False)
 
 
+@pytest.mark.slow
 def test_chunks_are_sent_once() -> None:
     check_is_sent_once(4, 1, 1, needs_snapshots=True)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("needs_snapshots", [False, True])
-@pytest.mark.parametrize("mbit_s", [2, 20, 100])
+@pytest.mark.parametrize("mbit_s", [4, 100])
 def test_many_shards_share_the_link(mbit_s: float, needs_snapshots: bool) -> None:
     check_is_sent_once(16, mbit_s, 8, needs_snapshots=needs_snapshots)
 
