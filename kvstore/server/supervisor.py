@@ -21,14 +21,14 @@ from typing import Final, NoReturn
 
 from kvstore.base.config import Config
 from kvstore.base.config.cores import config_of_core
-from kvstore.base.runtime.linux import set_process_name, signal_at_parents_end
+from kvstore.base.runtime.linux import is_working, set_process_name, signal_at_parents_end
 from kvstore.base.runtime.log_lines import label_lines
 from kvstore.core.wire.boot_messages import REMOVED
 from kvstore.errors import Fatal
 from kvstore.files import Locked, OsFiles, join
 from kvstore.node.boot.identity import LOCK, DirectoryIdentity
 from kvstore.node.cores.directories import directory_of, extra_cores, identity_of
-from kvstore.server.process import HURRY
+from kvstore.server.process import HURRY, PING_S
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -37,8 +37,11 @@ CHECK_S: Final = 0.25
 RESTART_S_MIN: Final = 0.1
 RESTART_S_MAX: Final = 10.0
 """The longest pause before a restart. The pause doubles whenever a process lived for less than this."""
+FROZEN_S_MAX: Final = 5.0
+"""A process whose event loop stands still is killed, because it still gets connections. This limit is for the
+time in which none of its threads works, while a sibling runs normally."""
 HUNG_S_MAX: Final = 60.0
-"""A process whose event loop stands still for this long is killed, because it still gets connections."""
+"""The limit in any case, also for a process that is busy, or waits for a processor or its disk."""
 CLOSE_S: Final = 10.0
 """During a stop, that limit is this much more than `timeouts.stop_s`, so that it comes before systemd's."""
 FAILED_S: Final = 30.0
@@ -60,6 +63,8 @@ class Child:
     failed_at: float = -math.inf
     silent_s: float | None = None
     """The time since the last ping. None before the first, because a start can take long."""
+    frozen_s: float = 0.0
+    """The part of `silent_s` that counts towards `FROZEN_S_MAX`."""
     ping: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 1))
     """A byte of shared memory, which the process sets and the supervisor clears."""
 
@@ -171,12 +176,19 @@ class Supervisor:
     def _kill_hung(self) -> None:
         """Counts checks instead of reading the clock, so that suspending the whole machine kills no node."""
         limit_s = self._config.timeouts.stop_s + CLOSE_S if self._is_stopping else HUNG_S_MAX
+        has_live_child = not self._is_stopping and any(
+            each.pid and each.silent_s is not None and each.silent_s < FROZEN_S_MAX / 2
+            for each in self._children.values()
+        )
         for child in self._children.values():
             if child.ping[0]:
-                child.ping[0], child.silent_s = 0, 0.0
+                child.ping[0], child.silent_s, child.frozen_s = 0, 0.0, 0.0
             elif child.pid and child.silent_s is not None:
                 child.silent_s += CHECK_S
-                if child.silent_s >= limit_s:
+                # /proc is read only once a ping is overdue.
+                if has_live_child and (child.silent_s <= PING_S or not is_working(child.pid)):
+                    child.frozen_s += CHECK_S
+                if child.silent_s >= limit_s or child.frozen_s >= FROZEN_S_MAX:
                     log.error("node %s has hung for %g s, and is killed", child.node, child.silent_s)
                     os.kill(child.pid, signal.SIGKILL)
                     child.silent_s = None

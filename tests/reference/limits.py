@@ -165,6 +165,11 @@ GROUPS = {
         ("continuous backups and mirrors", "node.backup.followers:FOLLOWERS_MAX", "400 `invalid-argument`"),
         ("cores of a machine", "base.config.settings:CORES_MAX", "the setting is refused"),
         ("those that `cores: auto` uses", "base.config.settings:AUTO_CORES_MAX", "the others stay idle"),
+        (
+            "the time for which one of their nodes may be frozen",
+            "server.supervisor:FROZEN_S_MAX",
+            "it is restarted",
+        ),
         ("the time for which one of their nodes may hang", "server.supervisor:HUNG_S_MAX", "it is restarted"),
         ("replicas of a shard", "base.config.settings:REPLICATION_MAX", "the setting is refused"),
         ("users, roles and tokens together", "rules.access.directory:BYTES_MAX", TOO_LARGE),

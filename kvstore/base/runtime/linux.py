@@ -20,6 +20,16 @@ def set_process_name(name: str) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_NAME, name.encode()[-15:])
 
 
+def is_working(pid: int) -> bool:
+    """Whether a thread of the process runs, or waits for a processor or a disk. True if that is unknown."""
+    try:
+        stats = [(thread / "stat").read_bytes() for thread in Path(f"/proc/{pid}/task").iterdir()]
+    except OSError:
+        return True
+    # The state follows the name, which is in parentheses and may hold any character.
+    return any(stat.rpartition(b") ")[2][:1] not in (b"S", b"T", b"t") for stat in stats)
+
+
 def usable_cores(root: Path = Path("/")) -> int:
     """Count the cores that this process may use, by its affinity and the quotas of its control groups."""
     counts: list[float] = [len(os.sched_getaffinity(0))]

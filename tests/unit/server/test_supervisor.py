@@ -5,6 +5,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -14,23 +15,33 @@ from kvstore.node.boot.identity import DirectoryIdentity, encode_identity
 from kvstore.node.cores.directories import directory_of
 
 PROGRAM = """
-import os, signal, sys
+import os, signal, sys, time
 from kvstore.base.config import parse_config
 from kvstore.server import supervisor
 
+def compute(node):
+    until = time.monotonic() + 2 * supervisor.FROZEN_S_MAX
+    while time.monotonic() < until:
+        pass
+    os.write(1, f"{node} SIGWINCH\\n".encode())
+
 def run_node(config, node, data, ping_watchdog):
     exits = {signal.SIGHUP: None, signal.SIGTERM: None, signal.SIGUSR1: 0, signal.SIGUSR2: 1}
+    signal.signal(signal.SIGWINCH, lambda *_: compute(node))
+    signal.signal(signal.SIGURG, lambda *_: time.sleep(600))
     signal.pthread_sigmask(signal.SIG_BLOCK, exits)
     ping_watchdog()
     os.write(1, f"{node} {os.getpid()}\\n".encode())
     while True:
         ping_watchdog()
-        if received := signal.sigtimedwait(exits, 0.01):
+        time.sleep(0.01)  # sigtimedwait returns garbage if it is interrupted for longer than its timeout
+        if received := signal.sigtimedwait(exits, 0):
             os.write(1, f"{node} {signal.Signals(received.si_signo).name}\\n".encode())
             if exits[received.si_signo] is not None:
                 return exits[received.si_signo]
 
 supervisor.CHECK_S, supervisor.HUNG_S_MAX = 0.02, float(sys.argv[2])
+supervisor.PING_S, supervisor.FROZEN_S_MAX = 0.02, float(sys.argv[4])
 config = parse_config("{cluster: c, replication: 1, nodes: [{id: n1, client: 'h:1', peer: 'h:2'}]}")
 supervisor.CLOSE_S = float(sys.argv[3]) - config.timeouts.stop_s
 sys.exit(supervisor.Supervisor(config, "n1", sys.argv[1], run_node).run())
@@ -38,11 +49,11 @@ sys.exit(supervisor.Supervisor(config, "n1", sys.argv[1], run_node).run())
 
 
 class Machine:
-    def __init__(self, data, hung_s=600, hung_in_stop_s=600):
+    def __init__(self, data, hung_s=600, hung_in_stop_s=600, frozen_s=600):
         self.data = str(data)
         self.write(2, "n1+2", MEMBER)
         self.write(3, "n1+3", EMPTY)
-        command = [sys.executable, "-c", PROGRAM, self.data, str(hung_s), str(hung_in_stop_s)]
+        command = [sys.executable, "-c", PROGRAM, self.data, str(hung_s), str(hung_in_stop_s), str(frozen_s)]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.pids = {}
 
@@ -137,3 +148,24 @@ def test_the_supervisor_fails_once_all_nodes_have_failed(machine):
     assert machine.said(1) == {"n1": "SIGTERM"}
     machine.tell("n1", signal.SIGUSR1)
     assert machine.process.wait() == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [{"frozen_s": 1}], indirect=True)
+@pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGURG], ids=["stopped", "asleep"])
+def test_a_frozen_child_is_replaced_early(machine, number):
+    os.kill(machine.pids["n1+2"], number)
+    machine.starts("n1+2")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [{"frozen_s": 1}], indirect=True)
+def test_a_busy_child_and_children_that_are_all_paused_live_on(machine):
+    machine.tell("n1+2", signal.SIGWINCH)
+    for pid in machine.pids.values():
+        os.kill(pid, signal.SIGSTOP)
+    time.sleep(2)
+    for pid in machine.pids.values():
+        os.kill(pid, signal.SIGCONT)
+    for node in machine.pids:
+        machine.tell(node, signal.SIGHUP)
