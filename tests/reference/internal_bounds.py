@@ -188,6 +188,7 @@ store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
 store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
 base.tls.transport: RECORD_BYTES_MAX
+core.raft.progress: WINDOW_BYTES_MIN
 core.wal.reclaim: READ_BYTES_MAX
 core.wal.recovery: INVENTORY_BYTES_MAX
 core.wal.segment: IDENTITY_BYTES_MAX
