@@ -30,6 +30,8 @@ class Lasting:
     must_not_lead = False
     """Whether the sick node must lose its leaderships, so that the others answer as fast as ever."""
     keeps_leaders = False
+    named_by: tuple[str, ...] = ()
+    """One of these checks of `doctor` must name the sick node."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.cluster, self.world, self.network, self.rng = cluster, cluster.world, cluster.network, rng
@@ -43,12 +45,17 @@ class Lasting:
     async def run(self) -> None:
         """Cause the fault. The nodes are examined at least until this returns."""
 
+    def end(self) -> None:
+        """Undo what the healing of ordinary faults does not."""
+        self.network.frame_bytes_max.clear()
+        self.cluster.admit(*sorted(self.network.astray))
+
     def _links(self) -> list[Link]:
         return self.cluster.links_to(self.sick) + self.cluster.links_from(self.sick)
 
     def _some_links(self) -> list[Link]:
         into, out = self.cluster.links_to(self.sick), self.cluster.links_from(self.sick)
-        return self._draw("links", into + out, into, out)
+        return self._draw("links", into + out, into, out, [self.rng.choice(out)])
 
     def _draw(self, what: str, *choices):
         choice = self.rng.choice(choices)
@@ -60,6 +67,18 @@ class Healthy(Lasting):
     mark_s, may_be_unready, keeps_leaders = 30.0, False, True
 
 
+class Hiccup(Healthy):
+    """A disk is slow, but too briefly for leaders to move."""
+
+    mark_s = 15.0
+
+    async def run(self) -> None:
+        disk = self.cluster.machines[self.sick].disk
+        disk.slow_down(0.2)
+        await self.world.sleep(5.0)
+        disk.recover()
+
+
 class AllDisksSlow(Healthy):
     async def run(self) -> None:
         sync_s = self._draw("sync_s", 0.05, 0.2)
@@ -68,13 +87,14 @@ class AllDisksSlow(Healthy):
 
 
 class BrokenPair(Lasting):
-    """Two nodes cannot reach each other, and both reach all others."""
+    """The link between two nodes fails in one direction or both, and they reach all others."""
 
-    mark_s, may_be_unready = 5.0, False
+    mark_s, may_be_unready, named_by = 5.0, False, ("links",)
 
     async def run(self) -> None:
         other = self._draw("other", *self.others)
-        links = (self.sick, other), (other, self.sick)
+        there, back = (self.sick, other), (other, self.sick)
+        links = self._draw("links", [there, back], [there, back], [there], [back])
         if self._draw("is refused", True, False):
             self.cluster.refuse(*links)
         else:
@@ -83,6 +103,8 @@ class BrokenPair(Lasting):
 
 class SmallFrames(Lasting):
     """A wrong MTU. It shows with the first large value."""
+
+    named_by = ("links",)
 
     async def run(self) -> None:
         self.network.frame_bytes_max |= dict.fromkeys(self._some_links(), PACKET_BYTES)
@@ -102,14 +124,14 @@ class SilentConnections(Lasting):
 
 
 class SlowDisk(Lasting):
-    mark_s, must_not_lead = 30.0, True
+    mark_s, must_not_lead, named_by = 30.0, True, ("scores",)
 
     async def run(self) -> None:
         self.cluster.machines[self.sick].disk.slow_down(self._draw("sync_s", 0.2, 0.8))
 
 
 class FarNode(Lasting):
-    mark_s, may_be_unready, must_not_lead = 30.0, False, True
+    mark_s, may_be_unready, must_not_lead, named_by = 30.0, False, True, ("scores",)
 
     async def run(self) -> None:
         self.network.delays |= dict.fromkeys(self._links(), self._draw("round_trip_s", 0.15, 0.3) / 2)
@@ -118,7 +140,7 @@ class FarNode(Lasting):
 class FlappingNode(Lasting):
     """It loses its links or its process again and again, and in the end seems well for a while."""
 
-    mark_s, must_not_lead = 30.0, True
+    mark_s, must_not_lead, named_by = 30.0, True, ("scores",)
 
     async def run(self) -> None:
         restarts = self._draw("restarts", True, False)
@@ -136,8 +158,28 @@ class FlappingNode(Lasting):
 class HungNode(Lasting):
     """It does nothing, and closes no connection."""
 
+    named_by = ("nodes",)
+
     async def run(self) -> None:
         self.cluster.processes[self.sick].runtime.paused_until = self.world.now + 3600
+
+
+class HungDisk(Lasting):
+    async def run(self) -> None:
+        disk = self.cluster.machines[self.sick].disk
+        disk.hung_until, disk.hung_lane = self.world.now + 3600, self._draw("lanes", "wal", None)
+
+    def end(self) -> None:
+        self.cluster.kill(self.sick, power_loss=True)
+
+
+class CutOffNode(Lasting):
+    """It cannot send, or receive, or do either."""
+
+    named_by = ("links",)
+
+    async def run(self) -> None:
+        self.network.cut.update(self._some_links())
 
 
 class ThinLink(Lasting):
@@ -155,7 +197,7 @@ class ThinLink(Lasting):
             value = self.rng.randbytes(VALUE_BYTES // 2).hex().encode()
             self.cluster.request(self.others[0], "PUT", f"/v1/kv/{key}", {}, value, answer.resolve)
             if (response := await answer).status != 201:
-                self.failures.append(f"a put fails after the clean stop of {self.sick}: {response.body}")
+                self.failures.append(f"a put fails without {self.sick}: {response.body}")
         await self.world.sleep(3.0)
         self._missed = {
             shard: self.cluster.leader_of(shard).node.host.replicas[shard].core.commit for shard in shards
@@ -164,7 +206,7 @@ class ThinLink(Lasting):
 
     async def run(self) -> None:
         before, until = self.network.bytes_sent_to(self.sick), self.world.now + 2 * CATCH_UP_S
-        self.cluster.start(self.sick)
+        self._return()
         while self._is_behind() and self.world.now < until:
             await self.world.sleep(0.1)
         if (waste := (self.network.bytes_sent_to(self.sick) - before) / BACKLOG_BYTES) > WASTE_MAX:
@@ -179,6 +221,9 @@ class ThinLink(Lasting):
             for shard, index in self._missed.items()
         )
 
+    def _return(self) -> None:
+        self.cluster.start(self.sick)
+
     async def _stop(self) -> None:
         """As after SIGTERM."""
         node = self.cluster.processes[self.sick].node
@@ -186,6 +231,19 @@ class ThinLink(Lasting):
         node.hand_over()
         await self.world.sleep(HAND_OVER_S)
         self.cluster.kill(self.sick, power_loss=False)
+
+
+class LaggingNode(ThinLink):
+    """It has fallen behind without a restart, so it may be ready while it catches up."""
+
+    mark_s = 2.0
+
+    def _return(self) -> None:
+        self.cluster.admit(*self._links())
+
+    async def _stop(self) -> None:
+        self.cluster.refuse(*self._links())
+        await self.world.sleep(3.0)
 
 
 class RollingRestart(ThinLink):
@@ -217,12 +275,16 @@ FAULTS: dict[str, type[Lasting]] = {
     "hung_node": HungNode,
     "rolling_restart": RollingRestart,
     "all_disks_slow": AllDisksSlow,
+    "hiccup": Hiccup,
+    "hung_disk": HungDisk,
+    "cut_off_node": CutOffNode,
+    "lagging_node": LaggingNode,
 }
 
 
 def is_ready(cluster: SimCluster, name: NodeId) -> bool:
-    """Whether `/readyz` would answer 200 within a second."""
+    """Whether `/readyz` would answer 200."""
     process = cluster.processes.get(name)
-    if process is None or process.runtime.paused_until > cluster.world.now + 1.0:
+    if process is None or process.is_hung:
         return False
     return all(check.is_ok for check in process.node.health.readiness())

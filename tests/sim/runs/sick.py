@@ -2,7 +2,7 @@
 every node that reports ready must serve every kind of operation (`clients/checkup.py`). Ordinary clients run
 throughout, and get the verdict of any other seed (`scenario.py`).
 
-    python -m tests.sim --sick --seeds 1-22 [--fault slow_disk]
+    python -m tests.sim --sick --seeds 1-30 [--fault slow_disk]
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.node.disk.trim import TrimSettings
+from kvstore.service.diagnosis.checks import OK
 from kvstore.types import NodeId, ShardId
 from tests.sim.clients.backup_clients import BackupClient
 from tests.sim.clients.caller import Caller
@@ -24,6 +25,7 @@ from tests.sim.clients.crowd import Stage, gather
 from tests.sim.faults.lasting import FAULTS, Lasting, ThinLink, is_ready
 from tests.sim.runs.aim import ANYTHING, Aim
 from tests.sim.runs.scenario import SHORT_LOGS, Scenario
+from tests.sim.world import doctor
 from tests.sim.world.cluster import SimCluster
 
 SETTLE_S = 5.0
@@ -31,7 +33,9 @@ SETTLE_S = 5.0
 CHECKUP_S = 15.0
 """For all requests of a checkup. Each also has the node's own timeout."""
 PAUSE_S = 3.0
+LAST_PAUSES_S = (1.0, 3.0, 7.0, 15.0)
 LOOK_S = 0.1
+RECOVER_S = 30.0
 LASTS_S_MAX = 60.0
 USUAL_PUT_S = 0.1
 BYTES_PER_S_MAX = 50_000
@@ -54,7 +58,7 @@ class Sick(Scenario):
             self.world, self.aim.nodes or self.rng.choice((3, 3, 5)), self.rng.choice((2, 4))
         )
         cluster.config = replace(cluster.config, placement=PlacementSettings(transfer_s=2.0))
-        cluster.think_s = 4.0
+        cluster.think_s = 4.0 if FAULTS[self._kind].mark_s > Lasting.mark_s else 1.5
         return cluster
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
@@ -81,7 +85,7 @@ class Sick(Scenario):
         is_last = False
         while not (is_last or self.failures):
             is_last = running.is_done or self.world.now > until
-            self._run_for(PAUSE_S)
+            self._run_for(self.rng.choice(LAST_PAUSES_S) if is_last else PAUSE_S)
             self._examine(fault, self._checkups())
         self._finish(running)
 
@@ -89,6 +93,20 @@ class Sick(Scenario):
         if fault.keeps_leaders and self._terms() != terms:
             self._fail(f"leaders have moved: from {terms} to {self._terms()}")
         self._check_bytes(fault)
+        self._check_doctor(fault)
+        self._end(fault)
+
+    def _end(self, fault: Lasting) -> None:
+        self.world.note("the fault ends")
+        fault.end()
+        for machine in self.cluster.machines.values():
+            machine.disk.recover()
+        self.faults.heal()
+        names = self.cluster.node_ids()
+        if not self.world.run_while(
+            lambda: not all(is_ready(self.cluster, each) for each in names), RECOVER_S, LOOK_S
+        ):
+            self._fail("not every node is ready after the fault has ended")
 
     def _checkups(self) -> list[Checkup]:
         ready = [name for name in self.cluster.node_ids() if is_ready(self.cluster, name)]
@@ -129,6 +147,19 @@ class Sick(Scenario):
         if rate > BYTES_PER_S_MAX and not isinstance(fault, ThinLink):
             self._fail(f"a node was sent {rate:.0f} bytes a second")
 
+    def _check_doctor(self, fault: Lasting) -> None:
+        via = self.rng.choice([name for name in self.cluster.node_ids() if name != fault.sick])
+        found = doctor.findings(doctor.sample(self.cluster, via))
+        said = {
+            check: found[check].found for check in ("nodes", "links", "scores") if found[check].state != OK
+        }
+        if fault.named_by and not any(fault.sick in said.get(check, "") for check in fault.named_by):
+            self._fail(f"doctor at {via} does not name {fault.sick}: {said}")
+        if (fault.keeps_leaders and said) or (
+            "nodes" in said and not self.cluster.processes[fault.sick].is_hung
+        ):
+            self._fail(f"doctor at {via} raises a false alarm: {said}")
+
     def _terms(self) -> dict[ShardId, tuple[NodeId, int]]:
         return {
             replica.shard: (name, replica.led_term)
@@ -136,14 +167,6 @@ class Sick(Scenario):
             for replica in process.replicas()
             if replica.led_term is not None
         }
-
-    def _heal(self) -> None:
-        network = self.cluster.network
-        network.frame_bytes_max.clear()
-        self.cluster.admit(*sorted({*network.astray, *(each[:2] for each in network.silent)}))
-        for machine in self.cluster.machines.values():
-            machine.disk.recover()
-        super()._heal()
 
     def _run_for(self, seconds: float) -> None:
         self.world.run_until(self.world.now + seconds)

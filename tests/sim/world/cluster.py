@@ -207,6 +207,11 @@ class Process:
         self.failure = error
         self.cluster.on_exit(self, error)
 
+    @property
+    def is_hung(self) -> bool:
+        """Whether a request would get no answer within a second."""
+        return self.runtime.paused_until > self.cluster.world.now + 1.0
+
     def replicas(self) -> Iterator[Replica]:
         yield from self.node.host.replicas.values()
 

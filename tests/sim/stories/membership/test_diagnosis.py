@@ -2,35 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
-from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.server.scrape import fill_peers
 from kvstore.service.diagnosis import checks, links
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
-
-
-def scrape(script: Script, node: NodeId) -> Metrics:
-    metrics = NodeMetrics(node=node)
-    fill_peers(metrics, script.process(node).node)
-    names = {*checks.METRICS, "kv_build_info", "kv_peer_up", "kv_raft_live_voters"}
-    return Metrics(each[:3] for each in metrics.select(names))
-
-
-def sample(script: Script) -> ClusterSample:
-    cluster, nodes, shards = (
-        json.loads(script.ask(N1, "GET", f"/v1/{path}").body) for path in ("cluster", "nodes", "shards")
-    )
-    scrapes = {node: NodeScrape(scrape(script, node)) for node in script.cluster.processes}
-    return ClusterSample(0.0, cluster, nodes["nodes"], shards["shards"], scrapes)
-
-
-def findings(now: ClusterSample) -> dict[str, checks.Finding]:
-    return {each.check: each for each in checks.examine(now, now)}
+from tests.sim.world.doctor import findings, sample, scrape
 
 
 @pytest.mark.parametrize(
@@ -43,7 +19,7 @@ def test_a_broken_link_is_not_taken_for_a_dead_node(others, named: str, witness:
     script.run(1.0)
     script.part(N1, *others)
     script.run(8.0)
-    found = findings(now := sample(script))
+    found = findings(now := sample(script.cluster, N1))
     assert found["links"][1:3] == (checks.FAILED, f"no working link between {named}")
     assert found["nodes"].found == "all 3 are up"
     assert not [each for each in found.values() if "recover" in each.next or "start the" in each.next]
@@ -56,12 +32,12 @@ def test_a_dead_node_is_not_taken_for_broken_links() -> None:
     script.start()
     script.lead(N1)
     script.run(1.0)
-    assert scrape(script, N1).of("kv_raft_live_voters")[0] == ({"shard": "0"}, 3)
+    assert scrape(script.process(N1)).of("kv_raft_live_voters")[0] == ({"shard": "0"}, 3)
     script.network.delays[N1, N2] = 0.04
     script.kill(N3)
     script.run(6.0)
-    found = findings(now := sample(script))
+    found = findings(now := sample(script.cluster, N1))
     assert (found["nodes"].found, found["links"].state) == ("down: n3", checks.OK)
     assert links.matrix(now)[N1] == {N2: pytest.approx(42, abs=3), N3: None}
-    assert scrape(script, N1).of("kv_peer_up") == [({"peer": N2}, 1), ({"peer": N3}, 0)]
-    assert scrape(script, N1).of("kv_raft_live_voters")[0] == ({"shard": "0"}, 2)
+    assert scrape(script.process(N1)).of("kv_peer_up") == [({"peer": N2}, 1), ({"peer": N3}, 0)]
+    assert scrape(script.process(N1)).of("kv_raft_live_voters")[0] == ({"shard": "0"}, 2)
