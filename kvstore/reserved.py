@@ -65,7 +65,7 @@ def queue_tag(name: bytes) -> bytes:
 def is_queue_key(key: bytes) -> bool:
     """Whether a work queue can have written this key (`store/queues/layout.py`). Below feature level 3, other
     keys with the prefix are users' own."""
-    form = rb"q/\{[^{}]+\}|([ih]/\{[^{}]+\}|d/\{[^{}]+\}/[0-9a-f]{16})/[0-9a-f]{16}"
+    form = rb"q/\{[^{}]+\}|([ihx]/\{[^{}]+\}|d/\{[^{}]+\}/[0-9a-f]{16})/[0-9a-f]{16}"
     return key.startswith(QUEUES) and re.fullmatch(form, key[len(QUEUES) :]) is not None
 
 

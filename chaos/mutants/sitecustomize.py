@@ -144,16 +144,17 @@ def etcd_watches_begin_late() -> None:
 
 def holds_do_not_exclude() -> None:
     """An item of a work queue can be taken again while it is held."""
-    from kvstore.store.queues.apply import StoredQueue
+    from kvstore.store.queues.order import Due
+    from kvstore.store.queues.stored import StoredQueue
 
-    next_item = StoredQueue.next_item
+    due = StoredQueue.due
 
-    def held_first(queue: Any) -> Any:
+    def held_first(queue: Any, count: int) -> Any:
         held = queue.first_holds(1) if queue.summary.hold_count else []
         is_early = held and queue.batch.revision % 5 == 0
-        return held[0][::-1] if is_early else next_item(queue)
+        return iter([Due(held[0][1], queue.hold(held[0][1]))]) if is_early else due(queue, count)
 
-    replace(StoredQueue, "next_item", held_first)
+    replace(StoredQueue, "due", held_first)
 
 
 MUTANTS: dict[str, Callable[[], None]] = {

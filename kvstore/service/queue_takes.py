@@ -13,12 +13,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvstore.base.runtime.promises import Promise, settled, spawn
+from kvstore.base.runtime.promises import Promise, settled, sleep, spawn
 from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown, Overloaded
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
-from kvstore.service.queues import Queue, Token, result_of
+from kvstore.service.queues import LEVEL, Queue, Token, result_of
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import Wait
 from kvstore.store.ops import INT64_MAX
@@ -32,6 +32,8 @@ ANSWER_S: Final = 5.0
 """The time between the end of a wait and its deadline."""
 LOOK_S: Final = 5.0
 """The longest wait of a line's read. A line without takes ends after that."""
+PINNED_S: Final = 0.1
+"""The pause of a line while the only items that are due are pinned by transactions."""
 
 
 class Delivery(NamedTuple):
@@ -68,9 +70,14 @@ class Lines:
 
     async def _serve(self, key: bytes, line: dict[Taking, None]) -> None:
         try:
+            futile_count = 0
             while line:
                 count = await self._ready_count(key, line)
-                await settled([spawn(taking.attempt()) for taking in list(islice(line, count))])
+                takings = list(islice(line, count))
+                await settled([spawn(taking.attempt()) for taking in takings])
+                futile_count = futile_count + 1 if all(taking.has_met_pins for taking in takings) else 0
+                if futile_count > 2:
+                    await sleep(self._backend.runtime, PINNED_S)
         except Exception as error:  # noqa: BLE001 - passed on to the callers
             del self._lines[key]
             for taking in list(line):
@@ -100,12 +107,20 @@ class Lines:
 class Taking:
     """One request for an item. The port must call `abandon` if its caller disconnects during `run`."""
 
-    def __init__(self, lines: Lines, queue: Queue, ttl_ms: int, wait_ms: int) -> None:
+    def __init__(
+        self, lines: Lines, queue: Queue, ttl_ms: int, wait_ms: int, deliveries_max: int = 0
+    ) -> None:
         check_duration(ttl_ms, "the ttl", ops.TTL_MS_MIN, ops.TTL_MS_MAX)
         check_duration(wait_ms, "the wait", 0, WAIT_MS_MAX)
         self._lines = lines
         self._queue = queue
         self._op = ops.Take(queue.name, queue.backend.fresh_bytes(ops.SECRET_BYTES), ttl_ms)
+        if deliveries_max or queue.backend.router.level >= LEVEL:
+            queue.backend.guard.check_level(LEVEL, "max_deliveries")
+            self._op = ops.TakeInTurn(queue.name, self._op.secret, ttl_ms, deliveries_max)
+        self._waits = wait_ms > 0
+        self.has_met_pins = False
+        """The last attempt found no item, and prepared transactions that change the queue."""
         wait_s, started_s = wait_ms / 1000, queue.context.started_s
         timeout_s = queue.context.timeout_s or wait_s + ANSWER_S
         # If the caller's timeout is shorter, end the wait early enough for a last write.
@@ -118,6 +133,9 @@ class Taking:
         """Return None if no item came in time. The first attempt does not wait for its turn, because the
         request may be the retry of one that has taken an item."""
         await self.attempt()
+        if self.has_met_pins and not self._waits:
+            await self._queue.until_decided(self._deadline)
+            await self.attempt()
         runtime = self._queue.backend.runtime
         if not self.outcome.is_done:
             left_s = self._wait_until - runtime.now()
@@ -173,6 +191,7 @@ class Taking:
             queue.context.caller.queue(queue.name)
         self._has_tried = True
         answer = await queue.write_once(self._op, self._deadline)
+        self.has_met_pins = answer.first == [REFUSED, True]
         if answer.first[0] == REFUSED:
             return None
         taken = result_of(answer, ops.Take)

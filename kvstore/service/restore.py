@@ -30,6 +30,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_lease_id
+from kvstore.service.queues import check_copied
 from kvstore.service.quotas import restore_quotas
 from kvstore.store import commands
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
@@ -182,6 +183,7 @@ class _AllShards:
         puts: dict[ShardId, list[Any]] = {}
         for index, (key, value, content_type, lease, ttl_ms, _) in enumerate(rows):
             self._backend.guard.check_restorable(key)
+            check_copied(self._backend, key, value)
             if lease is not None and lease.startswith(TAG):
                 raise InvalidArgument(f"$.rows[{index}][3]: only etcd's keys can have a lease of etcd")
             for check in self._backend.before_restore:
@@ -232,6 +234,7 @@ class _AllShards:
         for index, row in enumerate(rows):
             if hold_in(row.key, row.value) is None:
                 raise InvalidArgument(f"$.rows[{index}]: expected the key and the value of an item's hold")
+            check_copied(self._backend, row.key, row.value)
             parts.setdefault(self._router.shard_of(row.key), []).append(row)
         await gather(
             spawn(self._write(shard, ops.RestoreHolds(restore_id, each))) for shard, each in parts.items()

@@ -22,6 +22,7 @@ from kvstore.rules.access.directory import EMPTY, ON, Directory
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.queues import check_copied
 from kvstore.service.quotas import quotas_in
 from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.store.ops import BaseOp, R
@@ -234,6 +235,10 @@ class _AllShards:
         return all((await ask_shards(self._router, self._router.shards(), stage_in)).values())
 
     async def _stage_unchecked(self, standby_id: bytes, mark: bytes, rows: list[Row]) -> bool:
+        for row in rows:
+            if isinstance(row, ops.KeyRow):
+                check_copied(self._backend, row.key, row.value or b"")
+
         async def stage_part(part: Part) -> bool:
             op = ops.Stage(standby_id, mark, [(place, rows[place]) for place in part.positions])
             own = standby_of((await self._write(part.shard, op)).standby)

@@ -29,16 +29,23 @@ from kvstore.service.key_ops import (
 )
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store.kv.ops import Item
-from kvstore.store.results import Result
+from kvstore.store.queues.layout import Layout
+from kvstore.store.queues.ops import Append, Complete
+from kvstore.store.results import OK, Result, foreign_result
 from kvstore.store.txn import ops as txn_ops
 from kvstore.store.txn.ops import Compare, GetResult
 from kvstore.types import ShardId
+
+QueueOperation = Append | Complete
+"""Made by `Queues`, which has checked and authorized it."""
+TxnOperation = Operation | QueueOperation
 
 
 class TxnOutcome(NamedTuple):
     succeeded: bool
     """Whether all compares held, so that `then` ran instead of `otherwise`."""
-    outcomes: list[Outcome]
+    outcomes: list[Outcome | int]
+    """That of a queue's operation is the id of its item."""
     revisions: dict[ShardId, int]
     clock_ms: int
     """The lowest clock among the shards of the transaction."""
@@ -57,13 +64,14 @@ class Txns:
         self,
         context: Context,
         compares: Sequence[Compare],
-        then: Sequence[Operation],
-        otherwise: Sequence[Operation],
+        then: Sequence[TxnOperation],
+        otherwise: Sequence[TxnOperation],
     ) -> TxnOutcome:
         plan = self._plan(context.caller, compares, then, otherwise)
         if len(plan.parts) == 1:
             self._backend.route(context, *plan.parts)
-        if attachments := attachments_of(context.caller, (*then, *otherwise)):
+        key_ops = [op for op in (*then, *otherwise) if not isinstance(op, QueueOperation)]
+        if attachments := attachments_of(context.caller, key_ops):
             await self._backend.lease_grants.authorize_attachments(context, attachments)
         is_doubtful = False
         while True:
@@ -74,9 +82,10 @@ class Txns:
                 plan, is_doubtful = self._plan(context.caller, compares, then, otherwise), sealed.is_doubtful
         ops = then if done.succeeded else otherwise
         self._backend.activity.note_all(compares, lambda compare: ((compare.key, False),))
-        self._backend.activity.note_all(ops, uses_of)
+        self._backend.activity.note_all(ops, _uses_of)
         outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
-        held, byte_count = AnswerBytes(self._backend.answers), sum(map(value_bytes, outcomes))
+        held = AnswerBytes(self._backend.answers)
+        byte_count = sum(value_bytes(each) for each in outcomes if not isinstance(each, int))
         refusal = held.refusal(byte_count)
         # Refuse an answer that exceeds the memory budget only if the client can simply retry: the transaction
         # only read, and has no session. A session would replay it without its large values.
@@ -104,8 +113,8 @@ class Txns:
         self,
         caller: Caller,
         compares: Sequence[Compare],
-        then: Sequence[Operation],
-        otherwise: Sequence[Operation],
+        then: Sequence[TxnOperation],
+        otherwise: Sequence[TxnOperation],
     ) -> TxnPlan:
         guard, plan = self._guard, TxnPlan(self._router.shard_map)
         self.check_count(len(compares) + len(then) + len(otherwise))
@@ -129,12 +138,17 @@ class Txns:
         return plan
 
     def _add_branch(
-        self, plan: TxnPlan, caller: Caller, ops: Sequence[Operation], *, succeeded: bool
+        self, plan: TxnPlan, caller: Caller, ops: Sequence[TxnOperation], *, succeeded: bool
     ) -> None:
         written: dict[bytes, str] = {}
         shard_of = plan.shard_map.shard_of
         for number, op in enumerate(ops):
             where = f"$.{'then' if succeeded else 'else'}[{number}]"
+            if isinstance(op, QueueOperation):
+                if (first := written.setdefault(op.key, where)) != where:
+                    raise InvalidArgument(f"{where} acknowledges the item that {first} acknowledges too")
+                plan.add_op(shard_of(Layout(op.name).summary), succeeded, op)
+                continue
             if isinstance(op, Get):
                 if op.revision is not None:
                     raise InvalidArgument(f"{where}.revision: a transaction reads the present, not the past")
@@ -150,7 +164,15 @@ class Txns:
                 raise InvalidArgument(detail)
 
 
-def _outcome_of(op: Operation, result: Result) -> Outcome:
+def _uses_of(op: TxnOperation) -> tuple[tuple[bytes, bool]]:
+    return ((Layout(op.name).summary, True),) if isinstance(op, QueueOperation) else uses_of(op)
+
+
+def _outcome_of(op: TxnOperation, result: Result) -> Outcome | int:
+    if isinstance(op, Complete):
+        return op.item_id if result == [OK] else foreign_result()
+    if isinstance(op, Append):
+        return result[1] if len(result) == 2 and isinstance(result[1], int) else foreign_result()
     if not isinstance(op, Get):
         return outcome_of(type(op), result)
     item = GetResult(*result).item

@@ -37,5 +37,6 @@ for _module in (
     *("standby.apply", "standby.queries"),
     *("quotas.ops", "quotas.queries", "redis.queries"),
     "queues.apply",
+    "queues.queries",
 ):
     import_module(f"{__name__}.{_module}")

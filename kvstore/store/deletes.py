@@ -25,17 +25,17 @@ from kvstore.store.leases.ops import Ended
 from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS, BaseOp, Packed
 from kvstore.store.queues.apply import PURGED_MAX
-from kvstore.store.queues.layout import Layout
-from kvstore.store.queues.ops import Acknowledge, Purge
+from kvstore.store.queues.layout import Layout, id_in
+from kvstore.store.queues.ops import COMPLETE, Acknowledge, ClearDead, Purge
 from kvstore.store.redis.ops import Write
 from kvstore.store.results import Ok
 from kvstore.store.standby import apply as standby
 from kvstore.store.standby.ops import CutFacts, Drain, DrainGrouped, KeyRow, Row, Stage
-from kvstore.store.txn.ops import Prepare, Txn
+from kvstore.store.txn.ops import Prepare, Txn, branch_op
 
 DELETING: Final = (
     *(Delete, DeleteRange, Txn, Prepare, Expire, Ended),
-    *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Purge, Drain),
+    *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Purge, ClearDead, Drain),
 )
 _CODES: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, DELETING))
 _PAGE_RECORDS: Final = 256
@@ -63,7 +63,9 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
             limit = min((op.options or {}).get("limit", RANGE_KEYS_MAX), RANGE_KEYS_MAX)
             yield from _first(_of_heads(machine, keys.HEAD + op.start, end), limit, RANGE_BYTES_MAX)
         case Txn() | Prepare():
-            yield from (_of_key(machine, each[1]) for each in (*op.then, *op.otherwise) if each[0] == DELETE)
+            for each in (*op.then, *op.otherwise):
+                if each[0] in (DELETE, COMPLETE):
+                    yield from copied_bytes(machine, branch_op(each), clock_ms)
         case Expire():
             yield from islice(_of_deadlines(machine, clock_ms), op.limit)
         case Ended():
@@ -80,6 +82,13 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
         case Purge():
             items = keys.HEAD + Layout(op.name).items
             yield from _first(_of_heads(machine, items, items + b"\xff"), PURGED_MAX, RANGE_BYTES_MAX)
+        case ClearDead() if not op.puts_back:
+            queue = Layout(op.name)
+            dead = _records(
+                machine, *(keys.HEAD + queue.death(each) for each in (op.first_id, op.last_id + 1))
+            )
+            sizes = (_of_key(machine, queue.item(id_in(key))) for key, _ in dead)
+            yield from _first(sizes, PURGED_MAX, RANGE_BYTES_MAX)
         case Drain() if op.facts is not None:
             yield from _of_drain(machine, op, CutFacts(*op.facts))
 

@@ -10,15 +10,18 @@ import pytest
 from kvstore.store import MemoryEngines, commands, ops
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
+from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.standby import ops as standby
 from kvstore.store.stream.timelines import BeginTimeline
 from kvstore.store.txn import ops as txn_commands
-from tests.compat.op_samples import FACTS, MARK, OPS, ROWS, STANDBY_OPS, golden
+from tests.compat import op_samples
+from tests.compat.op_samples import FACTS, MARK, OPS, ROWS, SECRET, STANDBY_OPS, golden
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
+GOLDEN = op_samples.GOLDEN
 HOLD = backup_commands.HoldRow(b"_kvstore/queues/h/{q}/%016x" % 1, b'["AAAA",1,3000,2500,true]', 2_000)
 HOLD_OPS: dict[str, commands.Op] = {
     "holds-not-begun": backup_commands.RestoreHolds(b"holds", [HOLD]),
@@ -46,6 +49,22 @@ EVENT_OPS: dict[str, commands.Op] = {
     "events-keys": Write(1, 0, {}, {b"_redis/{db%d}/k123456name" % n: (b"\0v", 1) for n in (0, 1)}, []),
     "events-expire": ExpireAndNotify(1, 100),
 }
+JOBS = [queues.Append(b"q", b"next", 0, 1_800_000_000_000, nonce) for nonce in (b"a", b"b")]
+QUEUE_OPS: dict[str, commands.Op] = {
+    "jobs-put": queues.Append(b"q", b"now", 0, 1_800_000_000_000, b""),
+    "jobs-put-delayed": queues.Append(b"q", b"later", 9_000, 1_800_000_000_000, b""),
+    "jobs-take": queues.TakeInTurn(b"q", SECRET, 1_000, 1),
+    "jobs-fail": queues.Fail(b"q", 1, SECRET, 0, False, "why"),
+    "jobs-put-back": queues.ClearDead(b"q", 0, 9, True),
+    "jobs-take-again": queues.TakeInTurn(b"q", SECRET, 1_000, 0),
+    "jobs-prepare": txn_commands.Prepare(
+        b"t", 9_000, [(0, 9_000)], [], [queues.Complete(b"q", 1, SECRET), *JOBS], [], None, False
+    ),
+    "jobs-take-pinned": queues.TakeInTurn(b"q", SECRET, 1_000, 0),
+    "jobs-decide": txn_commands.Decide(b"t", True, True),
+    "jobs-take-next": queues.TakeInTurn(b"q", SECRET, 1_000, 0),
+    "jobs-complete": queues.Complete(b"q", 2, SECRET),
+}
 TIMELINE_OPS: dict[str, commands.Op] = {
     "timeline-begin": BeginTimeline(7),
     "timeline-again": BeginTimeline(8),
@@ -54,7 +73,7 @@ TIMELINE_OPS: dict[str, commands.Op] = {
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS)
+    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS, QUEUE_OPS)
     return {name: line for sample in samples for name, line in applied(sample).items()}
 
 
@@ -86,6 +105,6 @@ def test_the_sample_holds_every_op() -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS | GROUPED_OPS | EVENT_OPS)
+@pytest.mark.parametrize("name", OPS | STANDBY_OPS | HOLD_OPS | GROUPED_OPS | EVENT_OPS | QUEUE_OPS)
 def test_golden_ops_pass_the_check(name: str) -> None:
     commands.check(bytes.fromhex(golden()[name].partition(":")[0]))

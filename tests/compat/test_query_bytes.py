@@ -38,6 +38,7 @@ from kvstore.store.locks.queries import FindClaim, FindHolder
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
+from kvstore.store.queues.queries import DeadLetters, Decided, Front
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
@@ -77,6 +78,9 @@ SENT = [
     (FindHolder(b"n"), ("holder", b"n")),
     (Counters([(b"g", b"s")], None), ("counters", [(b"g", b"s")], None)),
     (Counters([], IDENTITY), ("counters", [], msgspec.structs.astuple(IDENTITY))),
+    (Front(b"q", 7, True), ("queue_front", b"q", 7, True)),
+    (Decided(b"q"), ("queue_decided", b"q")),
+    (DeadLetters(b"q", 7), ("queue_dead", b"q", 7)),
     (QuotaUse([b"p"]), ("quota_use", [b"p"])),
     (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),
     (CountRedisKeys(b"p", b"a", b"z", 7, 5), ("redis_keys", b"p", b"a", b"z", 7, 5)),

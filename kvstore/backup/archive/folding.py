@@ -27,7 +27,7 @@ from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Recor
 from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.core.backup.rows import KeyRow, LeaseRow
 from kvstore.errors import Corrupt, NotFound, Unsupported
-from kvstore.store.queues.layout import hold_in
+from kvstore.store.queues.layout import encoded, hold_in
 
 BLOCK_ROWS: Final = 500
 BLOCK_BYTES: Final = 1 << 20
@@ -224,7 +224,7 @@ def _by_clock(row: KeyRow, clock_ms: int, clock_of: Callable[[bytes], int]) -> K
         return replace(row, due_ms=row.due_ms + clock_ms - clock_of(row.key))
     if hold := hold_in(row.key, row.value):
         due_ms = hold.due_ms + clock_ms - clock_of(row.key)
-        return replace(row, value=msgspec.json.encode(replace(hold, due_ms=due_ms)))
+        return replace(row, value=encoded(replace(hold, due_ms=due_ms)))
     return row
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from kvstore.base.encoding.api import INT64_MAX
-from kvstore.base.encoding.bodies import BatchOp, Text, bytes_of
+from kvstore.base.encoding.bodies import BatchOp, Duration, Text, bytes_of
 from kvstore.errors import InvalidArgument
 
 EXPECTED = 'an object with lists "if", "then", "else"'
@@ -61,10 +61,25 @@ class Compare(msgspec.Struct, forbid_unknown_fields=True):
     lease: LeaseTest | None = None
 
 
+class TxnEnqueue(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="enqueue"):
+    queue: str
+    value: Text = None
+    value_b64: Text = None
+    delay: Duration = None
+
+
+class TxnAck(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="ack"):
+    queue: str
+    token: str
+
+
+TxnOp = BatchOp | TxnEnqueue | TxnAck
+
+
 class Txn(msgspec.Struct, forbid_unknown_fields=True):
     compares: list[Compare] = msgspec.field(name="if", default_factory=list)
-    then: list[BatchOp] = []
-    otherwise: list[BatchOp] = msgspec.field(name="else", default_factory=list)
+    then: list[TxnOp] = []
+    otherwise: list[TxnOp] = msgspec.field(name="else", default_factory=list)
 
 
 class Test(NamedTuple):

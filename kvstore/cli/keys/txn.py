@@ -23,8 +23,7 @@ from kvstore.client.transactions import Committed, Compare, when
 from kvstore.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from kvstore.base.encoding.bodies import BatchOp
-    from kvstore.base.encoding.txn_bodies import Test
+    from kvstore.base.encoding.txn_bodies import Test, TxnOp
 
 _Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
 
@@ -186,7 +185,7 @@ def _document_compare(test: Test) -> Compare:
     return Compare(test.key, test.field, test.operator, operand)
 
 
-def _document_op(parsed: BatchOp, where: str) -> Operation[Any]:
+def _document_op(parsed: TxnOp, where: str) -> Operation[Any]:
     from msgspec import to_builtins
 
     from kvstore.base.encoding.bodies import bytes_of

@@ -414,9 +414,9 @@ def _never_committed(votes: Iterable[ShardReply], aborts: Iterable[ShardReply]) 
 
 
 def _lacks_values(result: TxnResult) -> bool:
-    # Only the result of a get has two fields.
+    # Of the results with two fields, only that of a get can have a list.
     items = (GetResult(*each).item for each in result.results if len(each) == 2)
-    return any(item is not None and Item(*item).value is None for item in items)
+    return any(isinstance(item, list) and Item(*item).value is None for item in items)
 
 
 def _failure_error(plan: TxnPlan, decision: Decision) -> KvError:

@@ -67,6 +67,7 @@ class OpResult(ItemFields, total=False):
     revision: int
     created: bool
     deleted: int
+    id: int
     prev: Item
     code: str
     detail: str

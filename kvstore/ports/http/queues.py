@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import starmap
 from typing import Any, Final, NotRequired, TypedDict
 
 from kvstore import units
@@ -13,7 +14,8 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
 from kvstore.service.queue_takes import WAIT_MS_MAX, Taking
 from kvstore.service.queues import Counts, Queue, Token
-from kvstore.store.queues.ops import DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
+from kvstore.store.queues.ops import DELAY_MS_MAX, DELIVERIES_MAX, PUT_DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
+from kvstore.store.queues.queries import DeadRow
 
 
 class Enqueued(TypedDict):
@@ -41,6 +43,28 @@ class QueueCounts(TypedDict):
     name: str
     waiting: int
     held: int
+    dead: int
+    oldest_ms: int | None
+
+
+class Peeked(TypedDict):
+    id: int
+    deliveries: int
+    value: NotRequired[str]
+    value_b64: NotRequired[str]
+
+
+class DeadLetter(Peeked):
+    error: str
+
+
+class DeadLetterPage(TypedDict):
+    items: list[DeadLetter]
+    next: str | None
+
+
+class Retried(TypedDict):
+    retried: int
 
 
 class QueuePage(TypedDict):
@@ -54,8 +78,10 @@ class QueueDeleted(TypedDict):
 
 TTL_DEFAULT: Final = "30s"
 _READ: Final = {"grant": "queue", "errors": (413, 421, 501, 503, 504)}
-_WRITE: Final = {"grant": "queue", "headers": IDENTITY, "errors": (413, 421, 422, 429, 501, 503, 504)}
-_HOLD: Final = _WRITE | {"errors": (404, 413, 421, 422, 429, 501, 503, 504)}
+_WAITS: Final = _READ | {"errors": (409, 413, 421, 501, 503, 504)}
+_WRITE: Final = {"grant": "queue", "headers": IDENTITY, "errors": (409, 413, 421, 422, 429, 501, 503, 504)}
+_HOLD: Final = _WRITE | {"errors": (404, 409, 413, 421, 422, 429, 501, 503, 504)}
+_ID: Final = Parameter("id", "integer", "Only the dead letter with this id. By default, all.")
 
 routes = Routes()
 
@@ -63,6 +89,7 @@ routes = Routes()
 @routes.add(
     "POST",
     "/v1/queues/{name}/items",
+    parameters=(Parameter("delay", "duration", "No take gets the item for this long."),),
     body=VALUE,
     body_limit="value_bytes_max",
     answers={201: ("Appended.", Enqueued)},
@@ -71,7 +98,8 @@ routes = Routes()
 async def queue_put(exchange: Exchange, name: str) -> None:
     """Append the body to a queue, as one item."""
     queue = _queue(exchange, name)
-    _reply(exchange, queue, Enqueued(id=await queue.put(exchange.request.body)), 201)
+    delay_ms = _duration_ms(exchange, "delay", "0", 0, PUT_DELAY_MS_MAX)
+    _reply(exchange, queue, Enqueued(id=await queue.put(exchange.request.body, delay_ms)), 201)
 
 
 @routes.add(
@@ -80,6 +108,7 @@ async def queue_put(exchange: Exchange, name: str) -> None:
     parameters=(
         Parameter("wait", "duration", "How long to wait for an item. By default, not at all."),
         Parameter("ttl", "duration", f"The item comes back after this time. By default {TTL_DEFAULT}."),
+        Parameter("max_deliveries", "integer", "After this many deliveries an item becomes a dead letter."),
         Parameter("withdraw", "boolean", "Give back what the take with this session and sequence has got."),
     ),
     answers={200: ("The item is held.", Job), 204: ("No item came in time.", None)},
@@ -91,7 +120,8 @@ async def queue_take(exchange: Exchange, name: str) -> None:
     _refuse_body(exchange)
     ttl_ms = _duration_ms(exchange, "ttl", TTL_DEFAULT, TTL_MS_MIN, TTL_MS_MAX)
     wait_ms = _duration_ms(exchange, "wait", "0", 0, WAIT_MS_MAX)
-    taking = Taking(exchange.service.queue_lines, queue, ttl_ms, wait_ms)
+    deliveries_max = api.integer_of(exchange.query, "max_deliveries", 1, DELIVERIES_MAX) or 0
+    taking = Taking(exchange.service.queue_lines, queue, ttl_ms, wait_ms, deliveries_max)
     if api.flag_of(exchange.query, "withdraw"):
         await taking.withdraw()
         exchange.respond(Response(204, exchange.head()))
@@ -120,7 +150,10 @@ async def queue_ack(exchange: Exchange, name: str, token: str) -> None:
 @routes.add(
     "POST",
     "/v1/queues/{name}/{token}/release",
-    parameters=(Parameter("delay", "duration", "No take gets the item for this long."),),
+    parameters=(
+        Parameter("delay", "duration", "No take gets the item for this long."),
+        Parameter("error", "string", "Why the job failed. A dead letter shows its last error."),
+    ),
     answers={200: ("Given back.", JobEnded)},
     **_HOLD,
 )
@@ -128,7 +161,8 @@ async def queue_release(exchange: Exchange, name: str, token: str) -> None:
     """Give an item back to its queue."""
     queue, held = _queue(exchange, name), Token.parsed(token)
     _refuse_body(exchange)
-    await queue.give_back(held, _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX))
+    error = (exchange.query.get("error") or b"").decode(errors="replace")
+    await queue.give_back(held, _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX), error)
     _reply(exchange, queue, JobEnded(id=held.item_id))
 
 
@@ -144,15 +178,71 @@ async def queue_keepalive(exchange: Exchange, name: str, token: str) -> None:
     _reply(exchange, queue, JobKept(ttl_ms=await queue.extend(Token.parsed(token), exchange.deadline)))
 
 
-@routes.add("GET", "/v1/queues/{name}", answers={200: ("The counts.", QueueCounts)}, **_READ)
+@routes.add(
+    "GET",
+    "/v1/queues/{name}/peek",
+    answers={200: ("The item.", Peeked), 204: ("None waits.", None)},
+    **_WAITS,
+)
+async def queue_peek(exchange: Exchange, name: str) -> None:
+    """Show the item that a take would get, and leave it in the queue."""
+    front = await _queue(exchange, name).peek()
+    if front.value is None:
+        exchange.respond(Response(204, exchange.head()))
+    else:
+        fields = {"id": front.item_id, "deliveries": front.deliveries}
+        exchange.reply(named_bytes("value", front.value, fields, exchange.wants_msgpack))
+
+
+@routes.add(
+    "GET",
+    "/v1/queues/{name}/dead",
+    parameters=(Parameter("cursor", "string", "Continue at the `next` of an earlier answer."),),
+    answers={200: ("A page.", DeadLetterPage)},
+    **_READ,
+)
+async def queue_dead(exchange: Exchange, name: str) -> None:
+    """List the dead letters of a queue: the items that have used up their deliveries."""
+    after_id = api.integer_of(exchange.query, "cursor", 0, api.INT64_MAX) or 0
+    page = await _queue(exchange, name).dead_letters(after_id)
+    items: list[Any] = []
+    for row in starmap(DeadRow, page.rows):
+        fields = {"id": row.item_id, "deliveries": row.deliveries, "error": row.error}
+        items.append(named_bytes("value", row.value, fields, exchange.wants_msgpack))
+    exchange.reply(DeadLetterPage(items=items, next=str(items[-1]["id"]) if page.has_more else None))
+
+
+@routes.add(
+    "POST", "/v1/queues/{name}/retry", parameters=(_ID,), answers={200: ("Their number.", Retried)}, **_WRITE
+)
+async def queue_retry(exchange: Exchange, name: str) -> None:
+    """Put dead letters back into their queue, with their ids and a new count of deliveries."""
+    queue = _queue(exchange, name)
+    _reply(exchange, queue, Retried(retried=await queue.clear_dead(_dead_id(exchange), puts_back=True)))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/queues/{name}/dead",
+    parameters=(_ID,),
+    answers={200: ("Their number.", QueueDeleted)},
+    **_WRITE,
+)
+async def queue_discard(exchange: Exchange, name: str) -> None:
+    """Delete dead letters."""
+    queue = _queue(exchange, name)
+    _reply(exchange, queue, QueueDeleted(deleted=await queue.clear_dead(_dead_id(exchange), puts_back=False)))
+
+
+@routes.add("GET", "/v1/queues/{name}", answers={200: ("The counts.", QueueCounts)}, **_WAITS)
 async def queue_info(exchange: Exchange, name: str) -> None:
-    """Count the items of a queue that are waiting, and those that are held."""
+    """Count the items of a queue that are waiting, held or dead."""
     exchange.reply(_shown(await _queue(exchange, name).counts()))
 
 
 @routes.add("DELETE", "/v1/queues/{name}", answers={200: ("The number of items.", QueueDeleted)}, **_WRITE)
 async def queue_delete(exchange: Exchange, name: str) -> None:
-    """Delete all items of a queue, also those that are held."""
+    """Delete all items of a queue, also those that are held or dead."""
     queue = _queue(exchange, name)
     _reply(exchange, queue, QueueDeleted(deleted=await queue.delete()))
 
@@ -170,12 +260,17 @@ async def queue_delete(exchange: Exchange, name: str) -> None:
 async def queue_list(exchange: Exchange) -> None:
     """List the queues that have items."""
     prefix, cursor = (exchange.query.get(name) or b"" for name in ("prefix", "cursor"))
-    found, has_more = await exchange.service.queues.page(exchange, prefix, cursor)
-    exchange.reply(QueuePage(queues=list(map(_shown, found)), next=found[-1].name if has_more else None))
+    found, after = await exchange.service.queues.page(exchange, prefix, cursor)
+    exchange.reply(QueuePage(queues=list(map(_shown, found)), next=after))
 
 
 def _queue(exchange: Exchange, name: str) -> Queue:
     return exchange.service.queues.open(exchange, api.percent_decoded(name, "the name"))
+
+
+def _dead_id(exchange: Exchange) -> int | None:
+    _refuse_body(exchange)
+    return api.integer_of(exchange.query, "id", 0, api.INT64_MAX)
 
 
 def _refuse_body(exchange: Exchange) -> None:
@@ -189,7 +284,13 @@ def _duration_ms(exchange: Exchange, name: str, default: str, low_ms: int, high_
 
 
 def _shown(counts: Counts) -> QueueCounts:
-    return QueueCounts(name=counts.name, waiting=counts.waiting, held=counts.held)
+    return QueueCounts(
+        name=counts.name,
+        waiting=counts.waiting,
+        held=counts.held,
+        dead=counts.dead,
+        oldest_ms=counts.oldest_ms,
+    )
 
 
 def _reply(exchange: Exchange, queue: Queue, content: Any, status: int = 200) -> None:

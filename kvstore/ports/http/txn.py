@@ -5,12 +5,17 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NotRequired, TypedDict
 
-from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
+from kvstore import units
+from kvstore.base.encoding.bodies import bytes_of
+from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, TxnAck, TxnEnqueue, TxnOp, tests_of
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.batch import key_op_of
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, outcome_fields
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
+from kvstore.service.key_ops import Outcome
+from kvstore.service.txn import TxnOperation
+from kvstore.store.queues.ops import PUT_DELAY_MS_MAX, Append
 from kvstore.store.txn.ops import FIELDS, OPERATORS, Compare
 
 routes = Routes()
@@ -44,11 +49,11 @@ async def txn(exchange: Exchange) -> None:
         Compare(key, FIELDS[field], OPERATORS[op], operand) for key, field, op, operand in tests_of(body)
     ]
     service.txns.check_count(len(compares) + len(body.then) + len(body.otherwise))
-    then = [key_op_of(exchange, op, f"$.then[{number}]") for number, op in enumerate(body.then)]
-    otherwise = [key_op_of(exchange, op, f"$.else[{number}]") for number, op in enumerate(body.otherwise)]
+    then = [_op_of(exchange, op, f"$.then[{number}]") for number, op in enumerate(body.then)]
+    otherwise = [_op_of(exchange, op, f"$.else[{number}]") for number, op in enumerate(body.otherwise)]
     done = await service.txns.run(exchange, compares, then, otherwise)
     ops, is_msgpack = then if done.succeeded else otherwise, exchange.wants_msgpack
-    results = partial(map, lambda op, each: outcome_fields(op.key, each, is_msgpack), ops, done.outcomes)
+    results = partial(map, partial(_fields_of, is_msgpack), ops, done.outcomes)
     content: dict[str, Any] = {"succeeded": done.succeeded, "results": results()}
     head = REPLAYED if done.replayed else b""
     if len(done.revisions) == 1:
@@ -58,3 +63,20 @@ async def txn(exchange: Exchange) -> None:
         head += b"KV-Clock: %d\r\n" % done.clock_ms
     content["revisions"] = {str(shard): revision for shard, revision in done.revisions.items()}
     send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)
+
+
+def _op_of(exchange: Exchange, op: TxnOp, where: str) -> TxnOperation:
+    if isinstance(op, TxnAck):
+        return exchange.service.queues.acknowledge_op(exchange, op.queue.encode(), op.token)
+    if isinstance(op, TxnEnqueue):
+        value = bytes_of(op.value, op.value_b64, "value", where)
+        delay = "0" if op.delay is None else str(op.delay)
+        delay_ms = units.duration_ms(delay, f"{where}.delay", 0, PUT_DELAY_MS_MAX)
+        return exchange.service.queues.put_op(exchange, op.queue.encode(), value, delay_ms)
+    return key_op_of(exchange, op, where)
+
+
+def _fields_of(is_msgpack: bool, op: TxnOperation, outcome: Outcome | int) -> dict[str, Any]:
+    if isinstance(outcome, int):
+        return {"status": 201 if isinstance(op, Append) else 200, "id": outcome}
+    return outcome_fields(op.key, outcome, is_msgpack)

@@ -7,125 +7,36 @@ revision, and it writes no key twice.
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Iterator
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from kvstore.store.format import keys, records
-from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
-from kvstore.store.queues.layout import Hold, Layout, Summary, decoded, due_key_of, due_parts, hold_in
-from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, HolderOp, Purge, Take
-from kvstore.store.results import ITEM_LOST, OK, REFUSED, Ok, Result
+from kvstore.store.queues.layout import Hold
+from kvstore.store.queues.ops import (
+    Acknowledge,
+    Append,
+    ClearDead,
+    Complete,
+    Enqueue,
+    Extend,
+    Fail,
+    GiveBack,
+    Purge,
+    Take,
+    TakeInTurn,
+)
+from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
+from kvstore.store.queues.stored import StoredQueue
+from kvstore.store.results import ITEM_LOST, OK, REFUSED, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 PURGED_MAX: Final = 1000
 """The most items that one op deletes. It also stops at `mvcc.RANGE_BYTES_MAX`."""
-
-_encode = msgspec.json.Encoder().encode
-
-
-def _read(batch: WriteBatch, key: bytes) -> bytes | None:
-    head = batch.head(keys.HEAD + key)
-    return None if head is None else records.value_and_attributes(head)[0]
-
-
-def _write(batch: WriteBatch, key: bytes, value: bytes | None) -> None:
-    old = batch.head(keys.HEAD + key)
-    if value is not None:
-        mvcc.write_head(batch, key, old, value, NO_ATTRIBUTES)
-    elif old is not None:
-        mvcc.remove(batch, key, CHANGE_DELETE, old)
-
-
-def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> None:
-    """Writes a hold that was copied when its shard's clock was at `clock_ms`, in place of any that has its
-    key. This shard's clock is ahead of that one, so the summary's floor stays true."""
-    if (copied := hold_in(key, value)) is None:
-        return
-    if (old := hold_in(key, _read(batch, key))) is not None:
-        _write(batch, due_key_of(key, old), None)
-    hold = copied.moved(clock_ms, batch.clock_ms)
-    _write(batch, key, _encode(hold))
-    _write(batch, due_key_of(key, hold), b"")
-
-
-class StoredQueue:
-    """Reads and changes one queue for one op, as a context manager. Its end writes the summary."""
-
-    def __init__(self, batch: WriteBatch, name: bytes) -> None:
-        self.batch = batch
-        self.keys = Layout(name)
-        self._stored = self.read(self.keys.summary)
-        # Each put takes a revision, so these ids exceed all that an earlier queue of this name has had.
-        self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
-
-    def __enter__(self) -> StoredQueue:
-        self.batch.share_revision(True)
-        return self
-
-    def __exit__(self, kind: object, *_: object) -> None:
-        summary = self.summary
-        value = _encode(summary) if summary.fresh_count > 0 or summary.hold_count > 0 else None
-        if kind is None and value != self._stored:
-            self.write(self.keys.summary, value)
-        self.batch.share_revision(False)
-
-    def read(self, key: bytes) -> bytes | None:
-        return _read(self.batch, key)
-
-    def write(self, key: bytes, value: bytes | None) -> None:
-        _write(self.batch, key, value)
-
-    def hold_of(self, op: HolderOp[Ok]) -> Hold | None:
-        """The hold that the op's token names, unless it has ended."""
-        hold = decoded(self.read(self.keys.hold(op.item_id)), Hold)
-        is_held = hold is not None and hold.secret == op.secret and self.batch.clock_ms < hold.due_ms
-        return hold if is_held else None
-
-    def write_hold(self, item_id: int, hold: Hold, old_due_ms: int | None) -> None:
-        summary = self.summary
-        summary.floor_ms = min(summary.floor_ms, hold.due_ms) if summary.hold_count else hold.due_ms
-        if old_due_ms is None:
-            summary.hold_count += 1
-        if old_due_ms != hold.due_ms:
-            if old_due_ms is not None:
-                self.write(self.keys.due(old_due_ms, item_id), None)
-            self.write(self.keys.due(hold.due_ms, item_id), b"")
-        self.write(self.keys.hold(item_id), _encode(hold))
-
-    def first_holds(self, count: int) -> list[tuple[int, int]]:
-        """The deadlines and item ids of the holds that end first. It raises the floor to the first."""
-        summary = self.summary
-        start, end = (keys.HEAD + self.keys.due(due_ms) for due_ms in (summary.floor_ms, INT64_MAX))
-        found = [due_parts(key) for key, _ in islice(self.batch.scan(start, end), count)]
-        if found:
-            summary.floor_ms = found[0][0]
-        if len(found) < count:
-            summary.hold_count = len(found)
-        return found
-
-    def next_item(self) -> tuple[int, int | None] | None:
-        """Chooses the item to take. Returns its id, and the deadline of its last hold if it has had one."""
-        summary, clock_ms = self.summary, self.batch.clock_ms
-        if summary.may_have_due(clock_ms):
-            for due_ms, item_id in self.first_holds(1):
-                if due_ms <= clock_ms:
-                    return item_id, due_ms
-        if summary.fresh_count <= 0:
-            return None
-        summary.first_id += 1
-        return summary.first_id - 1, None
-
-    def delete(self, item_id: int, due_ms: int | None) -> None:
-        self.write(self.keys.item(item_id), None)
-        if due_ms is not None:
-            self.write(self.keys.hold(item_id), None)
-            self.write(self.keys.due(due_ms, item_id), None)
-            self.summary.hold_count -= 1
+NO_ANSWER: Final = "the hold ran out: its worker died or lost the network"
 
 
 @applies(Enqueue)
@@ -137,22 +48,54 @@ def _enqueue(batch: WriteBatch, op: Enqueue) -> Result:
     return [OK, item_id]
 
 
+@applies(Append)
+def _append(batch: WriteBatch, op: Append) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        return [OK, queue.append(op)]
+
+
 @applies(Take)
 def _take(batch: WriteBatch, op: Take) -> Result:
     with StoredQueue(batch, op.name) as queue:
-        if chosen := queue.next_item():
-            item_id, old_due_ms = chosen
-            value = queue.read(queue.keys.item(item_id))
-            if value is not None:
-                old = None if old_due_ms is None else decoded(queue.read(queue.keys.hold(item_id)), Hold)
-                deliveries = 1 if old is None else old.deliveries + 1
-                hold = Hold(op.secret, deliveries, op.ttl_ms, batch.clock_ms + op.ttl_ms)
-                queue.write_hold(item_id, hold, old_due_ms)
-                return [OK, item_id, op.secret, deliveries, [value]]
-            # Only an incomplete copy of the queue's keys lacks a value.
-            queue.delete(item_id, old_due_ms)
-    batch.has_refused = True
-    return [REFUSED]
+        return _deliver(queue, op, next(queue.due(1), None), 0) or [REFUSED]
+
+
+@applies(TakeInTurn)
+def _take_in_turn(batch: WriteBatch, op: TakeInTurn) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        chosen = next_due(queue.summary, _living(queue, op.deliveries_max))
+        if chosen is None or chosen.hold.takes_turns:
+            queue.summary.is_fresh_turn = chosen is not None
+        result = _deliver(queue, op, chosen, op.deliveries_max)
+    return result or [REFUSED, bool(batch.intents.written_under(queue.keys.pins))]
+
+
+def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
+    """Yields the items that are due, but turns those that have had their last delivery into dead letters."""
+    for due in queue.due(LOOKED_AT_MAX):
+        hold = due.hold
+        if hold.is_last or 0 < deliveries_max <= hold.deliveries:
+            queue.bury(due.item_id, hold, NO_ANSWER if hold.secret else hold.error)
+        else:
+            yield due
+
+
+def _deliver(queue: StoredQueue, op: Take, due: Due | None, deliveries_max: int) -> Result | None:
+    """Holds the item `due`, or else the first fresh one. Returns None if there is none."""
+    summary = queue.summary
+    if due is not None or summary.fresh_count > 0:
+        item_id, old_due_ms = (due.item_id, due.hold.due_ms) if due else (summary.first_id, None)
+        summary.first_id += due is None
+        if (value := queue.read(queue.keys.item(item_id))) is not None:
+            deliveries, error = (due.hold.deliveries + 1, due.hold.error) if due else (1, "")
+            due_ms = queue.batch.clock_ms + op.ttl_ms
+            hold = Hold(op.secret, deliveries, op.ttl_ms, due_ms, deliveries_max=deliveries_max, error=error)
+            queue.write_hold(item_id, hold, old_due_ms)
+            return [OK, item_id, op.secret, deliveries, [value]]
+        # Only an incomplete copy of the queue's keys lacks a value.
+        queue.delete(item_id, old_due_ms)
+    queue.batch.has_refused = True
+    return None
 
 
 @applies(Extend)
@@ -160,12 +103,13 @@ def _extend(batch: WriteBatch, op: Extend) -> Result:
     with StoredQueue(batch, op.name) as queue:
         if (hold := queue.hold_of(op)) is None:
             return [ITEM_LOST]
-        extended = Hold(hold.secret, hold.deliveries, hold.ttl_ms, batch.clock_ms + hold.ttl_ms, True)
+        extended = replace(hold, due_ms=batch.clock_ms + hold.ttl_ms, is_confirmed=True)
         queue.write_hold(op.item_id, extended, hold.due_ms)
     return [OK, hold.ttl_ms]
 
 
 @applies(Acknowledge)
+@applies(Complete)
 def _acknowledge(batch: WriteBatch, op: Acknowledge) -> Result:
     with StoredQueue(batch, op.name) as queue:
         if (hold := queue.hold_of(op)) is None:
@@ -175,14 +119,40 @@ def _acknowledge(batch: WriteBatch, op: Acknowledge) -> Result:
 
 
 @applies(GiveBack)
+@applies(Fail)
 def _give_back(batch: WriteBatch, op: GiveBack) -> Result:
     with StoredQueue(batch, op.name) as queue:
         hold = queue.hold_of(op)
         if hold is None or (op.is_undelivered and hold.is_confirmed):
             return [ITEM_LOST]
-        ended = Hold(b"", hold.deliveries - op.is_undelivered, 0, batch.clock_ms + op.delay_ms)
-        queue.write_hold(op.item_id, ended, hold.due_ms)
+        error = op.error if isinstance(op, Fail) else hold.error
+        if hold.is_last and not op.is_undelivered:
+            queue.bury(op.item_id, hold, error)
+        else:
+            ended = Hold(
+                b"", hold.deliveries - op.is_undelivered, 0, batch.clock_ms + op.delay_ms, error=error
+            )
+            queue.write_hold(op.item_id, ended, hold.due_ms)
     return [OK]
+
+
+@applies(ClearDead)
+def _clear_dead(batch: WriteBatch, op: ClearDead) -> Steps[Result]:
+    with StoredQueue(batch, op.name) as queue:
+        found, count, byte_count = queue.dead_ids(op.first_id, op.last_id, PURGED_MAX + 1), 0, 0
+        for item_id in found[:PURGED_MAX]:
+            if byte_count >= mvcc.RANGE_BYTES_MAX:
+                break
+            count += 1
+            queue.forget_death(item_id)
+            if op.puts_back:
+                queue.schedule(item_id, 0)
+            else:
+                byte_count += len(queue.read(queue.keys.item(item_id)) or b"")
+                queue.delete(item_id, None)
+            if batch.spend():
+                yield
+    return [OK, count, count < len(found), found[count - 1] if found else 0]
 
 
 @applies(Purge)
@@ -191,13 +161,38 @@ def _purge(batch: WriteBatch, op: Purge) -> Steps[Result]:
         summary, count, byte_count = queue.summary, 0, 0
         held = queue.first_holds(PURGED_MAX) if summary.hold_count else []
         fresh = [(None, item_id) for item_id in range(summary.first_id, summary.next_id)[:PURGED_MAX]]
-        doomed: list[tuple[int | None, int]] = [*held, *fresh]
+        dead = queue.dead_ids(0, INT64_MAX, PURGED_MAX)
+        doomed: list[tuple[int | None, int]] = [*held, *fresh, *((None, each) for each in dead)]
         for due_ms, item_id in doomed[:PURGED_MAX]:
             if byte_count >= mvcc.RANGE_BYTES_MAX:
                 break
             count, byte_count = count + 1, byte_count + len(queue.read(queue.keys.item(item_id)) or b"")
             queue.delete(item_id, due_ms)
-            summary.first_id += due_ms is None
+            if count > len(held) + len(fresh):
+                queue.forget_death(item_id)
+            else:
+                summary.first_id += due_ms is None
             if batch.spend():
                 yield
-    return [OK, count, summary.fresh_count > 0 or summary.hold_count > 0]
+    return [OK, count, summary.has_items]
+
+
+class BranchQueues:
+    """Runs the queue ops of a transaction's branch. `close` then writes each summary once."""
+
+    def __init__(self, batch: WriteBatch) -> None:
+        self._batch = batch
+        self._queues: dict[bytes, StoredQueue] = {}
+
+    def run(self, op: Append | Complete) -> Result:
+        queue = self._queues[op.name] = self._queues.get(op.name) or StoredQueue(self._batch, op.name)
+        if isinstance(op, Append):
+            return [OK, queue.append(op)]
+        # The token was checked at the vote, and the pin has kept the hold since, even beyond its deadline.
+        if hold := queue.hold(op.item_id):
+            queue.delete(op.item_id, hold.due_ms)
+        return [OK]
+
+    def close(self) -> None:
+        for queue in self._queues.values():
+            queue.write_summary()

@@ -4,40 +4,58 @@ the change log carry them like any others. The hash tag keeps those of one queue
 | key | value |
 |---|---|
 | `_kvstore/queues/q/{NAME}` | the `Summary`. It exists while the queue has items |
-| `_kvstore/queues/i/{NAME}/ID` | an item's value, which is written once |
-| `_kvstore/queues/h/{NAME}/ID` | the `Hold` of an item that has been taken at least once |
+| `_kvstore/queues/i/{NAME}/ID` | an item's value, which is written once. Its content type says when |
+| `_kvstore/queues/h/{NAME}/ID` | the `Hold` of an item that has been taken, or was put with a delay |
 | `_kvstore/queues/d/{NAME}/DUE/ID` | empty; orders the holds by their deadlines |
+| `_kvstore/queues/x/{NAME}/ID` | the `Death` of a dead letter, which has no hold |
 
 The records are JSON, so that tools which show keys can show them. In keys, numbers have 16 hexadecimal
-digits, so that they sort.
+digits, so that they sort. The fields of feature level 4 are left out while they are unused, so that the
+ops of level 3 write the same bytes in every release.
 
 A deadline is a reading of the shard's clock, so in another cluster each hold must be `Hold.moved`.
 """
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 
 from kvstore.reserved import QUEUES, is_queue_key, queue_tag
+from kvstore.store.format.records import Attributes
 from kvstore.store.ops import INT64_MAX, Count
 
 SUMMARIES: Final = QUEUES + b"q/{"
 HOLDS: Final = QUEUES + b"h/{"
 DUES: Final = QUEUES + b"d/{"
+DEATHS: Final = QUEUES + b"x/{"
+DELAYED_IDS: Final = 4 * 10**15
+"""The ids of delayed items begin here, so that those of fresh items have no gaps. It is below 2**53."""
+_PUT_AT: Final = "application/x-item;at="
 
 _Record = TypeVar("_Record", bound=msgspec.Struct)
 
 
 class Summary(msgspec.Struct, array_like=True):
+    FIELDS_OF_LEVEL_3: ClassVar = 4
     first_id: Count
     next_id: Count
     """The items from `first_id` to below `next_id` have never been taken."""
     hold_count: Count = 0
     floor_ms: Count = 0
     """No hold has an earlier deadline. A search for one begins here, and so skips the deleted keys."""
+    is_fresh_turn: bool = False
+    """No fresh item has been delivered since the last one that takes turns (`order.py`)."""
+    dead_count: Count = 0
+    serial: Count = 0
+    """Ids follow the shard's revision, but a transaction can put many items at one revision. This counts the
+    puts while they are ahead of it, and keeps even an empty queue's summary, so that no id is used twice."""
+
+    @property
+    def has_items(self) -> bool:
+        return self.fresh_count > 0 or self.hold_count > 0 or self.dead_count > 0
 
     @property
     def fresh_count(self) -> int:
@@ -48,6 +66,7 @@ class Summary(msgspec.Struct, array_like=True):
 
 
 class Hold(msgspec.Struct, array_like=True):
+    FIELDS_OF_LEVEL_3: ClassVar = 5
     secret: bytes
     """The unguessable part of the worker's token. Empty once the item has been given back."""
     deliveries: Count
@@ -56,6 +75,21 @@ class Hold(msgspec.Struct, array_like=True):
     """From this time of the shard clock on, the token is void and the item can be taken again."""
     is_confirmed: bool = False
     """The hold has been renewed, so a worker knows of it."""
+    deliveries_max: Count = 0
+    """The limit that the last take has set, or 0."""
+    is_scheduled: bool = False
+    """The item was put with a delay or was a dead letter, and has not been taken since."""
+    error: str = ""
+    """What a worker said when it last gave the item back."""
+
+    @property
+    def takes_turns(self) -> bool:
+        return self.is_scheduled or self.deliveries > 1
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the item becomes a dead letter if this hold ends without an acknowledgement."""
+        return 0 < self.deliveries_max <= self.deliveries
 
     def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
         """The hold by another clock, which must not be behind. Like the holder of a lease, a worker gets its
@@ -66,10 +100,16 @@ class Hold(msgspec.Struct, array_like=True):
         return msgspec.structs.replace(self, due_ms=min(max(0, new_clock_ms + left_ms), INT64_MAX))
 
 
+class Death(msgspec.Struct, array_like=True):
+    deliveries: Count
+    error: str
+
+
 class Layout:
     """Builds the keys of one queue."""
 
     def __init__(self, name: bytes) -> None:
+        self._name = name
         self.tag = queue_tag(name)
         self.summary = SUMMARIES + self.tag[1:]
         self.items = b"%bi/%b/" % (QUEUES, self.tag)
@@ -82,6 +122,22 @@ class Layout:
 
     def due(self, due_ms: int, item_id: int = 0) -> bytes:
         return b"%bd/%b/%016x/%016x" % (QUEUES, self.tag, due_ms, item_id)
+
+    def death(self, item_id: int) -> bytes:
+        return b"%bx/%b/%016x" % (QUEUES, self.tag, item_id)
+
+    @property
+    def pins(self) -> bytes:
+        """A prepared transaction locks a *pin* with this prefix for each put and acknowledgement. No pin is a
+        stored key, so the other items of the queue are not blocked."""
+        return b"%bp/%b/" % (QUEUES, self._name.hex().encode())
+
+    @property
+    def item_pins(self) -> bytes:
+        return self.pins + b"i/"
+
+    def item_pin(self, item_id: int) -> bytes:
+        return b"%b%016x" % (self.item_pins, item_id)
 
 
 def name_in(summary_key: bytes) -> bytes:
@@ -105,7 +161,40 @@ def due_key_of(hold_key: bytes, hold: Hold) -> bytes:
 
 def due_parts(due_key: bytes) -> tuple[int, int]:
     """Returns the deadline and the item's id."""
-    return int(due_key[-33:-17], 16), int(due_key[-16:], 16)
+    return int(due_key[-33:-17], 16), id_in(due_key)
+
+
+def id_in(key: bytes) -> int:
+    return int(key[-16:], 16)
+
+
+def item_attributes(unix_ms: int) -> Attributes:
+    return Attributes(f"{_PUT_AT}{unix_ms}")
+
+
+def put_at_ms(attributes: Attributes) -> int | None:
+    """None for an item that was put below feature level 4."""
+    digits = (attributes.content_type or "").removeprefix(_PUT_AT)
+    return int(digits) if digits.isdecimal() and len(digits) < 19 else None
+
+
+def needs_level_4(key: bytes, value: bytes) -> bool:
+    """Whether release 0.4 would misread this key of a queue."""
+    if not is_queue_key(key):
+        return False
+    record = decoded(value, Summary) if key.startswith(SUMMARIES) else hold_in(key, value)
+    return key.startswith(DEATHS) if record is None else len(_used_fields(record)) > record.FIELDS_OF_LEVEL_3
+
+
+def encoded(record: Summary | Hold) -> bytes:
+    return msgspec.json.encode(_used_fields(record))
+
+
+def _used_fields(record: Summary | Hold) -> list[object]:
+    fields = list(msgspec.structs.astuple(record))
+    while len(fields) > record.FIELDS_OF_LEVEL_3 and not fields[-1]:
+        fields.pop()
+    return fields
 
 
 def decoded(value: bytes | None, kind: type[_Record]) -> _Record | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
@@ -21,12 +21,20 @@ EXTEND: Final = 72
 ACKNOWLEDGE: Final = 73
 GIVE_BACK: Final = 74
 PURGE: Final = 75
+APPEND: Final = 76
+TAKE_IN_TURN: Final = 77
+FAIL: Final = 78
+COMPLETE: Final = 79
+CLEAR_DEAD: Final = 69
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 43_200_000
 DELAY_MS_MAX: Final = 43_200_000
+PUT_DELAY_MS_MAX: Final = 365 * 86_400_000
+DELIVERIES_MAX: Final = 1_000_000
+ERROR_CHARS_MAX: Final = 1000
 
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
@@ -35,7 +43,10 @@ class QueueOp(BaseOp[R], frozen=True):
     name: Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 
     def is_blocked(self, intents: Intents) -> bool:
-        # A transaction cannot write these keys, but it may have locked one that it reads.
+        return self.is_read(intents)
+
+    def is_read(self, intents: Intents) -> bool:
+        """Whether a prepared transaction has locked a stored key of the queue, by reading it."""
         tag = Layout(self.name).tag
         return any(key.startswith(QUEUES) and tag in key for key in intents.locks)
 
@@ -51,6 +62,25 @@ class Enqueue(QueueOp[EnqueueResult], frozen=True, tag=ENQUEUE):
     def puts(self) -> Iterable[tuple[bytes, int]]:
         # The id is not known yet, but every id has the same length and no item has this one.
         return ((Layout(self.name).item(0), len(self.value)),)
+
+
+class Append(Enqueue, frozen=True, tag=APPEND):
+    """An `Enqueue` that can have a delay, and can be part of a transaction."""
+
+    SPEC = Spec(level=4)
+    delay_ms: Annotated[int, Meta(ge=0, le=PUT_DELAY_MS_MAX)]
+    unix_ms: Count
+    nonce: Annotated[bytes, Meta(max_length=SECRET_BYTES)]
+    """In a transaction, random bytes that give it a pin of its own."""
+
+    @property
+    def key(self) -> bytes:
+        """The pin."""
+        return b"%bn/%b" % (Layout(self.name).pins, self.nonce.hex().encode())
+
+    def puts(self) -> Iterable[tuple[bytes, int]]:
+        # Quotas count each key once, so the puts of one transaction need different ones.
+        return ((Layout(self.name).item(int.from_bytes(self.nonce[:8], "big")), len(self.value)),)
 
 
 class TakeResult(Ok):
@@ -70,11 +100,28 @@ class Take(QueueOp[TakeResult], frozen=True, tag=TAKE):
     ttl_ms: Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]
 
 
+class TakeInTurn(Take, frozen=True, tag=TAKE_IN_TURN):
+    """Takes the next item by `order.py`. Items that have had their last delivery become dead letters on the
+    way. True follows a REFUSED if prepared transactions are about to change the queue."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
+    deliveries_max: Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
+    """0 means no limit."""
+
+
 class HolderOp(QueueOp[R], frozen=True):
     """Its result is ITEM_LOST unless the secret holds the item."""
 
     item_id: Count
     secret: Secret
+
+    @property
+    def key(self) -> bytes:
+        """The item's pin."""
+        return Layout(self.name).item_pin(self.item_id)
+
+    def is_blocked(self, intents: Intents) -> bool:
+        return self.is_read(intents) or intents.is_blocked((self.key,), ())
 
 
 class ExtendResult(Ok):
@@ -84,9 +131,19 @@ class ExtendResult(Ok):
 class Extend(HolderOp[ExtendResult], frozen=True, tag=EXTEND):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
 
+    def is_blocked(self, intents: Intents) -> bool:
+        """A pinned hold can be renewed, because its transaction may abort."""
+        return self.is_read(intents)
+
 
 class Acknowledge(HolderOp[Ok], frozen=True, tag=ACKNOWLEDGE):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
+
+
+class Complete(Acknowledge, frozen=True, tag=COMPLETE):
+    """An `Acknowledge` in a transaction. Once that is prepared, the hold cannot end in any other way."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK)
 
 
 class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
@@ -97,12 +154,37 @@ class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
     a retry of the take has handed to the caller."""
 
 
+class Fail(GiveBack, frozen=True, tag=FAIL):
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK)
+    error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)]
+
+
 class PurgeResult(Ok):
     count: int
     has_more: bool
 
 
 class Purge(QueueOp[PurgeResult], frozen=True, tag=PURGE):
-    """Deletes a limited number of items, whether they are held or not."""
+    """Deletes a limited number of items, whether they are waiting, held or dead."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
+
+    def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
+        """Transactions with a `Complete` share this lock, so that new ones let a waiting purge go first."""
+        return (), (Layout(self.name).item_pins,)
+
+    def is_blocked(self, intents: Intents) -> bool:
+        return self.is_read(intents) or bool(intents.written_under(Layout(self.name).item_pins))
+
+
+class ClearDeadResult(PurgeResult):
+    last_id: int
+
+
+class ClearDead(QueueOp[ClearDeadResult], frozen=True, tag=CLEAR_DEAD):
+    """Deletes or puts back a limited number of the dead letters whose ids are in a closed range."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
+    first_id: Count
+    last_id: Count
+    puts_back: bool

@@ -25,7 +25,7 @@ from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
-from kvstore.store.queues.apply import adopt_hold
+from kvstore.store.queues.stored import adopt_hold
 from kvstore.store.restore.ops import (
     BeginRestore,
     BeginRestoreResult,

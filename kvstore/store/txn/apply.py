@@ -25,9 +25,13 @@ from kvstore.store.journal import Aborted, Applied, Voted
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Item, Put
 from kvstore.store.ops import Packed, applies, apply_op
+from kvstore.store.queues.apply import BranchQueues
+from kvstore.store.queues.ops import COMPLETE, Complete
+from kvstore.store.queues.stored import StoredQueue
 from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
+    ITEM_LOST,
     OK,
     READS_TOO_LARGE,
     REFUSED,
@@ -44,6 +48,7 @@ from kvstore.store.txn.intents import Committed, Prepared, Record, Refused
 from kvstore.store.txn.ops import (
     AHEAD_MS_MAX,
     GET,
+    QUEUE_OPS,
     Ask,
     BranchFailure,
     Decide,
@@ -56,6 +61,7 @@ from kvstore.store.txn.ops import (
     TxnResult,
     Vote,
     branch_op,
+    meets_locks,
 )
 from kvstore.store.write_batch import WriteBatch
 
@@ -93,6 +99,9 @@ def decision_of(packed_votes: Sequence[Packed]) -> Decision:
     votes = [Vote(*vote) for vote in packed_votes]
     branch = all(vote.compares_hold for vote in votes)
     for position, vote in enumerate(votes):
+        if (failure := vote.failure(True)) is not None and failure.result[0] == ITEM_LOST:
+            return Decision(False, True, (position, failure))
+    for position, vote in enumerate(votes):
         failure = vote.failure(branch)
         if failure is not None:
             return Decision(False, branch, (position, failure))
@@ -102,6 +111,8 @@ def decision_of(packed_votes: Sequence[Packed]) -> Decision:
 @applies(Txn)
 def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[Result]:
     branch = yield from compares.hold(batch, op.compares)
+    if not branch and (lost := _lost_item(batch, op.then)):
+        return [TXN_FAILED, *lost, True]
     ops = op.then if branch else op.otherwise
     failure = _failure_of(batch, ops)
     if failure is not None:
@@ -109,8 +120,10 @@ def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[Result]:
     return (yield from _run_branch(batch, ops, branch))
 
 
-def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
+def _failure_of(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
     """Returns a packed `BranchFailure` if an op would fail, in which case no op of the branch may run."""
+    if lost := _lost_item(batch, ops):
+        return lost
     read_bytes, refusal = 0, None
     for index, op in enumerate(map(branch_op, ops)):
         if isinstance(op, Get):
@@ -127,6 +140,15 @@ def _failure_of(batch: WriteBatch, ops: Iterable[Packed]) -> list[Any] | None:
     return None
 
 
+def _lost_item(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
+    """The failure of an acknowledgement whose hold has ended. In the then-branch it aborts the transaction
+    even if the compares fail, so that a worker does not try again with an item that it has lost."""
+    for index, packed in enumerate(ops):
+        if packed[0] == COMPLETE and StoredQueue(batch, packed[1]).hold_of(Complete(*packed[1:])) is None:
+            return [index, [ITEM_LOST]]
+    return None
+
+
 def _is_late(failure: list[Any] | None) -> bool:
     """Whether a put was refused because its lease information is out of date. The coordinator must then build
     the transaction again."""
@@ -136,13 +158,19 @@ def _is_late(failure: list[Any] | None) -> bool:
 def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps[Result]:
     """Runs the ops of a branch. All their changes get one revision."""
     results: list[Result] = []
+    queues = BranchQueues(batch)
     batch.share_revision(True)
     for packed in ops:
         if packed[0] == GET:
             head = batch.head(b"h" + Get(*packed[1:]).key)
             results.append([OK, None if head is None else records.item(head)])
+        elif packed[0] in QUEUE_OPS:
+            results.append(queues.run(QUEUE_OPS[packed[0]](*packed[1:])))
+            if batch.spend():
+                yield
         else:
             results.append((yield from apply_op(batch, packed)))
+    queues.close()
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed after passing its check"
     return TxnResult(OK, batch.revision, results, branch).as_list()
@@ -183,7 +211,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
             return [OK, IN_PROGRESS]
     shared, exclusive = op.lock_sets()
     is_paused = intents.is_paused(batch.clock_ms)
-    if is_paused or intents.is_blocked(shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
+    if is_paused or meets_locks(op, intents, shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
         if op.waits and not is_paused:
             return intents.locked([op]).results[0]
         _refuse(batch, txid, not_after_ms)

@@ -274,6 +274,10 @@ class Intents:
             return True
         return bool(self.exclusive_count) and any(key in locks and locks[key].is_exclusive for key in shared)
 
+    def written_under(self, prefix: bytes) -> list[bytes]:
+        """The keys with this prefix that have an exclusive lock."""
+        return [key for key, lock in self.locks.items() if lock.is_exclusive and key.startswith(prefix)]
+
     def meets(self, ops: Iterable[Packed]) -> bool:
         """Whether any of the ops conflicts with a lock."""
         return any(op[1] in self.locks if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)

@@ -3,7 +3,8 @@
 The shard clock is the replicated time that log entries carry. `not_after` is the deadline in that clock for
 preparing a transaction. "A no" is a shard's vote to abort.
 
-A branch holds gets, and puts, deletes and incrs without conditions of their own. It writes no key twice.
+A branch holds gets, and puts, deletes and incrs without conditions of their own. It writes no key twice. It
+may also put and acknowledge items of queues, for which it locks pins (`queues/layout.py`).
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 from msgspec import Meta
 from msgspec.structs import astuple
 
+from kvstore.reserved import is_queue_key
 from kvstore.store.kv.ops import DELETE, EXPIRING_INCR, INCR, PUT, Delete, ExpiringIncr, Incr, Put
 from kvstore.store.ops import INT64_MAX, BaseOp, Count, Key, Op, Packed, Runs, Spec, checked_among
+from kvstore.store.queues.layout import Layout, name_in, summary_of
+from kvstore.store.queues.ops import APPEND, COMPLETE, Append, Complete
 from kvstore.store.request_identity import TxnIdentity, check_identity
 from kvstore.store.results import Fields, Ok, Result, RevisionResult
 
@@ -100,6 +104,9 @@ class Txn(BaseOp[TxnResult], frozen=True, tag=TXN):
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
         return puts_of(self.then, self.otherwise)
+
+    def is_blocked(self, intents: Intents) -> bool:
+        return meets_locks(self, intents, *self.lock_sets())
 
     def problem(self) -> str | None:
         return _parts_problem(self)
@@ -207,13 +214,15 @@ class Pause(BaseOp[PauseResult], frozen=True, tag=PAUSE):
     length_ms: Annotated[int, Meta(ge=0, le=PAUSE_MS_MAX)]
 
 
-BranchOp = Get | Put | Delete | Incr
+BranchOp = Get | Put | Delete | Incr | Append | Complete
+QUEUE_OPS: Final[dict[int, type[Append | Complete]]] = {APPEND: Append, COMPLETE: Complete}
 _BRANCH: Final[dict[int, type[BranchOp]]] = {
     GET: Get,
     PUT: Put,
     DELETE: Delete,
     INCR: Incr,
     EXPIRING_INCR: ExpiringIncr,
+    **QUEUE_OPS,
 }
 
 
@@ -238,8 +247,31 @@ def _lock_sets(transaction: Txn | Prepare) -> tuple[list[bytes], list[bytes]]:
     read = {key for key, *_ in transaction.compares}
     written: set[bytes] = set()
     for code, key, *_ in (*transaction.then, *transaction.otherwise):
-        (read if code == GET else written).add(key)
+        if code not in QUEUE_OPS:
+            (read if code == GET else written).add(key)
+    for op in _queue_ops(transaction):
+        written.add(op.key)
+        if isinstance(op, Complete):
+            read.add(Layout(op.name).item_pins)
     return sorted(read - written), sorted(written)
+
+
+def _queue_ops(transaction: Txn | Prepare) -> list[Append | Complete]:
+    ops = (*transaction.then, *transaction.otherwise)
+    return [QUEUE_OPS[op[0]](*op[1:]) for op in ops if op[0] in QUEUE_OPS]
+
+
+def meets_locks(
+    transaction: Txn | Prepare, intents: Intents, shared: list[bytes], exclusive: list[bytes]
+) -> bool:
+    """Whether a prepared transaction is in the way. One that changes a queue has not locked the stored keys
+    that it will write, so it also conflicts with an administrator's transaction that reads any of them."""
+    read_queues = (Layout(name_in(summary_of(key))) for key in shared if is_queue_key(key))
+    return bool(intents.locks) and (
+        intents.is_blocked(shared, exclusive)
+        or any(op.is_read(intents) for op in _queue_ops(transaction))
+        or any(intents.written_under(queue.pins) for queue in read_queues)
+    )
 
 
 def _parts_problem(parts: Txn | Prepare) -> str | None:
@@ -265,7 +297,7 @@ def _branch_problem(ops: list[Any]) -> str | None:
     for op in ops:
         found = checked_among(op, _BRANCH)
         if found is None:
-            return "a branch holds gets, puts, deletes and incrs"
+            return "a branch holds gets, puts, deletes and incrs, and ops of queues"
         if isinstance(found, Get):
             continue
         if isinstance(found, Put | Delete) and not _CONDITIONS.isdisjoint(found.options or ()):

@@ -437,7 +437,7 @@ def redis_keys(http):
 
 @CASES.add(
     *(f"queue_{each}" for each in ("put", "take", "keepalive", "release", "ack", "info", "list")),
-    "queue_delete",
+    *(f"queue_{each}" for each in ("peek", "dead", "retry", "discard", "delete")),
 )
 def queues(http):
     name = "%" * NAME_BYTES_MAX
@@ -447,7 +447,15 @@ def queues(http):
         token = http("queue_take", name, ttl="1h", headers=JSON)["token"]
         http("queue_keepalive", name, token)
         http(end, name, token)
-    assert http("queue_info", name) in http("queue_list")["queues"]
+    for end in ("queue_retry", "queue_discard"):
+        for _ in range(5):
+            http("queue_put", name, body=ESCAPED)
+            token = http("queue_take", name, max_deliveries=1, headers=JSON)["token"]
+            http("queue_release", name, token, error="e" * 2000)
+        http("queue_dead", name, headers=JSON)
+        http(end, name)
+    http("queue_peek", name, headers=JSON)
+    assert http("queue_info", name)["name"] in [each["name"] for each in http("queue_list")["queues"]]
     http("queue_delete", name, headers={"KV-Timeout": f"{WAIT_S}s"})
 
 

@@ -22,6 +22,7 @@ from tests.sim.clients.key_clients import Client
 from tests.sim.clients.lease_clients import LeaseClient
 from tests.sim.clients.limit_clients import LimitClient
 from tests.sim.clients.lock_clients import LockClient
+from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.probers import Prober
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.tally_clients import TallyClient
@@ -133,7 +134,8 @@ def queues(stage: Stage) -> Sequence[Caller]:
         for number in range(130, 134)
     ]
     clients[0].crowd = clients
-    return clients
+    payers = () if stage.omits(rng, 0.5) else range(134, 137)
+    return [*clients, *(PaymentClient(stage.cluster, each, stage.rng_of(f"queue/{each}")) for each in payers)]
 
 
 def limits(stage: Stage) -> Sequence[Caller]:

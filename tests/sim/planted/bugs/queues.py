@@ -10,12 +10,16 @@ from msgspec.structs import replace
 
 from kvstore.service.queue_takes import Lines, Taking
 from kvstore.service.queues import Queue
-from kvstore.store.queues.apply import StoredQueue
 from kvstore.store.queues.layout import Hold, decoded
+from kvstore.store.queues.stored import StoredQueue
+from kvstore.store.txn import apply as txn
+from kvstore.store.txn.intents import Intents
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/apps/test_queues.py::test_"
 CROWD = TESTS + "the_checker_accepts_a_crowd_that_loses_its_leader"
+TOTAL = "tests/sim/stories/apps/test_queue_transactions.py::test_the_total_is_exact_after_kills_and_a_split"
+UNITS = "tests/unit/store/queues/test_failing_jobs.py::test_"
 
 
 @planted(0, "a hold ends after a tenth of its TTL", shown_by=CROWD, sign="two holders")
@@ -31,15 +35,14 @@ def item_comes_back_early() -> Iterator[None]:
 
 @planted(0, "an item that comes back is deleted", shown_by=CROWD, sign="is lost")
 def returned_item_is_dropped() -> Iterator[None]:
-    next_item = StoredQueue.next_item
+    due = StoredQueue.due
 
-    def dropping(queue: StoredQueue) -> Any:
-        found = next_item(queue)
-        if found is None or found[1] is None:
-            return found
-        return queue.delete(*found)
+    def dropping(queue: StoredQueue, count: int) -> Any:
+        for item_id, hold in due(queue, count):
+            queue.delete(item_id, hold.due_ms)
+        return iter(())
 
-    with patch.object(StoredQueue, "next_item", dropping):
+    with patch.object(StoredQueue, "due", dropping):
         yield
 
 
@@ -100,4 +103,32 @@ def takes_fight_over_the_head() -> Iterator[None]:
         return await ready_count(lines, key, line) and len(line)
 
     with patch.object(Lines, "_ready_count", everybody):
+        yield
+
+
+@planted(0, "a transaction commits although its hold has ended", shown_by=TOTAL, sign="was ordered")
+def lost_hold_commits() -> Iterator[None]:
+    with patch.object(txn, "_lost_item", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "a take ignores a prepared acknowledgement",
+    shown_by=UNITS + "a_prepared_acknowledgement_pins_its_item_and_no_other",
+    sign="a pinned item is delivered",
+)
+def pinned_item_is_redelivered() -> Iterator[None]:
+    with patch.object(Intents, "written_under", lambda *_: []):
+        yield
+
+
+@planted(
+    0,
+    "every redelivery goes ahead of fresh items",
+    shown_by=UNITS + "a_first_redelivery_goes_ahead_and_later_ones_take_turns",
+    sign="fresh items starve",
+)
+def failing_jobs_never_take_turns() -> Iterator[None]:
+    with patch.object(Hold, "takes_turns", False):
         yield

@@ -228,6 +228,7 @@ class Copies(Scenario):
                 self.cluster.count(f"differing {row}")
         if wrong:
             raise Wrong(*wrong)
+        self._patiently(partial(trials.count_jobs, ports))
         self._patiently(partial(trials.revoke_all, ports))
         _stop(target)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from base64 import b64decode
 
 from tests.sim.runs.copies.ports import Failed, Ports
-from tests.sim.runs.copies.workload import TRIPLET
+from tests.sim.runs.copies.workload import JOB_COUNTS, TRIPLET
 
 
 def read_without_mirror(standby: Ports) -> None:
@@ -15,7 +15,16 @@ def read_without_mirror(standby: Ports) -> None:
     except Failed:
         return
     _read_history(standby)
+    count_jobs(standby)
     standby.redis(1, "KEYS *")
+
+
+def count_jobs(ports: Ports) -> None:
+    """No cut, witnessed or not, may separate a put or an acknowledgement from the keys of its transaction."""
+    counted = sum(int(each["value"]) for each in ports.http("GET", f"/v1/kv?prefix={JOB_COUNTS}")["items"])
+    queue = ports.http("GET", "/v1/queues/counted")
+    if counted != queue["waiting"] + queue["held"]:
+        raise Failed(f"transactions have counted {counted} jobs, and the queue is {queue}")
 
 
 def revoke_all(ports: Ports) -> None:

@@ -117,6 +117,7 @@ def _lists(ports: Ports) -> Things:
         for each in ports.http("GET", f"/v1/{kind}")[kind]:
             if kind == "quotas" and each["used_keys"] is None:
                 raise Failed("the use of a quota is not counted yet")
+            each.pop("oldest_ms", None)  # It grows. The times that it follows from are in keys.
             yield f"{kind[:-1]} {each.get('name') or each[kind[:-1]]}", each
 
 

@@ -30,6 +30,8 @@ NOT_BY_CLIENTS = {
     "kv.SetLimits": "it holds settings, of which each cluster has its own",
     "kv.CompactHistory": "it deletes only history",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
+    "queues.Enqueue": "from feature level 4 on, Append takes its place",
+    "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
 }
 """By the name of an op, or of a package with a dot."""
 LONG_S, BRIEF_S = 3000, 2
@@ -38,6 +40,8 @@ THINK_S = 0.15
 LOCKS = ("locks/lock", "locks/semaphore", "elections/election")
 TRIPLET = b"thrice"
 """Begins a value that one transaction writes to three of etcd's keys."""
+JOB_COUNTS = "job-count"
+"""The keys with this prefix add up to the length of the queue `counted`."""
 DATABASES = (0, 1)
 SCRIPTS = [f"return({number})" for number in range(3)]
 COUNTER = {"policy": "calls", "subject": "user:ann"}
@@ -208,7 +212,7 @@ def lock(user: User) -> None:
         user.http("DELETE", f"/v1/{path}/{token}")
 
 
-@causes("queues", "Enqueue Take Extend Acknowledge GiveBack Purge")
+@causes("queues", "Append TakeInTurn Extend Acknowledge GiveBack Purge")
 def work(user: User) -> None:
     queue = f"/v1/queues/{user.name('queue', 2)}"
     for _ in range(user.rng.randint(1, 2)):
@@ -216,6 +220,25 @@ def work(user: User) -> None:
     held = f"{queue}/" + user.http("POST", f"{queue}/take?ttl={user.ttl_s()}")["token"]
     ends = [("POST", f"{held}/{end}") for end in ("ack", "release", f"release?delay={LONG_S}")]
     user.http(*user.rng.choice((*ends, ("PUT", f"{held}/keepalive"), ("DELETE", queue))))
+
+
+@causes("queues", "Fail ClearDead")
+def fail_jobs(user: User) -> None:
+    queue = "/v1/queues/failing"
+    for delay_s in (0, LONG_S):
+        user.http("POST", f"{queue}/items?delay={delay_s}", user.value())
+    token = user.http("POST", f"{queue}/take?ttl={LONG_S}&max_deliveries=1")["token"]
+    user.http(*user.rng.choice((("POST", f"{queue}/retry"), ("DELETE", f"{queue}/dead"))))
+    user.http("POST", f"{queue}/{token}/release?error=failed")
+
+
+@causes("queues", "Complete")
+def work_in_transactions(user: User) -> None:
+    job = {"op": "enqueue", "queue": "counted", "value": "job"}
+    user.http("POST", "/v1/txn", {"then": [{"op": "incr", "key": user.name(JOB_COUNTS, 3)}, job]})
+    token = user.http("POST", f"/v1/queues/counted/take?ttl={LONG_S}")["token"]
+    ack = {"op": "ack", "queue": "counted", "token": token}
+    user.http("POST", "/v1/txn", {"then": [{"op": "incr", "key": user.name(JOB_COUNTS, 3), "by": -1}, ack]})
 
 
 # ---- applications, users and quotas --------------------------------------------------------------

@@ -48,7 +48,7 @@ def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, toke
     assert run(*restore).exit_code == 0
     assert "still matches" in run(*restore).stderr
     with Client(*new.endpoints) as kv:
-        assert kv.fetch("GET", "/v1/queues/q") == {"name": "q", "waiting": 1, "held": 2}
+        assert kv.fetch("GET", "/v1/queues/q").items() >= {"name": "q", "waiting": 1, "held": 2}.items()
         with kv.queue("q").take(wait=0) as job:
             assert job.value == b"back"
         assert kv.queue("q").take(wait=0) is None

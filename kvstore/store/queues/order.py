@@ -1,0 +1,29 @@
+"""Which item of a queue comes next.
+
+An item that has come back for the first time goes ahead, because its worker has probably just died. Items
+that have come back more often, or that were put with a delay, take turns with fresh ones. So jobs that always
+fail get at most every second delivery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from kvstore.store.queues.layout import Hold, Summary
+
+LOOKED_AT_MAX: Final = 16
+"""One take looks at this many of the items that are due."""
+
+
+class Due(NamedTuple):
+    """An item whose hold or delay has ended."""
+
+    item_id: int
+    hold: Hold
+
+
+def next_due(summary: Summary, due: Iterable[Due]) -> Due | None:
+    """Chooses among `due`, which is in the order of return. None means the first fresh item, if any."""
+    is_fresh_turn = summary.is_fresh_turn and summary.fresh_count > 0
+    return next((each for each in due if not (is_fresh_turn and each.hold.takes_turns)), None)

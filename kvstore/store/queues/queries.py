@@ -1,0 +1,117 @@
+"""Queries that show the items of a queue without taking them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import NO_ATTRIBUTES, Attributes, Meta
+from kvstore.store.ops import Count, Packed
+from kvstore.store.queries import Query, since_level
+from kvstore.store.queues.layout import Death, Hold, Layout, Summary, decoded, due_parts, id_in, put_at_ms
+from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
+from kvstore.store.results import Fields
+
+DEAD_LISTED_MAX: Final = 100
+DEAD_LISTED_BYTES_MAX: Final = 4 << 20
+"""A page of dead letters ends with the one that reaches either bound."""
+
+
+class FrontAnswer(Fields):
+    item_id: int | None = None
+    """The item that a take would get."""
+    deliveries: int = 0
+    value: bytes | None = None
+    due_ms: int | None = None
+    """The shard clock since which an item that was held or delayed has been waiting, at the longest."""
+    put_at_ms: int | None = None
+    """The Unix time at which the first fresh item was put, if that is known."""
+
+    def waited_ms(self, clock_ms: int, unix_ms: int) -> int:
+        """How long the item that has waited longest has been ready to be taken."""
+        return max(0, clock_ms - (self.due_ms or clock_ms), unix_ms - (self.put_at_ms or unix_ms))
+
+
+@since_level(4)
+class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
+    READS_KEYS = True
+    name: bytes
+    clock_ms: Count
+    with_value: bool
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        layout, found = Layout(self.name), FrontAnswer()
+        summary = decoded(_read(engine, layout.summary)[0], Summary) or Summary(0, 0)
+        due = [each for each in self._due(engine, layout, summary) if not each.hold.is_last]
+        if due:
+            found.due_ms = due[0].hold.due_ms
+        if summary.fresh_count > 0:
+            found.item_id = summary.first_id
+            found.put_at_ms = put_at_ms(_read(engine, layout.item(summary.first_id))[1])
+        if chosen := next_due(summary, due):
+            found.item_id, found.deliveries = chosen.item_id, chosen.hold.deliveries
+        if self.with_value and found.item_id is not None:
+            found.value = _read(engine, layout.item(found.item_id))[0]
+        return found.as_list()
+
+    def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
+        if not summary.may_have_due(self.clock_ms):
+            return
+        start, end = (keys.HEAD + layout.due(due_ms) for due_ms in (summary.floor_ms, self.clock_ms + 1))
+        for _, item_id in [due_parts(key) for key, _ in islice(engine.scan(start, end), LOOKED_AT_MAX)]:
+            if hold := decoded(_read(engine, layout.hold(item_id))[0], Hold):
+                yield Due(item_id, hold)
+
+
+@since_level(4)
+class Decided(Query[None], frozen=True, tag="queue_decided"):
+    """Waits for the transactions that are about to change the queue. Other shards may show them already."""
+
+    name: bytes
+
+    def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
+        pins = Layout(self.name).pins
+        return [key for key in locked if key.startswith(pins)]
+
+    def answer(self, engine: Engine, meta: Meta) -> None:
+        return None
+
+
+class DeadRow(Fields):
+    item_id: int
+    deliveries: int
+    error: str
+    value: bytes
+
+
+class DeadPage(Fields):
+    rows: list[Packed]
+    """Each is a `DeadRow`."""
+    has_more: bool
+
+
+@since_level(4)
+class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
+    READS_KEYS = True
+    name: bytes
+    after_id: Count
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        layout, rows, byte_count = Layout(self.name), [], 0
+        start, end = (keys.HEAD + layout.death(item_id) for item_id in (self.after_id + 1, (1 << 64) - 1))
+        found = list(islice(engine.scan(start, end), DEAD_LISTED_MAX + 1))
+        for key, head in found[:DEAD_LISTED_MAX]:
+            death = decoded(records.value_and_attributes(head)[0], Death) or Death(0, "")
+            value = _read(engine, layout.item(id_in(key)))[0] or b""
+            rows.append(DeadRow(id_in(key), death.deliveries, death.error, value).as_list())
+            if (byte_count := byte_count + len(value)) >= DEAD_LISTED_BYTES_MAX:
+                break
+        return DeadPage(rows, len(rows) < len(found)).as_list()
+
+
+def _read(engine: Engine, key: bytes) -> tuple[bytes | None, Attributes]:
+    head = engine.get(keys.HEAD + key)
+    return (None, NO_ATTRIBUTES) if head is None else records.value_and_attributes(head)

@@ -1,0 +1,180 @@
+"""Reads and changes the keys of one queue, and keeps its summary true. `layout.py` describes the keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+import msgspec
+
+from kvstore.store.format import keys, records
+from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
+from kvstore.store.kv import mvcc
+from kvstore.store.ops import INT64_MAX
+from kvstore.store.queues.layout import (
+    DELAYED_IDS,
+    Death,
+    Hold,
+    Layout,
+    Summary,
+    decoded,
+    due_key_of,
+    due_parts,
+    encoded,
+    hold_in,
+    id_in,
+    item_attributes,
+)
+from kvstore.store.queues.ops import Append, HolderOp
+from kvstore.store.queues.order import Due
+from kvstore.store.results import Ok
+from kvstore.store.write_batch import WriteBatch
+
+
+def _read(batch: WriteBatch, key: bytes) -> bytes | None:
+    head = batch.head(keys.HEAD + key)
+    return None if head is None else records.value_and_attributes(head)[0]
+
+
+def _write(
+    batch: WriteBatch, key: bytes, value: bytes | None, attributes: Attributes = NO_ATTRIBUTES
+) -> None:
+    old = batch.head(keys.HEAD + key)
+    if value is not None:
+        mvcc.write_head(batch, key, old, value, attributes)
+    elif old is not None:
+        mvcc.remove(batch, key, CHANGE_DELETE, old)
+
+
+def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> None:
+    """Writes a hold that was copied when its shard's clock was at `clock_ms`, in place of any that has its
+    key. This shard's clock is ahead of that one, so the summary's floor stays true."""
+    if (copied := hold_in(key, value)) is None:
+        return
+    if (old := hold_in(key, _read(batch, key))) is not None:
+        _write(batch, due_key_of(key, old), None)
+    hold = copied.moved(clock_ms, batch.clock_ms)
+    _write(batch, key, encoded(hold))
+    _write(batch, due_key_of(key, hold), b"")
+
+
+class StoredQueue:
+    """Reads and changes one queue for one op, as a context manager. Its end writes the summary."""
+
+    def __init__(self, batch: WriteBatch, name: bytes) -> None:
+        self.batch = batch
+        self.keys = Layout(name)
+        self._stored = self.read(self.keys.summary)
+        # Each put takes a revision, so these ids exceed all that an earlier queue of this name has had.
+        self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
+
+    def __enter__(self) -> StoredQueue:
+        self.batch.share_revision(True)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:
+            self.write_summary()
+        self.batch.share_revision(False)
+
+    def write_summary(self) -> None:
+        summary = self.summary
+        if summary.serial <= self.batch.revision:
+            summary.serial = 0
+        value = encoded(summary) if summary.has_items or summary.serial else None
+        if value != self._stored:
+            self.write(self.keys.summary, value)
+
+    def read(self, key: bytes) -> bytes | None:
+        return _read(self.batch, key)
+
+    def write(self, key: bytes, value: bytes | None) -> None:
+        _write(self.batch, key, value)
+
+    def hold(self, item_id: int) -> Hold | None:
+        return decoded(self.read(self.keys.hold(item_id)), Hold)
+
+    def hold_of(self, op: HolderOp[Ok]) -> Hold | None:
+        """The hold that the op's token names, unless it has ended."""
+        hold = self.hold(op.item_id)
+        is_held = hold is not None and hold.secret == op.secret and self.batch.clock_ms < hold.due_ms
+        return hold if is_held else None
+
+    def write_hold(self, item_id: int, hold: Hold, old_due_ms: int | None) -> None:
+        summary = self.summary
+        summary.floor_ms = min(summary.floor_ms, hold.due_ms) if summary.hold_count else hold.due_ms
+        if old_due_ms is None:
+            summary.hold_count += 1
+        if old_due_ms != hold.due_ms:
+            if old_due_ms is not None:
+                self.write(self.keys.due(old_due_ms, item_id), None)
+            self.write(self.keys.due(hold.due_ms, item_id), b"")
+        self.write(self.keys.hold(item_id), encoded(hold))
+
+    def first_holds(self, count: int) -> list[tuple[int, int]]:
+        """The deadlines and item ids of the holds that end first. It raises the floor to the first."""
+        summary = self.summary
+        start, end = (keys.HEAD + self.keys.due(due_ms) for due_ms in (summary.floor_ms, INT64_MAX))
+        found = [due_parts(key) for key, _ in islice(self.batch.scan(start, end), count)]
+        if found:
+            summary.floor_ms = found[0][0]
+        if len(found) < count:
+            summary.hold_count = len(found)
+        return found
+
+    def due(self, count: int) -> Iterator[Due]:
+        """Yields up to `count` items whose hold has ended, but none that a transaction has pinned."""
+        clock_ms = self.batch.clock_ms
+        if not self.summary.may_have_due(clock_ms):
+            return
+        pinned = {*self.batch.intents.written_under(self.keys.item_pins)}
+        for due_ms, item_id in self.first_holds(count + len(pinned)):
+            if due_ms <= clock_ms and self.keys.item_pin(item_id) not in pinned:
+                hold = self.hold(item_id) or Hold(b"", 0, 0, due_ms)
+                yield Due(item_id, msgspec.structs.replace(hold, due_ms=due_ms))
+
+    def append(self, op: Append) -> int:
+        summary = self.summary
+        summary.serial = max(summary.serial, self.batch.revision) + 1
+        if op.delay_ms:
+            # A restored queue may have ids from a shard with a higher revision.
+            while self.read(self.keys.item(DELAYED_IDS + summary.serial)) is not None:
+                summary.serial += 1
+            item_id = DELAYED_IDS + summary.serial
+            self.schedule(item_id, op.delay_ms)
+        else:
+            item_id, summary.next_id = summary.next_id, summary.next_id + 1
+        _write(self.batch, self.keys.item(item_id), op.value, item_attributes(op.unix_ms))
+        return item_id
+
+    def schedule(self, item_id: int, delay_ms: int) -> None:
+        self.write_hold(item_id, Hold(b"", 0, 0, self.batch.clock_ms + delay_ms, is_scheduled=True), None)
+
+    def delete(self, item_id: int, due_ms: int | None) -> None:
+        self.write(self.keys.item(item_id), None)
+        if due_ms is not None:
+            self._delete_hold(item_id, due_ms)
+
+    def _delete_hold(self, item_id: int, due_ms: int) -> None:
+        self.write(self.keys.hold(item_id), None)
+        self.write(self.keys.due(due_ms, item_id), None)
+        self.summary.hold_count -= 1
+
+    def bury(self, item_id: int, hold: Hold, error: str) -> None:
+        """Turns an item into a dead letter."""
+        self._delete_hold(item_id, hold.due_ms)
+        self.write(self.keys.death(item_id), msgspec.json.encode(Death(hold.deliveries, error)))
+        self.summary.dead_count += 1
+
+    def dead_ids(self, first_id: int, last_id: int, count: int) -> list[int]:
+        if not self.summary.dead_count or first_id > last_id:
+            return []
+        start, end = (keys.HEAD + self.keys.death(each) for each in (first_id, last_id + 1))
+        found = [id_in(key) for key, _ in islice(self.batch.scan(start, end), count)]
+        if (first_id, last_id) == (0, INT64_MAX) and len(found) < count:
+            self.summary.dead_count = len(found)
+        return found
+
+    def forget_death(self, item_id: int) -> None:
+        self.write(self.keys.death(item_id), None)
+        self.summary.dead_count = max(0, self.summary.dead_count - 1)
