@@ -93,6 +93,7 @@ node.meta.access: CALLERS_MAX
 node.meta.upgrade: NAMED_MAX
 node.moves.driver: ADDING_MAX
 node.peers.in_links: SOCKETS_PER_LANE_MAX
+node.peers.lanes: DOUBLINGS_MAX
 node.peers.links: STRANGERS_MAX
 ports.redis.service.key_counts: SKIPPED_MAX
 store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
@@ -105,6 +106,7 @@ base.runtime.gathering: WRITES_MIN
 node.scrub.exchange: RUNNING_MAX
 node.scrub.reading: REST_S_MAX
 node.scrub.repair: LAG_ENTRIES_MAX
+node.settings_of: LINK_CHECK_MS_MIN
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
 node.splits.copy: UNFLUSHED_RECORDS_MAX
@@ -175,6 +177,7 @@ store.leases.queries: LIST_MAX SEEKS_MAX
 store.locks.ops: CLAIM_BYTES_MIN CLAIM_BYTES_MAX
 store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
 store.queues.apply: PURGED_MAX
+store.queues.order: LOOKED_AT_MAX
 store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
