@@ -84,13 +84,11 @@ class Lanes:
         """The peers that run, but whose link fails in some direction, each with the checks since then."""
         self.unlinked: tuple[NodeId, ...] = ()
         """The peers without a working link, whether they run or not."""
+        self.congested: dict[NodeId, int] = {}
+        """The peers whose append lane delivers, but late, each with the check that last showed it."""
         self.on_loss: Callable[[NodeId], None] = lambda node: None
         """Called when calls to a peer or its replies were probably lost, and another way is open."""
         host.register({LaneProbe: self.on_probe, LaneReport: self.on_report})
-
-    def stalled(self) -> tuple[NodeId, ...]:
-        """The running peers to which a connection has stalled, and no large probe has passed since."""
-        return tuple(node for node in self.broken if self._links[node].is_stalled)
 
     def unlinked_of(self, node: NodeId) -> tuple[NodeId, ...]:
         """What a peer in `broken` reports as its own `unlinked`."""
@@ -109,6 +107,7 @@ class Lanes:
         self._number += 1
         self._links = {node: self._links.get(node) or Link() for node in host.peers}
         self.broken = {node: count + 1 for node, count in self.broken.items() if node in self._links}
+        self.congested = {node: seen for node, seen in self.congested.items() if self._is_fresh(seen)}
         for node in host.frames.relays.keys() - self._links.keys():
             del host.frames.relays[node]
         unlinked = []
@@ -170,6 +169,9 @@ class Lanes:
         link.reported_at, link.unlinked = now, report.unlinked
         if relay is not None and (relay == link.relay or link.relayed_at < now - 1):
             link.relay, link.relayed_at = relay, now
+        appends = link.lanes[Lane.APPEND]
+        if 0 < appends.waits_since < now and appends.arrived_bytes != report.byte_counts[Lane.APPEND]:
+            self.congested[node] = now
         for lane, out in link.lanes.items():
             if was_silent or out.arrived_bytes != report.byte_counts[lane]:
                 out.arrived_bytes, out.moved_at = report.byte_counts[lane], now

@@ -46,6 +46,8 @@ DOUBT_S = 1.0
 RESEND_S = 2.0
 """A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
 no client that would ask again under the same identity."""
+SMALL_REPLY_BYTES = 1 << 10
+"""A smaller reply overtakes the entries that fill a thin link."""
 LARGE_REPLY_BYTES = 8 << 10
 """A reply of this size is sent at once, so that it counts in the link's backlog (`held_reads.py`)."""
 
@@ -345,7 +347,9 @@ class ForwardReceiver:
         return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
 
     def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
-        if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+        if node in self._host.lanes.congested and len(reply.payload) < SMALL_REPLY_BYTES:
+            self._host.post(node, Lane.CONTROL, reply)
+        elif len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
             self._host.post(node, Lane.APPEND, reply)
         else:
             self._host.frames.send(node, Lane.APPEND, [reply])

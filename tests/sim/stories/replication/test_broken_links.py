@@ -135,6 +135,16 @@ def test_a_thin_link_is_not_dialled_again():
     assert script.replica(N2).machine.revision == script.replica(N1).machine.revision
 
 
+def test_small_replies_overtake_the_entries_on_a_thin_link():
+    script = led_by_n1()
+    script.network.throttle(script.cluster.links_to(N2), mbit_s=0.5)
+    assert script.put(N1, "k", "x" * 500_000).status == 200
+    script.run(1.5)
+    write = script.send(N2, "PUT", "/v1/kv/small", b"1")
+    script.run(0.3)
+    assert write.status == 201
+
+
 def test_a_silent_peer_is_dialled_ever_more_rarely():
     script = led_by_n1()
     script.part(N2)
