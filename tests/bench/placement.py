@@ -31,6 +31,7 @@ def _report(count: int) -> None:
     members = [Member(NodeId(f"n{number}"), f"h{number}", f"z{number % 3}") for number in range(count + 1)]
     plan = partial(plan_placement, shards, replication=3, virtual_nodes=64)
     first, founded = _timed(lambda: plan(members[:-1]))
+    plan = partial(plan, movable=founded.keys())
     joins, joined = _timed(lambda: plan(members, current=founded))
     leaves, left = _timed(lambda: plan(members[1:-1], current=founded))
     tracemalloc.start()

@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
+from typing import Any
 from urllib.parse import quote
 
 import click
 
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.can_stop import can_stop
 from kvstore.cli.cluster.responses import as_object, cores_up, rows_of, troubles_of
 from kvstore.cli.command import LazyGroup
+from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
 from kvstore.rules.access import tokens
 from kvstore.service.diagnosis.samples import single_nodes
 
 POLL_S = 0.5
+STALL_S = 10.0
+"""A wait without progress is explained after this long, even if the balancer reports no obstacle."""
 REQUEST_S = 15.0
 """Default of --timeout: long enough for the elections that follow the death of the node being removed."""
 
+_NO_OBSTACLE = "`kvctl cluster status` shows the moves, which need leaders and placement.moves_max above 0"
 _COLUMNS = (
     "id", "client", "peer", "host", "zone", "weight", "up", "state", "replicas", "leaders", "troubles"
 )  # fmt: skip
@@ -108,27 +114,29 @@ def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool) -> None:
     """Drain NODE, then remove it from the cluster. Its process exits, and its id cannot be used again.
 
     Refused if too few nodes would remain for its replicas, or if a shard would lose its majority. The removal
-    continues even if this command is interrupted.
+    continues even if this command is interrupted. With --dead, --timeout limits the whole wait (exit code 6).
 
     \b
     Examples:
       kvctl node rm n3
       kvctl node rm --dead n3
     """
-    _drain_or_remove(
-        settings, "DELETE", _path(node_id) + ("?dead=1" if dead else ""), node_id, no_wait=no_wait
-    )
+    path, wait_s = _path(node_id) + ("?dead=1" if dead else ""), settings.timeout_if_given() if dead else None
+    _drain_or_remove(settings, "DELETE", path, node_id, no_wait=no_wait, wait_s=wait_s)
 
 
 def _path(node_id: str) -> str:
     return f"/v1/nodes/{quote(node_id, safe='')}"
 
 
-def _drain_or_remove(settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool) -> None:
+def _drain_or_remove(
+    settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool, wait_s: float | None = None
+) -> None:
+    began = advanced_at = time.monotonic()
     is_drained = path.endswith("/drain")
     with settings.client() as client:
         left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
-        reported = None
+        reported = explained = None
         while not no_wait:
             rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
             # A main node's id means its machine, so the machines come first.
@@ -138,10 +146,25 @@ def _drain_or_remove(settings: Settings, method: str, path: str, node_id: str, *
                 break
             if left != reported:
                 settings.hint(f"{node_id}: {left} replicas left")
-                reported = left
+                reported, advanced_at = left, time.monotonic()
+            obstacle = _obstacle(rows)
+            if wait_s is not None and time.monotonic() - began >= wait_s:
+                problem = f"{node_id} has {left} replicas left after {wait_s:g} s: {obstacle or _NO_OBSTACLE}"
+                raise Failure(problem, exit_codes.UNAVAILABLE, "the removal continues in the background")
+            if not obstacle and time.monotonic() - advanced_at >= STALL_S:
+                obstacle = _NO_OBSTACLE
+            if obstacle and obstacle != explained:
+                settings.tell(f"waiting for {node_id}: {obstacle}")
+                explained = obstacle
             time.sleep(POLL_S)
     settings.show_on_request({"node": node_id, "moves": left})
     done = f"{left} replicas of {node_id} have yet to move" if left else f"{node_id} is empty"
     if not no_wait and not is_drained:
         done = f"{node_id} is removed"
     settings.hint(done)
+
+
+def _obstacle(rows: Iterable[dict[str, Any]]) -> str:
+    """Returns what the balancer says that it waits for."""
+    troubles = [each for row in rows for each in troubles_of(row) if each.get("name") == "placement"]
+    return "; ".join(str(each.get("detail")) for each in troubles)

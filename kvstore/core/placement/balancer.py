@@ -73,18 +73,22 @@ def starting_map(observed: Observation) -> Placement:
     for shard, desired in sorted(observed.desired.items()):
         group = observed.groups.get(shard)
         start[shard] = desired
-        if group is not None and _is_stuck(desired, group, staying_nodes):
+        if group is None:
+            continue
+        # A move to a silent node may wait for it, unless that holds up a node that is leaving.
+        targets = staying_nodes if staying_nodes.issuperset(group.voters) else staying_nodes - observed.silent
+        if _is_stuck(desired, group, targets):
             staying = (node for node in desired if node in group.voters)
             start[shard] = *staying, *(voter for voter in group.voters if voter not in desired)
     return start
 
 
-def _is_stuck(desired: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]) -> bool:
-    """Whether the shard is moving to a node that is itself leaving or removed, or is dropping a voter that
+def _is_stuck(desired: Sequence[NodeId], group: ObservedShard, targets: Set[NodeId]) -> bool:
+    """Whether the shard is moving to a node that is not among the `targets`, or is dropping a voter that
     has become necessary for a live majority."""
     if {*desired} < {*group.voters}:
         return 2 * len(group.live.intersection(desired)) <= len(desired)
-    return not staying >= {*desired} - {*group.voters}
+    return not targets >= {*desired} - {*group.voters}
 
 
 def next_steps(
@@ -100,6 +104,7 @@ def next_steps(
     other move only improves the balance. The shards in `held` get only repairs."""
     start, staying = starting_map(observed), _staying(observed)
     hosts = {each.node: each.host for each in observed.members}
+    loads = Counter(node for nodes in plan.values() for node in nodes)
     under_way = to_come = 0
     waiting = [
         *_without_successor(observed.members, plan, replication),
@@ -129,6 +134,9 @@ def next_steps(
             changed = _without_one(desired, planned, group, staying)
         elif coming:
             able = [node for node in coming if node not in observed.silent]
+            if not able and not staying.issuperset(desired):
+                able = _substitutes(observed, staying.intersection(desired), coming[0], loads)[:1]
+                loads.update(able)
             leaving = [node for node in desired if node not in planned]
             sources = [node for node in leaving if node in group.lost]
             is_short = len(desired) < len(planned)
@@ -196,6 +204,31 @@ def is_moving(shard: ShardId, observed: Observation) -> bool:
 
 def _is_moving(desired: Sequence[NodeId], group: ObservedShard) -> bool:
     return bool(group.learners) or {*group.voters} != {*desired}
+
+
+def _substitutes(
+    observed: Observation, kept: Set[NodeId], planned: NodeId, loads: Counter[NodeId]
+) -> list[NodeId]:
+    """The nodes that can join `kept` in place of the silent node `planned`, the best first. They share a host
+    with `kept` only if `planned` does."""
+    holders = [each for each in observed.members if each.node in kept]
+    hosts, zones = {each.host for each in holders}, Counter(each.zone for each in holders)
+    may_share_host = any(each.node == planned and each.host in hosts for each in observed.members)
+    options = [
+        (
+            each.node in observed.full,
+            each.host in hosts,
+            zones[each.zone],
+            loads[each.node] / each.weight,
+            each.node,
+        )
+        for each in observed.members
+        if not each.is_leaving
+        and each.node not in observed.silent
+        and machine_of(each.node) not in map(machine_of, kept)
+        and (may_share_host or each.host not in hosts)
+    ]
+    return [node for *_, node in sorted(options)]
 
 
 def _exchange(

@@ -6,7 +6,7 @@ The rules, strongest first:
 2. So does a machine (`Member.host`), if there are at least `replication` machines.
 3. A node holds at most 1.25 times its fair share (by weight, rounded up) and at least its fair share rounded
    down. When an existing placement is changed, a node is filled up only if it is empty, or short by more than
-   a quarter of its share and more than one replica. So manual moves and small imbalances are left alone.
+   a quarter of its share and more than one replica.
 4. Replicas move only if the rules above require it: a node added to n others receives about 1/(n+1) of the
    replicas, and nothing else moves.
 5. A shard's replicas are in different zones, and on different machines where rule 2 does not apply.
@@ -16,6 +16,9 @@ If a shard has more replicas than `replication`, it keeps those that are spread 
 and among them those on the emptiest nodes. Shards count alike whatever the width of their ranges, because all
 are equally wide again when a round of splits ends.
 
+Last, the balancer has every node brought to its share, rounded up or down, by moves that keep rule 5 and
+leave manual moves alone.
+
 A move required by rules 1 to 3 also improves the spread over zones if it can, but a bad spread alone causes
 no move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
 
@@ -23,7 +26,7 @@ A node and the extra nodes on its other cores count as one node in all these rul
 among them.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
 from functools import partial
 from math import ceil, floor
@@ -50,11 +53,13 @@ def plan_placement(
     replication: int,
     virtual_nodes: int,
     current: Mapping[ShardId, Sequence[NodeId]] | None = None,
+    movable: Set[ShardId] = frozenset(),
 ) -> Placement:
     """Return the nodes of every data shard and of the meta shard, each shard's preferred leader first.
 
     `current` is the placement to start from; its nodes that are not in `members` are dropped. With fewer
-    members than `replication`, every member holds every shard."""
+    members than `replication`, every member holds every shard. Only `movable` shards even out small
+    imbalances."""
     assert members, "a placement needs members"
     present = current or {}
     staying = [member for member in members if not member.is_leaving]
@@ -64,13 +69,14 @@ def plan_placement(
     if any(is_extra(member.node) for member in members):
         machines = Machines(members, present)
         plan = partial(plan_placement, shard_map, replication=replication, virtual_nodes=virtual_nodes)
-        return machines.on_cores(plan(machines.members(), current=machines.current()))
+        return machines.on_cores(plan(machines.members(), current=machines.current(), movable=movable))
     draft = _Draft(shard_map, staying, replication, virtual_nodes, is_change=bool(present))
     draft.keep(present)
     draft.fill()
     draft.redirect()
     draft.lift()
     draft.relieve()
+    draft.even_out(movable)
     firsts = {shard: nodes[0] for shard, nodes in present.items() if nodes}
     leaders = spread_leaders(draft.holders, firsts)
     placement = {}
@@ -183,6 +189,26 @@ class _Draft:
                 below_most = {each for each in self.held if len(self.held[each]) < self.most[each]}
                 if not (self._shift(node, below_usual) or self._shift(node, below_most)):
                     break
+
+    def even_out(self, movable: Set[ShardId]) -> None:
+        """Move replicas from nodes above their rounded share to nodes below it. A node gives only if all its
+        shards are `movable`, so that no move undoes or compensates for a manual one."""
+        if not movable:
+            return
+        givers = {node for node, held in self.held.items() if held <= movable}
+        for bound in (self.fewest, self.usual):
+            for target in sorted(self.sites, key=self._fullness):
+                while len(self.held[target]) < bound[target]:
+                    offers = (
+                        Move(shard, giver, target)
+                        for _, giver in self.givers
+                        if giver in givers
+                        and len(self.held[giver]) > bound[giver]
+                        and (shard := self._best_offer(giver, target, may_crowd=False)) is not None
+                    )
+                    if (move := next(offers, None)) is None:
+                        break
+                    self._move(move)
 
     def allows(self, shard: ShardId, node: NodeId, leaving: NodeId | None = None) -> bool:
         """Whether rules 1 and 2 let `node` hold the shard, once the node `leaving` no longer holds it."""

@@ -47,7 +47,9 @@ def symptoms(vitals: Mapping[NodeId, Vitals], may_lead: Container[NodeId]) -> se
     steady = vitals.keys() - flapping
     for node in steady:
         own = vitals[node]
-        good = own.round_trips_us.keys() - {*own.broken, *own.unsteady}
+        # If only one end has seen lapses, they may have been restarts of the other.
+        mutual = [peer for peer in own.unsteady if peer in vitals and node in vitals[peer].unsteady]
+        good = own.round_trips_us.keys() - {*own.broken, *mutual}
         found |= {Symptom(BAD_LINK, tuple(sorted((node, peer)))) for peer in steady - good - {node}}
     return found
 

@@ -62,7 +62,7 @@ was suspended, not that the other node failed."""
 WRITE_S: Final = 5.0
 WAITING_SHOWN: Final = 3
 
-_Inputs = tuple[tuple[Member, ...], Placement, int, int]
+_Inputs = tuple[tuple[Member, ...], Placement, int, int, set[ShardId]]
 
 
 class Balancer:
@@ -193,7 +193,8 @@ class Balancer:
         self._log_steps(steps)
         for shard, desired in steps.desired.items():
             deadline = self._host.runtime.now() + WRITE_S
-            wanted = partial(_new_record, before=desired_placements.get(shard), desired=desired)
+            record = DesiredPlacement(desired, self._map.is_placed_automatically(shard, shard_map))
+            wanted = partial(_new_record, before=desired_placements.get(shard), desired=record)
             await self._records.replace(placement_key(shard), wanted, deadline)
             if not self._leads(term):
                 return False
@@ -274,10 +275,19 @@ class Balancer:
 
     async def _plan(self, shard_map: ShardMap, observed: Observation) -> Placement:
         settings = self._map.settings
-        inputs = (observed.members, starting_map(observed), settings.replication, settings.virtual_nodes)
+        # Small imbalances can wait until all nodes answer.
+        shards = () if observed.silent else observed.desired
+        movable = {shard for shard in shards if self._map.is_placed_automatically(shard, shard_map)}
+        inputs = (
+            observed.members,
+            starting_map(observed),
+            settings.replication,
+            settings.virtual_nodes,
+            movable,
+        )
         if self._planned is not None and self._planned[0] == inputs:
             return self._planned[1]
-        members, start, replication, virtual_nodes = inputs
+        members, start, replication, virtual_nodes, _ = inputs
         work = partial(
             plan_placement,
             shard_map,
@@ -285,6 +295,7 @@ class Balancer:
             replication=replication,
             virtual_nodes=virtual_nodes,
             current=start,
+            movable=movable,
         )
         plan = await in_thread(self._host.runtime, work, lane="plan")
         self._planned = inputs, plan
@@ -344,8 +355,8 @@ class Balancer:
 
 
 def _new_record(
-    stored: bytes | None, *, before: DesiredPlacement | None, desired: tuple[NodeId, ...]
+    stored: bytes | None, *, before: DesiredPlacement | None, desired: DesiredPlacement
 ) -> bytes | None:
     """Encode the new desired placement, or return None if the stored one no longer equals `before`."""
     present = None if stored is None else decode_placement(stored)
-    return encode(DesiredPlacement(desired)) if present == before else None
+    return encode(desired) if present == before else None

@@ -95,11 +95,13 @@ def is_expected(record: NodeRecord) -> bool:
     return record.state == JOINING and not record.directory
 
 
-class DesiredPlacement(msgspec.Struct, frozen=True):
+class DesiredPlacement(msgspec.Struct, frozen=True, omit_defaults=True):
     """The nodes on which a shard should have its replicas."""
 
     nodes: tuple[NodeId, ...] = msgspec.field(name="homes")
     """Each of these nodes should have a voter. The first is the preferred leader."""
+    is_automatic: bool = False
+    """No operator has chosen any of these nodes. Releases before 0.5 do not record that."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
@@ -247,6 +249,12 @@ class ClusterMap:
         if placement is not None:
             return placement.nodes
         return None if parent is None else self.desired_nodes(parent, shard_map)
+
+    def is_placed_automatically(self, shard: ShardId, shard_map: ShardMap) -> bool:
+        placement, parent = self.desired_placements.get(shard), shard_map.parent_of(shard)
+        if placement is not None:
+            return placement.is_automatic
+        return parent is None or self.is_placed_automatically(parent, shard_map)
 
     def take(self, rows: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
         """Apply records of the meta shard as of `revision`. A value of None is a deletion."""

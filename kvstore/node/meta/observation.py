@@ -40,6 +40,8 @@ def observe(
     def group(each: LedShard) -> ObservedShard:
         leader = node_of(each.leader)
         live = [node_of(v) for v in each.voters if (each.shard, v) in hosted.get(node_of(v), ())]
+        vitals = statuses[leader].vitals
+        unfit = {node for node in live if node in lagging or each.shard in statuses[node].damaged_tablets}
         return ObservedShard(
             leader,
             tuple(dict.fromkeys(map(node_of, each.voters))),
@@ -47,9 +49,7 @@ def observe(
             frozenset(live),
             frozenset(node for node in live if each.shard in statuses[node].ready_to_seal),
             sizes.get((leader, each.shard), 0),
-            frozenset(
-                node for node in live if node in lagging or each.shard in statuses[node].damaged_tablets
-            ),
+            frozenset(unfit).union(vitals.broken if vitals else ()),
         )
 
     return Observation(

@@ -92,8 +92,10 @@ class Splitter:
     async def _pass_on_placement(self, shard: ShardId, children: Placement) -> None:
         """Record the placement that each child has inherited, if it has none. Then delete the parent's."""
         deadline = self._runtime.now() + WRITE_S
+        is_automatic = self._map.is_placed_automatically(shard, self._router.shard_map)
         for child, nodes in children.items():
-            await self._records.create(placement_key(child), encode(DesiredPlacement(nodes)), deadline)
+            record = encode(DesiredPlacement(nodes, is_automatic))
+            await self._records.create(placement_key(child), record, deadline)
         await self._records.delete(placement_key(shard), deadline)
 
     # ---- the seal --------------------------------------------------------------------------------

@@ -39,6 +39,8 @@ def unrest(cluster: SimCluster) -> list[str]:
         else:
             leaders[shard] = leader.name
             complaints += _of_shard(cluster, shard, nodes, leader.node.host.replicas[shard])
+    if any(each.node.balancer.steering.penalized for each in cluster.processes.values()):
+        leaders.clear()  # uneven on purpose
     return complaints or [*_of_shares(_members(cluster_map), cluster_map, desired, leaders)]
 
 
@@ -63,6 +65,7 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, desired: Placement) -
         replication=settings.replication,
         virtual_nodes=settings.virtual_nodes,
         current=desired,
+        movable={each for each in desired if cluster_map.is_placed_automatically(each, cluster.shard_map)},
     )
     for shard, nodes in sorted(plan.items()):
         if {*nodes} != {*desired[shard]}:

@@ -247,3 +247,29 @@ def test_the_next_leader_of_the_meta_shard_continues_balancing() -> None:
             script.restart(leader)
     script.run_until(is_balanced, 90.0, "all have their share")
     script.check()
+
+
+@pytest.mark.slow
+def test_a_removal_does_not_wait_for_a_new_node_that_has_died() -> None:
+    placement = PlacementSettings(down_s=2.0)
+    script = Script(nodes=4, shards=4, edit=lambda config: replace(config, placement=placement))
+    script.start()
+    script.run(3.0)
+    assert script.join(N5) == 201
+    records = script.process(N1).node.cluster_map
+    script.run_until(
+        lambda: N5 in records.nodes and records.nodes[N5].state == "member", 5.0, "n5 is a member"
+    )
+    script.kill(N5)
+    assert script.ask(N1, "DELETE", "/v1/nodes/n2").status == 202
+    script.run_until(lambda: bool(script.exits), 30.0, "n2 is empty and removed")
+    script.restart(N5)
+    script.run_until(lambda: sorted(replicas(script).values()) == [3, 4, 4, 4], 60.0, "the nodes are even")
+    script.check()
+
+
+@pytest.mark.slow
+def test_five_equal_nodes_hold_equally_many_replicas() -> None:
+    script = begin(N4, N5)
+    script.run(30.0)
+    assert [*replicas(script).values()] == [3] * 5, "uneven"

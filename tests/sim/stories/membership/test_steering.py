@@ -117,10 +117,10 @@ def test_leaders_return_later_after_a_relapse_although_the_balancer_has_moved() 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_flapping_node_regains_no_leadership(restarts: bool) -> None:
+def test_a_flapping_node_regains_no_leadership() -> None:
     script = begin(transfer_s=2.0)
     for lapse in range(6):
+        restarts = lapse % 2
         script.kill(N1) if restarts else script.part(N1)
         script.run(0.5 if restarts else 3.0)
         script.restart(N1) if restarts else script.mend()

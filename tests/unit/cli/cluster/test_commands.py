@@ -94,6 +94,18 @@ def test_nobody_has_to_wait_for_it(run: Run, cluster: LiveCluster) -> None:
     assert json.loads(run("node", "rm", "n3", "--no-wait", "-o", "json").stdout) == expected
 
 
+@pytest.mark.slow
+@cluster_of(3, placement=PlacementSettings())
+def test_a_removal_says_why_it_waits_and_ends_at_the_timeout(run: Run, cluster: LiveCluster) -> None:
+    cluster.stop("n3")
+    cluster.advance(5)
+    assert run("node", "rm", "--dead", "n3", "--no-wait").exit_code == 0
+    cluster.advance(10)
+    waited = run("node", "rm", "--dead", "n3", "--timeout", "2s")
+    assert waited.exit_code == 6
+    assert "replicas left after 2 s: n3 keeps" in waited.stderr
+
+
 @cluster_of(3)
 def test_a_removal_that_is_refused_exits_with_7(run: Run, cluster: LiveCluster) -> None:
     refused = run("node", "rm", "n3")

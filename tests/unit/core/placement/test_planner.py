@@ -288,3 +288,35 @@ def test_only_living_shards_are_planned_and_children_stay_where_their_parent_was
     after = plan_placement(split, members, replication=3, virtual_nodes=32, current=before | inherited)
     assert after.keys() == inherited.keys()
     assert moved(inherited, after) <= 3
+
+
+def evened(members: list[Member], current: Placement, *manual: ShardId) -> Placement:
+    movable = current.keys() - manual
+    return plan_placement(SHARDS, members, replication=3, virtual_nodes=32, current=current, movable=movable)
+
+
+def test_equal_nodes_differ_by_one_replica_however_they_come_and_go() -> None:
+    placement = plan(nodes_on_own_hosts(3))
+    for count in (4, 5, 9, 8, 13, 14, 6, 5):
+        placement = evened(nodes_on_own_hosts(count), placement)
+        assert {*loads(placement).values()} <= {floor(3 * ALL_SHARDS / count), ceil(3 * ALL_SHARDS / count)}
+
+
+def test_a_small_imbalance_is_evened_out_unless_it_is_manual() -> None:
+    members = nodes_on_own_hosts(5)
+    placement = evened(members, plan(members))
+    (fullest, _), *_, (emptiest, _) = loads(placement).most_common()
+    shard = next(each for each, nodes in placement.items() if emptiest in nodes and fullest not in nodes)
+    placement[shard] = tuple(fullest if node == emptiest else node for node in placement[shard])
+    assert moved(placement, evened(members, placement)) == 1
+    assert moved(placement, evened(members, placement, shard)) == 0
+
+
+@settings(max_examples=30, deadline=None)
+@given(CLUSTERS)
+def test_evening_out_keeps_the_rules_and_the_zones(members: list[Member]) -> None:
+    before, zones = plan(members, plan(members[:3])), {each.node: each.zone for each in members}
+    after = evened(members, before)
+    assert_keeps_the_rules(members, after, is_change=True)
+    for shard, nodes in after.items():
+        assert len({*map(zones.get, nodes)}) >= len({*map(zones.get, before[shard])})
