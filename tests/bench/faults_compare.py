@@ -188,7 +188,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS), default=list(FAULTS))
-    parser.add_argument("--seconds", type=int, default=30, help="of each fault")
+    parser.add_argument("--seconds", type=int, default=24, help="of each fault")
     parser.add_argument("--etcd", type=Path, metavar="BINARY", help="instead of the one that is built")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()
