@@ -7,8 +7,8 @@ the client counts its TTL from the moment at which it sent the take or the last 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
 
 from kvstore.client import arguments, codec
 from kvstore.client.api_calls import ACCEPT_MSGPACK
@@ -20,6 +20,10 @@ from kvstore.client.session import Ticket
 from kvstore.errors import InvalidArgument, ItemLost, NotApplied
 from kvstore.reserved import queue_tag
 
+T = TypeVar("T")
+
+ERROR_BYTES_MAX = 1000
+"""The error of a release is cut to this length."""
 POLL_S = 10.0
 """How long one request waits for an item."""
 
@@ -32,7 +36,30 @@ class QueueInfo:
     waiting: int
     """The items that a take can get now."""
     held: int
-    """The items that workers hold, or have given back with a delay that has not passed."""
+    """The items that workers hold, or whose delay has not passed."""
+    dead: int = field(default=0, compare=False, repr=False)
+    """The dead letters. Like `oldest_s`, this is left out of `==` and `repr`."""
+    oldest_s: float | None = field(default=None, compare=False, repr=False)
+    """For how many seconds the oldest waiting item has been ready. None below feature level 4."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueItem:
+    """An item that the caller does not hold: the result of `peek`, or a dead letter."""
+
+    id: int
+    """What `put` returned."""
+    value: bytes
+    """The item's bytes."""
+    deliveries: int
+    """How often the item has been taken."""
+    error: str = ""
+    """The last error of a dead letter. Empty if its workers died, or named none."""
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
+        return self.value.decode()
 
 
 class Taken(NamedTuple):
@@ -52,14 +79,14 @@ class QueueCalls:
         self._path = f"/v1/queues/{codec.path_segment(encoded)}"
         self._key = queue_tag(encoded)
 
-    def put(self, value: str | bytes) -> ApiCall[int]:
-        body = codec.value_bytes(value)
-        return ApiCall(Kind.WRITE, "POST", f"{self._path}/items", _field("id"), body, key=self._key)
+    def put(self, value: str | bytes, delay_s: float = 0.0) -> ApiCall[int]:
+        target = codec.query(f"{self._path}/items", delay=_duration(delay_s))
+        return ApiCall(Kind.WRITE, "POST", target, _field("id"), codec.value_bytes(value), key=self._key)
 
-    def take(self, ttl_s: float, wait_s: float) -> ApiCall[Taken | None]:
+    def take(self, ttl_s: float, wait_s: float, deliveries_max: int | None = None) -> ApiCall[Taken | None]:
         def waiting(left_s: float) -> tuple[str, bytes]:
-            wait = codec.milliseconds(left_s) if left_s > 0 else None
-            return codec.query(f"{self._path}/take", ttl=codec.milliseconds(ttl_s), wait=wait), b""
+            ttl, wait = codec.milliseconds(ttl_s), _duration(left_s)
+            return codec.query(f"{self._path}/take", ttl=ttl, wait=wait, max_deliveries=deliveries_max), b""
 
         call = ApiCall(Kind.WRITE, "POST", waiting(wait_s)[0], _taken, b"", (ACCEPT_MSGPACK,), self._key)
         return call._replace(wait_s=wait_s, waiting=waiting)
@@ -77,9 +104,10 @@ class QueueCalls:
     def ack(self, token: str) -> ApiCall[None]:
         return ApiCall(Kind.WRITE, "POST", self._of(token, "ack"), lambda _: None, key=self._key)
 
-    def release(self, token: str, delay_s: float) -> ApiCall[Any]:
-        delay = codec.milliseconds(delay_s) if delay_s else None
-        target = codec.query(self._of(token, "release"), delay=delay)
+    def release(self, token: str, delay_s: float, error: str = "") -> ApiCall[Any]:
+        """Nodes below feature level 4 refuse an `error`."""
+        cut = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+        target = codec.query(self._of(token, "release"), delay=_duration(delay_s), error=cut.encode() or None)
         return ApiCall(Kind.WRITE, "POST", target, lambda _: None, key=self._key)
 
     def info(self) -> ApiCall[QueueInfo]:
@@ -90,8 +118,34 @@ class QueueCalls:
     def delete(self) -> ApiCall[int]:
         return ApiCall(Kind.WRITE, "DELETE", self._path, _field("deleted"), key=self._key, is_long=True)
 
+    def peek(self) -> ApiCall[QueueItem | None]:
+        def decode(reply: Reply) -> QueueItem | None:
+            return None if reply.status == 204 else _item(codec.document(reply))
+
+        return ApiCall(Kind.READ, "GET", f"{self._path}/peek", decode, b"", (ACCEPT_MSGPACK,), self._key)
+
+    def dead_page(self, cursor: str | None) -> ApiCall[tuple[list[QueueItem], str | None]]:
+        """The result is a page of dead letters, and the cursor of the next."""
+        target = codec.query(f"{self._path}/dead", cursor=cursor)
+        return ApiCall(Kind.READ, "GET", target, _page("items", _item), b"", (ACCEPT_MSGPACK,), self._key)
+
+    def retry_dead(self, item_id: int | None) -> ApiCall[int]:
+        return self._clear_dead("POST", "retry", "retried", item_id)
+
+    def delete_dead(self, item_id: int | None) -> ApiCall[int]:
+        return self._clear_dead("DELETE", "dead", "deleted", item_id)
+
+    def _clear_dead(self, method: str, action: str, counted: str, item_id: int | None) -> ApiCall[int]:
+        only = None if item_id is None else arguments.integer(item_id, "id")
+        target = codec.query(f"{self._path}/{action}", id=only)
+        return ApiCall(Kind.WRITE, method, target, _field(counted), key=self._key, is_long=only is None)
+
     def _of(self, token: str, action: str) -> str:
         return f"{self._path}/{codec.path_segment(arguments.octets(token, 'a token') or b'-')}/{action}"
+
+
+def _duration(seconds: float) -> str | None:
+    return codec.milliseconds(seconds) if seconds > 0 else None
 
 
 def _field(name: str) -> Callable[[Reply], int]:
@@ -112,22 +166,48 @@ def _info(fields: Any, prefix: str = "") -> QueueInfo:
     if not isinstance(fields, dict) or not isinstance(fields.get("name"), str):
         raise Garbled("expected a queue")
     name = fields["name"].removeprefix(prefix)
-    return QueueInfo(name, codec.integer(fields, "waiting"), codec.integer(fields, "held"))
+    waiting, held = codec.integer(fields, "waiting"), codec.integer(fields, "held")
+    dead = codec.integer(fields, "dead") if "dead" in fields else 0
+    oldest_s = None if fields.get("oldest_ms") is None else codec.integer(fields, "oldest_ms") / 1000
+    return QueueInfo(name, waiting, held, dead, oldest_s)
+
+
+def _item(fields: Any) -> QueueItem:
+    if not isinstance(fields, dict):
+        raise Garbled("expected an item")
+    value, deliveries = codec.octets(fields, "value"), codec.integer(fields, "deliveries")
+    return QueueItem(codec.integer(fields, "id"), value, deliveries, str(fields.get("error", "")))
+
+
+def _page(name: str, decode: Callable[[Any], T]) -> Callable[[Reply], tuple[list[T], str | None]]:
+    def page(reply: Reply) -> tuple[list[T], str | None]:
+        fields = codec.document(reply)
+        rows, cursor = fields.get(name), fields.get("next")
+        if not isinstance(rows, list):
+            raise Garbled(f"expected {name}")
+        return list(map(decode, rows)), cursor if isinstance(cursor, str) else None
+
+    return page
+
+
+def dead_letters(
+    core: ClientCore, calls: QueueCalls, limit: int | None, page_timeout_s: float, start: Event
+) -> Plan[list[QueueItem]]:
+    found: list[QueueItem] = []
+    event, cursor = start, None
+    while True:
+        items, cursor = yield from execute(core, calls.dead_page(cursor), page_timeout_s, event)
+        found += items
+        if cursor is None or (limit is not None and len(found) >= limit):
+            return found[:limit]
+        event = yield Sleep(0.0)  # to learn the current time
 
 
 def all_queues(
     core: ClientCore, namespace: bytes, prefix: bytes, page_timeout_s: float, start: Event
 ) -> Plan[list[QueueInfo]]:
     """List the queues below `namespace + prefix`, by their names within the namespace."""
-
-    def page(reply: Reply) -> tuple[list[QueueInfo], str | None]:
-        fields = codec.document(reply)
-        queues, cursor = fields.get("queues"), fields.get("next")
-        if not isinstance(queues, list):
-            raise Garbled("expected queues")
-        infos = [_info(each, namespace.decode()) for each in queues]
-        return infos, cursor if isinstance(cursor, str) else None
-
+    page = _page("queues", lambda each: _info(each, namespace.decode()))
     found: list[QueueInfo] = []
     event, cursor = start, None
     while True:
@@ -144,7 +224,15 @@ def all_queues(
 class Taking:
     """Takes one item. If `take` fails or is cancelled, it may have got one, which `give_up` gives back."""
 
-    def __init__(self, core: ClientCore, calls: QueueCalls, ttl_s: float, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        core: ClientCore,
+        calls: QueueCalls,
+        ttl_s: float,
+        clock: Callable[[], float],
+        deliveries_max: int | None = None,
+    ) -> None:
+        self._deliveries_max = deliveries_max
         self._core, self._calls, self._ttl_s, self._clock = core, calls, ttl_s, clock
         self._token: str | None = None
         self._ticket: Ticket | None = None
@@ -173,7 +261,9 @@ class Taking:
             event = yield Sleep(0.0)
 
     def _ask(self, poll_s: float, timeout_s: float, event: Event) -> Plan[Taken | None]:
-        call = self._calls.take(self._ttl_s, poll_s)._replace(on_identity=self._set_ticket)
+        call = self._calls.take(self._ttl_s, poll_s, self._deliveries_max)._replace(
+            on_identity=self._set_ticket
+        )
         try:
             taken = yield from execute(self._core, call, poll_s + timeout_s, event)
         except NotApplied:
