@@ -33,11 +33,12 @@ class NotServed(Exception):
 class Checkup(Caller):
     """Begins at once, and retries what fails. After `judge` no request may fail."""
 
-    def __init__(self, cluster: SimCluster, number: int, name: NodeId) -> None:
+    def __init__(self, cluster: SimCluster, number: int, name: NodeId, worker_count: int) -> None:
         super().__init__(cluster, number, Random(f"{cluster.world.seed}/checkup/{number}"))
         self.home, self.loyalty, self.attempt_s = name, 1.0, cluster.config.timeouts.request_s
         self.process = cluster.processes[name]
         self._name = f"checkup{number}-"
+        self._worker_count = worker_count
         self._judged: Promise[None] = Promise()
         self.put_s = 0.0
         """How long the slowest put took."""
@@ -123,10 +124,13 @@ class Checkup(Caller):
         await self._ask("POST", "/v1/limits/check", {"user": self._name, "endpoint": "GET /checkup"})
 
     async def redis(self) -> None:
-        worker = self._redis("BLPOP", self._name, 0)
+        workers = [self._redis("BLPOP", self._name, 0) for _ in range(self._worker_count)]
         await self._judged
-        _expect(await self._redis("RPUSH", self._name, "job"), 1)
-        _expect(await worker, [self._name, "job"])
+        for reply in await gather(self._redis("RPUSH", self._name, "job") for _ in workers):
+            if isinstance(reply, redis_link.ErrorReply):
+                raise NotServed(reply)
+        for worker in workers:
+            _expect(await worker, [self._name, "job"])
         _expect(await self._redis("LLEN", self._name), 0)
 
     async def etcd(self) -> None:

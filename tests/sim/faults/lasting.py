@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
+from functools import partial
 from random import Random
 
-from kvstore.base.runtime.promises import Promise
+from kvstore.base.http.messages import Response
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.base.runtime.protocols import Lane
 from kvstore.server.process import HAND_OVER_S
 from kvstore.types import NodeId
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.network import Link
 
+USUAL_PUT_S = 0.15
 PACKET_BYTES = 1400
-VALUE_BYTES = 256 << 10
 BACKLOG_BYTES = 4 << 20
 CATCH_UP_S = 10.0
 """A thin link needs this long for the backlog."""
@@ -25,11 +28,13 @@ class Lasting:
 
     mark_s = 10.0
     """From this long after the fault has begun, every ready node must serve everything."""
-    may_be_unready = True
-    """Whether the sick node may report that it is not ready. The others never may."""
+    stays_ready = False
+    """Whether the sick node must report ready, as all others must."""
     must_not_lead = False
     """Whether the sick node must lose its leaderships, so that the others answer as fast as ever."""
     keeps_leaders = False
+    worker_count = 1
+    """How many Redis workers wait at the sick node."""
     named_by: tuple[str, ...] = ()
     """One of these checks of `doctor` must name the sick node."""
 
@@ -37,6 +42,8 @@ class Lasting:
         self.cluster, self.world, self.network, self.rng = cluster, cluster.world, cluster.network, rng
         self.sick = cluster.leader_of(rng.choice(cluster.shard_map.shards)).name
         self.others = [name for name in cluster.node_ids() if name != self.sick]
+        self.excused = set() if self.stays_ready else {self.sick}
+        """The nodes that may be unready."""
         self.failures: list[str] = []
 
     async def prepare(self) -> None:
@@ -49,6 +56,11 @@ class Lasting:
         """Undo what the healing of ordinary faults does not."""
         self.network.frame_bytes_max.clear()
         self.cluster.admit(*sorted(self.network.astray))
+
+    def _ask(self, name: NodeId, method: str, target: str, body: bytes = b"") -> Promise[Response]:
+        answer: Promise[Response] = Promise()
+        self.cluster.request(name, method, target, {}, body, partial(self.world.after, 0.0, answer.resolve))
+        return answer
 
     def _links(self) -> list[Link]:
         return self.cluster.links_to(self.sick) + self.cluster.links_from(self.sick)
@@ -64,7 +76,9 @@ class Lasting:
 
 
 class Healthy(Lasting):
-    mark_s, may_be_unready, keeps_leaders = 30.0, False, True
+    mark_s = 30.0
+    stays_ready = True
+    keeps_leaders = True
 
 
 class Hiccup(Healthy):
@@ -89,7 +103,9 @@ class AllDisksSlow(Healthy):
 class BrokenPair(Lasting):
     """The link between two nodes fails in one direction or both, and they reach all others."""
 
-    mark_s, may_be_unready, named_by = 5.0, False, ("links",)
+    mark_s = 5.0
+    stays_ready = True
+    named_by = ("links",)
 
     async def run(self) -> None:
         other = self._draw("other", *self.others)
@@ -115,7 +131,7 @@ class SmallFrames(Lasting):
 
 
 class SilentConnections(Lasting):
-    may_be_unready = False
+    stays_ready = True
 
     async def run(self) -> None:
         lanes = self._draw("lanes", list(Lane), [Lane.CONTROL], [Lane.APPEND])
@@ -124,14 +140,20 @@ class SilentConnections(Lasting):
 
 
 class SlowDisk(Lasting):
-    mark_s, must_not_lead, named_by = 30.0, True, ("scores",)
+    mark_s = 30.0
+    must_not_lead = True
+    named_by = ("scores",)
 
     async def run(self) -> None:
         self.cluster.machines[self.sick].disk.slow_down(self._draw("sync_s", 0.2, 0.8))
 
 
 class FarNode(Lasting):
-    mark_s, may_be_unready, must_not_lead, named_by = 30.0, False, True, ("scores",)
+    mark_s = 30.0
+    stays_ready = True
+    must_not_lead = True
+    named_by = ("scores",)
+    worker_count = 40
 
     async def run(self) -> None:
         self.network.delays |= dict.fromkeys(self._links(), self._draw("round_trip_s", 0.15, 0.3) / 2)
@@ -140,7 +162,9 @@ class FarNode(Lasting):
 class FlappingNode(Lasting):
     """It loses its links or its process again and again, and in the end seems well for a while."""
 
-    mark_s, must_not_lead, named_by = 30.0, True, ("scores",)
+    mark_s = 30.0
+    must_not_lead = True
+    named_by = ("scores",)
 
     async def run(self) -> None:
         restarts = self._draw("restarts", True, False)
@@ -186,17 +210,18 @@ class ThinLink(Lasting):
     """A node returns far behind, and catches up from the log or by snapshots."""
 
     mark_s = 0.0
+    value_sizes: tuple[int, ...] = (256 << 10, 1 << 20)
 
     async def prepare(self) -> None:
         shards = sorted(
             {*self.cluster.processes[self.sick].node.host.replicas} & {*self.cluster.shard_map.shards}
         )
         await self._stop()
-        for number in range(BACKLOG_BYTES // VALUE_BYTES):
-            key, answer = self.cluster.key_in(shards[number % len(shards)], f"backlog{number}-"), Promise()
-            value = self.rng.randbytes(VALUE_BYTES // 2).hex().encode()
-            self.cluster.request(self.others[0], "PUT", f"/v1/kv/{key}", {}, value, answer.resolve)
-            if (response := await answer).status != 201:
+        value_bytes = self._draw("value_bytes", *self.value_sizes)
+        for number in range(BACKLOG_BYTES // value_bytes):
+            key = self.cluster.key_in(shards[number % len(shards)], f"backlog{number}-")
+            value = self.rng.randbytes(value_bytes // 2).hex().encode()
+            if (response := await self._ask(self.others[0], "PUT", f"/v1/kv/{key}", value)).status != 201:
                 self.failures.append(f"a put fails without {self.sick}: {response.body}")
         await self.world.sleep(3.0)
         self._missed = {
@@ -208,6 +233,8 @@ class ThinLink(Lasting):
         before, until = self.network.bytes_sent_to(self.sick), self.world.now + 2 * CATCH_UP_S
         self._return()
         while self._is_behind() and self.world.now < until:
+            if self.cluster.machines[self.sick].lives > 1 and is_ready(self.cluster, self.sick):
+                self.failures.append(f"{self.sick} is ready before it has caught up")
             await self.world.sleep(0.1)
         if (waste := (self.network.bytes_sent_to(self.sick) - before) / BACKLOG_BYTES) > WASTE_MAX:
             self.failures.append(f"{self.sick} was sent {waste:.2f} times its backlog")
@@ -237,6 +264,19 @@ class LaggingNode(ThinLink):
     """It has fallen behind without a restart, so it may be ready while it catches up."""
 
     mark_s = 2.0
+    value_sizes = (64 << 10, 256 << 10)
+
+    async def run(self) -> None:
+        await gather([spawn(super().run()), spawn(self._offer_leadership())])
+
+    async def _offer_leadership(self) -> None:
+        await self.world.sleep(self.mark_s)
+        shard, began = min(self._missed), self.world.now
+        leader = self.cluster.leader_of(shard)
+        leader.node.ask_transfer(shard, self.sick)
+        await self._ask(leader.name, "PUT", f"/v1/kv/{self.cluster.key_in(shard, 'offered')}")
+        if self.world.now - began > USUAL_PUT_S:
+            self.failures.append(f"writes wait for a transfer to {self.sick}")
 
     def _return(self) -> None:
         self.cluster.admit(*self._links())
@@ -247,20 +287,24 @@ class LaggingNode(ThinLink):
 
 
 class RollingRestart(ThinLink):
-    """Each node stops as soon as the one before it is ready. The first has much to catch up."""
+    """A node stops once the one before it is ready, or `can-stop` allows it. The first is far behind."""
 
     async def run(self) -> None:
-        await self._start()
+        asks = self._draw("asks can-stop", True, False)
+        self._return()
         for name, down_s in zip(self.others, (6.0, 0.5), strict=False):
+            while not (await self._can_stop(name) if asks else is_ready(self.cluster, self.sick)):
+                await self.world.sleep(0.5)
             self.sick = name
+            self.excused.add(name)
             await self._stop()
             await self.world.sleep(down_s)
-            await self._start()
+            self._return()
+        while not all(is_ready(self.cluster, name) for name in self.excused):
+            await self.world.sleep(0.5)
 
-    async def _start(self) -> None:
-        self.cluster.start(self.sick)
-        while not is_ready(self.cluster, self.sick):
-            await self.world.sleep(0.1)
+    async def _can_stop(self, name: NodeId) -> bool:
+        return json.loads((await self._ask(name, "GET", f"/v1/nodes/{name}/can-stop")).body).get("can_stop")
 
 
 FAULTS: dict[str, type[Lasting]] = {

@@ -30,3 +30,8 @@ class Aim(NamedTuple):
 
 
 ANYTHING = Aim()
+
+
+def sick(*faults: str, keeps_little: bool = False) -> Aim:
+    """Three nodes with one of these lasting faults (`faults/lasting.py`)."""
+    return Aim("sick", faults, nodes=3, keeps_little=keeps_little)

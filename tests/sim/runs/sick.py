@@ -1,4 +1,4 @@
-"""One lasting fault (`faults/lasting.py`) in a cluster with the default settings. Soon after it has begun,
+"""One lasting fault (`faults/lasting.py`) in a cluster whose balancer is on. Soon after it has begun,
 every node that reports ready must serve every kind of operation (`clients/checkup.py`). Ordinary clients run
 throughout, and get the verdict of any other seed (`scenario.py`).
 
@@ -7,6 +7,7 @@ throughout, and get the verdict of any other seed (`scenario.py`).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import count
 from random import Random
 from typing import Any
@@ -22,22 +23,21 @@ from tests.sim.clients.backup_clients import BackupClient
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.checkup import Checkup
 from tests.sim.clients.crowd import Stage, gather
-from tests.sim.faults.lasting import FAULTS, Lasting, ThinLink, is_ready
+from tests.sim.faults.lasting import FAULTS, USUAL_PUT_S, Lasting, ThinLink, is_ready
 from tests.sim.runs.aim import ANYTHING, Aim
 from tests.sim.runs.scenario import SHORT_LOGS, Scenario
 from tests.sim.world import doctor
 from tests.sim.world.cluster import SimCluster
 
-SETTLE_S = 5.0
-"""By then the balancer has spread the leaders of a new cluster."""
+SETTLE_S = 6.0
+"""The balancer has spread the leaders of a new cluster once none has moved for this long."""
 CHECKUP_S = 15.0
 """For all requests of a checkup. Each also has the node's own timeout."""
 PAUSE_S = 3.0
-LAST_PAUSES_S = (1.0, 3.0, 7.0, 15.0)
+LAST_PAUSES_S = (1.0, 2.0, 4.0, 12.0)
 LOOK_S = 0.1
 RECOVER_S = 30.0
 LASTS_S_MAX = 60.0
-USUAL_PUT_S = 0.1
 BYTES_PER_S_MAX = 50_000
 """What a node may be sent on average, unless it has a backlog."""
 CLIENTS = ("groups", "locks", "leases", "transactions", "limits", "queues", "caches")
@@ -58,7 +58,7 @@ class Sick(Scenario):
             self.world, self.aim.nodes or self.rng.choice((3, 3, 5)), self.rng.choice((2, 4))
         )
         cluster.config = replace(cluster.config, placement=PlacementSettings(transfer_s=2.0))
-        cluster.think_s = 4.0 if FAULTS[self._kind].mark_s > Lasting.mark_s else 1.5
+        cluster.think_s = 4.0
         return cluster
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
@@ -68,13 +68,14 @@ class Sick(Scenario):
         return [each for each in clients if not isinstance(each, BackupClient)]
 
     def _run_with_faults(self) -> None:
-        self._run_for(SETTLE_S)
+        self._settle()
         fault = FAULTS[self._kind](self.cluster, Random(f"{self.seed}/lasting"))
+        names = self.cluster.node_ids()
         self.faults.count(self._kind)
         self._finish(spawn(fault.prepare()))
         for client in self.clients:
             client.start()
-        checkups, terms = self._checkups(), self._terms()
+        checkups, terms = self._checkups(fault, names), self._terms()
         self._run_for(self.rng.choice((0.005, 0.3)))
 
         self.world.note(f"fault {self._kind} at {fault.sick}")
@@ -86,7 +87,8 @@ class Sick(Scenario):
         while not (is_last or self.failures):
             is_last = running.is_done or self.world.now > until
             self._run_for(self.rng.choice(LAST_PAUSES_S) if is_last else PAUSE_S)
-            self._examine(fault, self._checkups())
+            some = names if is_last else (fault.sick, self.rng.choice(fault.others))
+            self._examine(fault, self._checkups(fault, some))
         self._finish(running)
 
         self._fail(*fault.failures)
@@ -95,6 +97,12 @@ class Sick(Scenario):
         self._check_bytes(fault)
         self._check_doctor(fault)
         self._end(fault)
+
+    def _settle(self) -> None:
+        before = None
+        while before != self._terms() and self.world.now < LASTS_S_MAX:
+            before = self._terms()
+            self._run_for(SETTLE_S)
 
     def _end(self, fault: Lasting) -> None:
         self.world.note("the fault ends")
@@ -108,9 +116,12 @@ class Sick(Scenario):
         ):
             self._fail("not every node is ready after the fault has ended")
 
-    def _checkups(self) -> list[Checkup]:
-        ready = [name for name in self.cluster.node_ids() if is_ready(self.cluster, name)]
-        return [Checkup(self.cluster, next(self._numbers), name) for name in ready]
+    def _checkups(self, fault: Lasting, names: Iterable[NodeId]) -> list[Checkup]:
+        running = sorted(self.cluster.processes.keys() & names)
+        return [
+            Checkup(self.cluster, next(self._numbers), name, fault.worker_count if name == fault.sick else 1)
+            for name in running
+        ]
 
     def _examine(self, fault: Lasting, checkups: list[Checkup]) -> None:
         def is_running() -> bool:
@@ -138,7 +149,7 @@ class Sick(Scenario):
     def _on_unready(self, fault: Lasting, name: NodeId, checkups: list[Checkup]) -> None:
         for checkup in checkups:
             checkup.is_stopped |= checkup.home == name
-        if name != fault.sick or not fault.may_be_unready:
+        if name not in fault.excused:
             self._fail(f"{name} is not ready: {self.cluster.processes[name].node.health.own_problem()}")
 
     def _check_bytes(self, fault: Lasting) -> None:

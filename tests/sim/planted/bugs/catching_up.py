@@ -12,13 +12,10 @@ from kvstore.node.meta import stopping
 from kvstore.node.replication.lag import Lag
 from kvstore.node.snapshots.transfer import Flow
 from tests.sim.planted.plant import planted
-
-STORIES = "tests/sim/stories/replication/test_catching_up.py::"
-ENTRIES = STORIES + "test_entries_are_sent_once"
-SERVES = STORIES + "test_a_node_that_catches_up_is_not_ready_but_serves_through_the_leader"
+from tests.sim.runs.aim import sick
 
 
-@planted(0, "a probe is repeated with its entries", shown_by=ENTRIES, sign="times the data")
+@planted(0, "a probe is repeated with its entries", aim=sick("thin_link"), sign="times its backlog")
 def probe_repeats_entries() -> Iterator[None]:
     replicate = replication._replicate
 
@@ -33,27 +30,29 @@ def probe_repeats_entries() -> Iterator[None]:
 @planted(
     0,
     "a chunk that takes a second is requested again",
-    shown_by=STORIES + "test_chunks_are_sent_once",
-    sign="times the data",
+    aim=sick("thin_link", keeps_little=True),
+    sign="times its backlog",
 )
 def slow_chunk_counts_as_lost() -> Iterator[None]:
     with patch.object(Flow, "is_silent", lambda self, asked_at, now: now - asked_at >= 1):
         yield
 
 
-@planted(0, "the window for appends does not follow the link", shown_by=SERVES, sign="a write queues")
+@planted(
+    0, "the window for appends does not follow the link", aim=sick("lagging_node"), sign="does not serve"
+)
 def window_always_open() -> Iterator[None]:
     with patch.object(progress, "WINDOW_BYTES_MIN", 4 << 20):
         yield
 
 
-@planted(0, "a node is ready before it has caught up", shown_by=ENTRIES, sign="ready without the data")
+@planted(0, "a node is ready before it has caught up", aim=sick("thin_link"), sign="ready before")
 def ready_while_behind() -> Iterator[None]:
     with patch.object(Health, "_caught_up", lambda self: Check("caught_up", True)):
         yield
 
 
-@planted(0, "a follower that lags keeps its reads", shown_by=SERVES, sign="a read waits")
+@planted(0, "a follower that lags keeps its reads", aim=sick("lagging_node"), sign="does not serve")
 def lag_not_noticed() -> Iterator[None]:
     with patch.object(Lag, "on_tick", lambda self, applied, now: None):
         yield
@@ -62,7 +61,7 @@ def lag_not_noticed() -> Iterator[None]:
 @planted(
     0,
     "leadership is transferred to a follower that lags",
-    shown_by=STORIES + "test_a_node_that_lags_is_given_no_leadership",
+    aim=sick("lagging_node"),
     sign="wait for a transfer",
 )
 def transfer_ignores_lag() -> Iterator[None]:
@@ -73,8 +72,8 @@ def transfer_ignores_lag() -> Iterator[None]:
 @planted(
     0,
     "a node may stop although the remaining voters are behind",
-    shown_by=STORIES + "test_the_next_node_can_stop_only_when_the_last_has_caught_up",
-    sign="stop too early",
+    aim=sick("rolling_restart"),
+    sign="does not serve",
 )
 def stop_counts_every_voter() -> Iterator[None]:
     with patch.object(stopping, "_problem", lambda *_: ""):

@@ -12,16 +12,12 @@ from kvstore.node.peers.relay import Relay
 from kvstore.node.replication import stuck_leaders
 from kvstore.node.replication.forwarding import Forwarder
 from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import sick
 
 STORIES = "tests/sim/stories/replication/test_broken_links.py::"
 
 
-@planted(
-    0,
-    "no node relays calls",
-    shown_by=STORIES + "test_calls_in_flight_go_around_a_broken_link[cut]",
-    sign="the calls are not served",
-)
+@planted(0, "no node relays calls", aim=sick("broken_pair"), sign="does not serve")
 def calls_never_relayed() -> Iterator[None]:
     with patch.object(Relay, "_pass_on", lambda *_: None):
         yield
@@ -45,22 +41,14 @@ def every_write_resent_after_loss() -> Iterator[None]:
         yield
 
 
-@planted(
-    0,
-    "a silent connection is kept",
-    shown_by=STORIES + "test_silent_connections_are_dialled_again",
-    sign="the connections stay silent",
-)
+@planted(0, "a silent connection is kept", aim=sick("silent_connections"), sign="not ready|does not serve")
 def lanes_never_redialled() -> Iterator[None]:
     with patch.object(Lanes, "_redial", lambda *_: None):
         yield
 
 
 @planted(
-    0,
-    "only whole frames count as the progress of a lane",
-    shown_by=STORIES + "test_a_thin_link_is_not_dialled_again",
-    sign="a thin link is taken for a dead one",
+    0, "only whole frames count as the progress of a lane", aim=sick("thin_link"), sign="times its backlog"
 )
 def thin_lanes_redialled() -> Iterator[None]:
     on_report = Lanes.on_report
@@ -75,8 +63,8 @@ def thin_lanes_redialled() -> Iterator[None]:
 @planted(
     0,
     "a leader stays although its entries reach no majority",
-    shown_by=STORIES + "test_a_leader_whose_entries_are_lost_steps_down",
-    sign="the stuck leader is replaced",
+    aim=sick("small_frames"),
+    sign="does not serve",
 )
 def stuck_leader_stays() -> Iterator[None]:
     with patch.object(stuck_leaders, "is_stuck", lambda *_: False):

@@ -31,7 +31,7 @@ from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import steps_of
 from tests.sim.planted.plant import planted
-from tests.sim.runs.aim import Aim
+from tests.sim.runs.aim import Aim, sick
 
 TESTS = "tests/sim/runs/test_through_redis.py::"
 GROUP_TESTS = "tests/sim/stories/redis/test_consumer_groups.py::"
@@ -180,7 +180,7 @@ def redis_waiters_not_foreseen() -> Iterator[None]:
         yield
 
 
-@planted(0, "the wait for a confirmation fills the batch", shown_by=ONE_ROUND_TRIP, sign="round trips")
+@planted(0, "the wait for a confirmation fills the batch", aim=sick("far_node"), sign="serve redis")
 def redis_confirmation_ends_batch() -> Iterator[None]:
     with patch.object(Executor, "extend"):
         yield

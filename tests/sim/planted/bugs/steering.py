@@ -7,18 +7,15 @@ from unittest.mock import patch
 
 from kvstore.core.placement import balancer, planner, scores
 from kvstore.node.replication.vitals import VitalsMeter
+from kvstore.service.diagnosis import links
 from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import sick
 
 TESTS = "tests/sim/stories/membership/test_steering.py"
 MOVES = "tests/sim/stories/membership/test_balancer.py"
 
 
-@planted(
-    0,
-    "a node is penalized at its first symptom",
-    shown_by=f"{TESTS}::test_a_short_hiccup_moves_nothing",
-    sign="a leader has moved",
-)
+@planted(0, "a node is penalized at its first symptom", aim=sick("hiccup"), sign="have moved")
 def penalty_without_confirmation() -> Iterator[None]:
     with patch.object(scores, "CONFIRM_S", 0.0):
         yield
@@ -38,11 +35,36 @@ def penalties_not_adopted() -> Iterator[None]:
 @planted(
     0,
     "a node that keeps going silent counts as healthy whenever it answers",
-    shown_by=f"{TESTS}::test_a_flapping_node_regains_no_leadership",
-    sign="the wrong nodes lead",
+    aim=sick("flapping_node"),
+    sign="still leads",
 )
 def lapses_not_counted() -> Iterator[None]:
     with patch.object(VitalsMeter, "on_heartbeat", lambda *_: None):
+        yield
+
+
+@planted(
+    0, "no disk counts as slow, and no node as far", aim=sick("slow_disk", "far_node"), sign="still leads"
+)
+def outliers_not_found() -> Iterator[None]:
+    with patch.object(scores, "_outliers", lambda *_: ()):
+        yield
+
+
+@planted(
+    0,
+    "a disk counts as slow although its peers are no faster",
+    aim=sick("all_disks_slow"),
+    sign="have moved|false alarm",
+)
+def peers_not_compared() -> Iterator[None]:
+    with patch.object(scores, "FACTOR", 0):
+        yield
+
+
+@planted(0, "doctor overlooks broken links", aim=sick("cut_off_node"), sign="does not name")
+def broken_links_not_named() -> Iterator[None]:
+    with patch.object(links, "broken", lambda sample: set()):
         yield
 
 

@@ -1,0 +1,21 @@
+"""Seeds with one lasting fault. The replays of planted bugs run those of most other faults."""
+
+from functools import partial
+
+import pytest
+
+from tests.sim.__main__ import report, run_seed
+from tests.sim.runs.aim import Aim
+from tests.sim.runs.scenario import FAULT_PHASE_S
+from tests.sim.runs.sick import Sick
+
+SLOW = ("hung_node", "hung_disk", "cut_off_node")
+
+
+@pytest.mark.parametrize(
+    "fault", ["broken_pair", *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW)]
+)
+def test_ready_nodes_serve_everything_under_a_lasting_fault(fault):
+    outcome = run_seed(2, kind=partial(Sick, aim=Aim(faults=(fault,))))
+    assert not outcome.failures, report(outcome, FAULT_PHASE_S) + f" --sick --fault {fault}"
+    assert outcome.counts["checkups"] >= 4, "hardly any node was examined"
