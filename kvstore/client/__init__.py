@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
     from kvstore.client.live import AsyncLive, Live
-    from kvstore.client.queues import QueueInfo
+    from kvstore.client.queues import QueueInfo, QueueItem
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
     from kvstore.client.typed import AsyncTyped, Typed
@@ -137,6 +137,7 @@ __all__ = [
     "PutResult",
     "Queue",
     "QueueInfo",
+    "QueueItem",
     "ReadTimeout",
     "Resynced",
     "TooLarge",
@@ -167,7 +168,7 @@ _LAZY = {
     "blocking.watch": ("Watch",),
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
     "live": ("AsyncLive", "Live"),
-    "queues": ("QueueInfo",),
+    "queues": ("QueueInfo", "QueueItem"),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "when"),
     "typed": ("AsyncTyped", "Typed"),

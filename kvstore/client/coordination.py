@@ -380,6 +380,11 @@ class Claim:
         return self._is_over
 
     @property
+    def is_gone(self) -> bool:
+        """Whether there is nothing left to release."""
+        return self._until == -math.inf
+
+    @property
     def is_lost(self) -> bool:
         """Whether the claim has ended or may have expired, without having been released."""
         return self.why_lost is not None or (not self._is_over and self.remaining_s <= 0)

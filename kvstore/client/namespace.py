@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, wraps
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from kvstore.client import arguments, codec, op
 from kvstore.client.op import Operation, Pending
@@ -100,6 +100,11 @@ class Namespace:
     def operation(self, operation: Operation[T]) -> Operation[T]:
         """Return a copy of the operation for the stored key, with a `Pending` of its own."""
         op.check(operation)
+        if isinstance(operation, op.QueueOperation):
+            if not operation.is_relative:
+                return cast("Operation[T]", operation)
+            queue = self.prefix + operation.fields["queue"].encode()
+            return cast("Operation[T]", op.QueueOperation(operation.name, queue, operation.fields))
         moved = copy.copy(operation)
         moved.key = self.key(operation.key)
         moved.fields = {**operation.fields, "key": moved.key}

@@ -1,4 +1,5 @@
-"""Builds put, get, delete and incr operations on one key, for use in batches and transactions.
+"""Builds put, get, delete and incr operations on one key, for use in batches and transactions, and
+`enqueue` and `ack` for transactions.
 
 Each function takes the arguments of the client's method of the same name, but sends nothing:
 
@@ -8,6 +9,7 @@ Each function takes the arguments of the client's method of the same name, but s
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -19,6 +21,7 @@ from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.base.queue import BaseJob, BaseQueue
     from kvstore.client.exchange import Reply
     from kvstore.client.item import Item
     from kvstore.client.results import DeleteResult, IncrResult, PutResult
@@ -158,6 +161,37 @@ class Operation(Generic[T]):
         return _results().DeleteResult(deleted, found if isinstance(found, int) else None, prev, replayed)
 
 
+class QueueOperation(Operation[int]):
+    """A put into a work queue, or an acknowledgement. Its `key` only finds the queue's shard."""
+
+    __slots__ = ("_on_applied", "is_relative")
+
+    def __init__(
+        self,
+        name: str,
+        queue: bytes,
+        fields: dict[str, Any],
+        *,
+        is_relative: bool = False,
+        on_applied: Callable[[], None] = lambda: None,
+    ) -> None:
+        from kvstore.reserved import queue_tag
+
+        text = queue.decode(errors="surrogateescape")
+        if not text or not text.isprintable():
+            raise InvalidArgument(f"the name of a queue must be printable text in UTF-8, got {text!a}")
+        super().__init__(name, queue_tag(queue), fields)
+        self.fields = {**fields, "op": name, "queue": text}
+        self.is_relative = is_relative
+        """Whether a namespace adds its prefix. A `Queue` or a `Job` has that of its own namespace already."""
+        self._on_applied = on_applied
+
+    def result(self, fields: dict[str, Any], *, replayed: bool = False) -> int:
+        item_id = codec.integer(fields, "id")
+        self._on_applied()
+        return item_id
+
+
 def put(
     key: str | bytes,
     value: str | bytes,
@@ -229,6 +263,29 @@ def incr(
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     return Operation("incr", key, fields)
+
+
+def enqueue(queue: BaseQueue[Any] | str, value: str | bytes, *, delay: Duration = 0) -> Operation[int]:
+    """Return an operation like `Queue.put`, for `commit`. `queue` is a queue of the same cluster, or its
+    name. The result is the item's id."""
+    from kvstore.client.base.queue import BaseQueue
+
+    fields: dict[str, Any] = {"value": arguments.octets(value, "a value")}
+    if delay_s := arguments.seconds(delay, "delay", may_be_zero=True):
+        fields["delay"] = codec.milliseconds(delay_s)
+    if isinstance(queue, BaseQueue):
+        return QueueOperation("enqueue", queue._calls.name, fields)
+    return QueueOperation("enqueue", arguments.octets(queue, "the name of a queue"), fields, is_relative=True)
+
+
+def ack(job: BaseJob[Any]) -> Operation[int]:
+    """Return an operation like `Job.ack`, for `commit`, which raises ItemLost and changes nothing if the job
+    is no longer held. The result is the item's id."""
+    from kvstore.client.base.queue import BaseJob
+
+    if not isinstance(job, BaseJob):
+        raise TypeError(f"expected a job that was taken from a queue, not {type(job).__name__}")
+    return QueueOperation("ack", job._queue._calls.name, {"token": job._token}, on_applied=job._on_committed)
 
 
 def check(operation: Any) -> None:

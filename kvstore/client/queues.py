@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvstore.client import arguments, codec
 from kvstore.client.api_calls import ACCEPT_MSGPACK
@@ -20,8 +20,13 @@ from kvstore.client.session import Ticket
 from kvstore.errors import InvalidArgument, ItemLost, NotApplied
 from kvstore.reserved import queue_tag
 
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+
 T = TypeVar("T")
 
+DELAY_S_MAX = 43_200
+"""The nodes' bound, checked here because a refusal at the end of a failed block would go unseen."""
 ERROR_BYTES_MAX = 1000
 """The error of a release is cut to this length."""
 POLL_S = 10.0
@@ -69,6 +74,38 @@ class Taken(NamedTuple):
     token: str
 
 
+class Retries(NamedTuple):
+    """When and how often a failed item comes back."""
+
+    first_s: float
+    factor: float
+    longest_s: float
+    deliveries_max: int | None
+
+    @classmethod
+    def of(cls, first: Duration, factor: float, longest: Duration, deliveries_max: int | None) -> Retries:
+        """Validate the arguments of `kv.queue`."""
+        first_s = arguments.seconds(first, "retry_after", may_be_zero=True)
+        longest_s = arguments.seconds(longest, "max_retry_after")
+        if longest_s > DELAY_S_MAX:
+            raise InvalidArgument(f"max_retry_after must be at most {DELAY_S_MAX} s, got {longest!r}")
+        if first_s > longest_s:
+            raise InvalidArgument(f"retry_after must be at most {longest_s:g} s, got {first!r}")
+        if type(factor) not in (int, float) or not factor >= 1:
+            raise InvalidArgument(f"backoff must be a factor of at least 1, like 2, got {factor!r}")
+        if factor > 1 and not first_s:
+            raise InvalidArgument("backoff multiplies retry_after, which must then be above 0")
+        if deliveries_max is not None:
+            deliveries_max = arguments.integer(deliveries_max, "max_deliveries", 1)
+        return cls(first_s, float(factor), longest_s, deliveries_max)
+
+    def delay_s(self, deliveries: int) -> float:
+        try:
+            return min(self.longest_s, self.first_s * self.factor ** (deliveries - 1))
+        except OverflowError:
+            return self.longest_s
+
+
 class QueueCalls:
     """Builds the requests for one queue."""
 
@@ -76,6 +113,7 @@ class QueueCalls:
         encoded = arguments.octets(name, "the name of a queue")
         if not encoded:
             raise InvalidArgument("the name of a queue must have at least one byte")
+        self.name = encoded
         self._path = f"/v1/queues/{codec.path_segment(encoded)}"
         self._key = queue_tag(encoded)
 

@@ -20,6 +20,7 @@ from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.base.queue import BaseJob, BaseQueue
     from kvstore.client.namespace import Namespace
 
 RERUN_S_MIN = 0.01
@@ -124,7 +125,7 @@ class Committed:
     succeeded: bool
     """True if all compares held and `then` was applied; False if `otherwise` was applied."""
     results: tuple[Any, ...]
-    """One result for each applied operation: PutResult, Item or None, DeleteResult, or IncrResult."""
+    """One result for each applied operation: PutResult, Item or None, DeleteResult, IncrResult, or an id."""
     revisions: dict[int, int]
     """New revision of each shard that took part."""
     replayed: bool = False
@@ -210,11 +211,15 @@ class OptimisticTxn:
 
     def __init__(self) -> None:
         self._reads: dict[bytes, Item | None] = {}
-        self._writes: dict[bytes, Operation[Any]] = {}
+        self._writes: dict[object, Operation[Any]] = {}
+        """What the next commit sends. A later write of the same key or job replaces the earlier one."""
+        self._applied: dict[bytes, Item | None] = {}
+        """What earlier commits have made of the keys that they wrote."""
+        self._has_applied = self._has_tried = False
         self._end: str | None = None
         """How the transaction has ended, for error messages. None while it is open."""
         self.committed: Committed | None = None
-        """The result of the commit. None before the commit, or if there was nothing to commit."""
+        """The result of the last commit. None before the commit, or if there was nothing to commit."""
 
     def put(
         self,
@@ -233,11 +238,22 @@ class OptimisticTxn:
         """Delete the key when the transaction commits."""
         self._write(op.delete(key))
 
-    def _write(self, operation: Operation[Any]) -> None:
+    def enqueue(self, queue: BaseQueue[Any] | str, value: str | bytes, *, delay: Duration = 0) -> None:
+        """Put an item into a work queue when the transaction commits. `queue` is a queue of the same cluster,
+        or its name."""
+        self._write(op.enqueue(queue, value, delay=delay), object())
+
+    def ack(self, job: BaseJob[Any]) -> None:
+        """Acknowledge a job when the transaction commits. If it is no longer held by then, the commit raises
+        ItemLost and writes nothing, and `transact` does not run again."""
+        self._write(op.ack(job), job)
+
+    def _write(self, operation: Operation[Any], subject: object = None) -> None:
         self._check_open()
         if self._namespace is not None:
             operation = self._namespace.operation(operation)
-        self._writes[operation.key] = operation
+        self._writes[subject or operation.key] = operation
+        self._has_tried = False
 
     def _check_open(self) -> None:
         if self._end is not None:
@@ -254,6 +270,8 @@ class OptimisticTxn:
             if written.name == "delete":
                 return (None,)
             return (Item(key, written.fields["value"], 0, 0, 0),)
+        if key in self._applied:
+            self._remember(key, self._applied[key])
         return (self._reads[key],) if key in self._reads else None
 
     def _unknown(self, keys: Sequence[bytes]) -> list[bytes]:
@@ -276,6 +294,22 @@ class OptimisticTxn:
         self.committed = committed
         if not committed.succeeded:
             raise Conflict("what the transaction has read has changed meanwhile")
+        writes, self._writes = self._writes, {}
+        self._has_applied |= bool(writes)
+        for (key, written), result in zip(writes.items(), committed.results, strict=True):
+            if isinstance(key, bytes):
+                item = None
+                if written.name == "put":
+                    item = Item(
+                        key,
+                        written.fields["value"],
+                        revision=result.revision,
+                        version=result.version,
+                        create_revision=0,
+                    )
+                self._applied[key] = item
+                if key in self._reads:  # the next commit must not conflict with this one
+                    self._remember(key, item)
 
 
 class Runs:

@@ -1,16 +1,16 @@
 """Runs jobs that do nothing through `kv.queue`, RQ and Dramatiq, in turns; prints the rates and their ratios.
 
     python -m tests.bench.queue_compare
-    python -m tests.bench.queue_compare --rounds 1 --jobs 20 --workers 1
+    python -m tests.bench.queue_compare --rounds 1 --jobs 20 --workers 1 --producers 1
 
 Needs redis-server, and the extra `bench`. Redis is one process without a replica, with `appendfsync always`.
-The store is three nodes with default settings. Each library is used as its manual shows: RQ's `rq worker`,
-which forks for each job, and its `SimpleWorker`, which does not; Dramatiq's `dramatiq` with its eight threads
-in each process; and `for job in queue` in one thread.
+The store is three nodes with default settings. `queue.work` and Dramatiq's `dramatiq` have the same number
+of processes, with eight threads in each. RQ's workers have no threads: `rq worker` forks for each job, and
+its `SimpleWorker` does not.
 
-The workers are started, and warmed by some jobs. Then one producer puts the jobs one by one, while the
-workers run. `puts/s` is its rate, and `jobs/s` counts until the last job has run. A job appends one byte to a
-file, by which it is counted.
+The workers are started, and warmed by some jobs. Then each producer, a thread of this process, puts jobs one
+by one while the workers run. `puts/s` is their rate, and `jobs/s` counts until the last job has run. A job
+appends one byte to a file, by which it is counted.
 """
 
 import argparse
@@ -21,6 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -44,9 +45,7 @@ import sys
 from kvstore.client import Client
 from jobs import work
 
-for job in Client(*sys.argv[1:]).queue("default"):
-    with job:
-        work(job.value)
+Client(*sys.argv[1:]).queue("default").work(lambda job: work(job.value), concurrency=8)
 """
 ACTORS = """
 import os
@@ -87,7 +86,7 @@ def ours(directory: Path, workers: int) -> Iterator[Put]:
         cluster.wait_until_served(60)
         endpoints = list(cluster.client.values())
         with Client(*endpoints) as kv:
-            cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 3, 60, "level 3")
+            cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 4, 60, "level 4")
             with running(directory, workers, "-c", OUR_WORKER, *endpoints):
                 yield partial(kv.queue("default").put, VALUE)
 
@@ -112,7 +111,7 @@ def by_dramatiq(directory: Path, workers: int) -> Iterator[Put]:
     (directory / "actors.py").write_text(ACTORS)
     with (
         synced_redis(directory) as url,
-        running(directory, 1, "-m", "dramatiq", "actors", "--processes", str(workers), REDIS_URL=url),
+        running(directory, 1, "-m", "dramatiq", "actors", "-p", str(workers), "-t", "8", REDIS_URL=url),
     ):
         actor = dramatiq.actor(lambda value: None, actor_name="work", broker=RedisBroker(url=url))
         yield partial(actor.send, VALUE)
@@ -126,11 +125,11 @@ SYSTEMS = {
 }
 
 
-def run(put: Put, count: int, done: Path) -> tuple[float, float]:
+def run(put: Put, count: int, producers: int, done: Path) -> tuple[float, float]:
     """Returns the rates of the puts and of the jobs."""
     wanted, began = done.stat().st_size + count, time.monotonic()
-    for _ in range(count):
-        put()
+    with ThreadPoolExecutor(producers) as threads:
+        list(threads.map(lambda first: [put() for _ in range(first, count, producers)], range(producers)))
     put_s = time.monotonic() - began
     while done.stat().st_size < wanted:
         if time.monotonic() - began > RUN_S_MAX:
@@ -146,6 +145,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--jobs", type=int, default=800)
     parser.add_argument("--workers", type=int, default=4, help="processes")
+    parser.add_argument("--producers", type=int, default=32, help="threads")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
@@ -159,8 +159,8 @@ def main() -> None:
                 done.touch()
                 done.with_name("jobs.py").write_text(WORK)
                 with SYSTEMS[name](Path(place), options.workers) as put:
-                    run(put, max(1, options.jobs // 10), done)
-                    samples[name].append(run(put, options.jobs, done))
+                    run(put, max(1, options.jobs // 10), options.producers, done)
+                    samples[name].append(run(put, options.jobs, options.producers, done))
             print(f"round {number + 1}: {name}: {samples[name][-1][1]:,.0f} jobs/s", flush=True)
     rates = {
         name: [statistics.median(each) for each in zip(*found, strict=True)]

@@ -18,6 +18,8 @@ class Awaiting:
         self.loop, self.target = loop, target
 
     def run(self, function, /, *args, **keywords):
+        args = [each.target if isinstance(each, Awaiting) else each for each in args]
+
         async def run():
             result = function(*args, **keywords)
             return await result if inspect.isawaitable(result) else result
@@ -39,6 +41,9 @@ class Awaiting:
     def lead(self, name, job, **keywords):
         return self.run(self.target.lead, name, lambda held: asyncio.to_thread(job, held), **keywords)
 
+    def work(self, handler, **keywords):
+        return self.run(self.target.work, lambda job: asyncio.to_thread(handler, job), **keywords)
+
     def __bool__(self):
         return bool(self.target)
 
@@ -56,6 +61,10 @@ class Awaiting:
             return self.run(self.target.__anext__)
         except StopAsyncIteration:
             raise StopIteration from None
+
+
+def loop_over(queue):
+    return Awaiting(queue.loop, aiter(queue.target)) if isinstance(queue, Awaiting) else iter(queue)
 
 
 @contextmanager

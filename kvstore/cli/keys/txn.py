@@ -71,6 +71,7 @@ def txn(
     \b
     Or give "-" (stdin) or @FILE, a JSON document in the format of POST /v1/txn, for example
       {"if":[{"key":"a","revision":{"eq":0}}],"then":[{"op":"put","key":"a","value":"1"}],"else":[]}
+    A document may also have {"op":"enqueue","queue":…,"value":…} and {"op":"ack","queue":…,"token":…}.
 
     \b
     Output: raw, the default, has the result of each get and incr, one per line; json has everything.
@@ -192,10 +193,12 @@ def _document_op(parsed: TxnOp, where: str) -> Operation[Any]:
 
     given: dict[str, Any] = to_builtins(parsed, builtin_types=(bytes,))
     fields = {name: value for name, value in given.items() if value is not None and value is not False}
-    key = bytes_of(fields.pop("key", None), fields.pop("key_b64", None), "key", where)
     name = fields.pop("op")
-    if name == "put":
+    if name in ("put", "enqueue"):
         fields["value"] = bytes_of(fields.pop("value", None), fields.pop("value_b64", None), "value", where)
+    if "queue" in fields:
+        return op.QueueOperation(name, fields["queue"].encode(), fields)
+    key = bytes_of(fields.pop("key", None), fields.pop("key_b64", None), "key", where)
     return Operation(name, key, fields)
 
 
@@ -212,13 +215,17 @@ def _show(settings: Settings, done: Committed, operations: Sequence[Operation[An
         return
     rows = [_row(each, result) for each, result in zip(operations, done.results, strict=True)]
     if form == "table":
-        output.show_rows(form, "results", rows, ("op", "key", "value", "revision", "created", "deleted"))
+        of_queues = ("queue", "id") if any("queue" in row for row in rows) else ()
+        columns = ("op", "key", "value", "revision", "created", "deleted", *of_queues)
+        output.show_rows(form, "results", rows, columns)
     else:
         revisions = {str(shard): revision for shard, revision in done.revisions.items()}
         output.show(form, {"succeeded": done.succeeded, "results": rows, "revisions": revisions})
 
 
 def _row(operation: Operation[Any], result: Any) -> dict[str, Any]:
+    if isinstance(operation, op.QueueOperation):
+        return {"op": operation.name, "queue": operation.fields["queue"], "id": result}
     row: dict[str, Any] = {"op": operation.name, **output.named_bytes("key", operation.key)}
     match result:
         case Item():

@@ -184,17 +184,31 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         value = holder_name() if value is None else value
         return await self.elect(name, value, ttl=ttl, timeout=timeout)._lead(job)
 
-    def queue(self, name: str, *, ttl: Duration = 30.0, retry_after: Duration = 1.0) -> Queue:
+    def queue(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 30.0,
+        retry_after: Duration = 1.0,
+        backoff: float = 1.0,
+        max_retry_after: Duration = "12h",
+        max_deliveries: int | None = None,
+    ) -> Queue:
         """Return the work queue of this name, which is first in, first out. Nothing is sent yet.
 
         Args:
             ttl: an item comes back this long after its last renewal, for example if this program dies. The
                 client renews it every third of that time.
             retry_after: an item whose block has raised an exception comes back after this time.
+            backoff: each further delivery multiplies that time by this factor, up to `max_retry_after`.
+            max_deliveries: an item that this object takes becomes a dead letter once it has failed so often,
+                also by the death of its workers. By default it comes back for ever.
         """
         from kvstore.client.aio.queue import Queue
+        from kvstore.client.queues import Retries
 
-        return Queue(self._root._driver, self._prefix, name, ttl, retry_after)
+        retries = Retries.of(retry_after, backoff, max_retry_after, max_deliveries)
+        return Queue(self._root._driver, self._prefix, name, ttl, retries)
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield the leader of an election, now and after every change; None while it has no leader."""

@@ -9,10 +9,11 @@ from contextlib import AsyncExitStack, suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
+from kvstore.client import steps
 from kvstore.client.aio.awaited import returns_coroutine
 from kvstore.client.aio.coordination import Held, acquire
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock, calling_frame
+from kvstore.client.base.lock import BaseLock, calling_frame
 from kvstore.client.coordination import ClaimOptions
 from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError, Locked, LockLost
@@ -99,15 +100,9 @@ class Lock(BaseLock[Held]):
     async def _lead(self, job: Callable[[Held], Awaitable[T]]) -> T:
         if not callable(job):
             raise TypeError("the job must be an async def, not the result of calling one")
-        has_failed = False
+        supervisor = self._supervisor()
         while True:
-            try:
-                held, has_failed = await self._acquire(self._options), False
-            except KvError as error:
-                self._check_campaign(error, is_first=not has_failed)
-                has_failed = True
-                await self._driver.pause(CAMPAIGN_PAUSE_S)
-                continue
+            held = await steps.run_async(supervisor.win(lambda: self._acquire(self._options)))
             try:
                 async with held, asyncio.timeout(None) as scope:
                     watcher = asyncio.get_running_loop().create_task(
@@ -117,9 +112,9 @@ class Lock(BaseLock[Held]):
                         return await _awaitable(job(held))
                     finally:
                         watcher.cancel()
-            except (KvError, TimeoutError):
+            except (KvError, TimeoutError) as error:
                 if not held.lost.is_set():
-                    raise
+                    await steps.run_async(supervisor.outlast(error))
 
 
 def _task() -> asyncio.Task[Any] | None:

@@ -5,14 +5,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast, overload
 
+from kvstore.client import steps
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coordination import Renewer
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.queue import AGAIN_S, BaseJob, BaseQueue, JobCommands, QueueCommands
+from kvstore.client.base.queue import SPANS, BaseJob, BaseQueue, JobCommands, QueueCommands, log
+from kvstore.client.base.supervisor import Stop
 from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
 
@@ -45,14 +49,17 @@ class Job(BaseJob[asyncio.Event]):
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._is_open and error is None:
-            await self.ack(timeout=self._patience_s)
-        elif self._is_open:
-            self._is_settled = True
+        if self._is_open and error is not None:
+            self._on_failure(error)
             await self._renewer.leave()
+        elif self._is_open:
+            try:
+                await self.ack(timeout=self._patience_s)
+            except KvError as failure:
+                self._on_ack_failure(failure)
 
 
-@with_spans(object, put="queue.put", length="queue.length", info="queue.info", delete="queue.delete")
+@with_spans(object, **SPANS)
 class Queue(BaseQueue[Job]):
     """A work queue, from `kv.queue(name)`. Tasks may share it.
 
@@ -60,13 +67,18 @@ class Queue(BaseQueue[Job]):
             async with job:
                 await send_mail(job.value)
 
-    The loop waits for items, outlasts outages of the cluster, and ends when the client is closed. It raises
-    RuntimeError if its body neither acknowledges an item nor gives it back."""
+    The loop waits for items, outlasts outages of the cluster, and ends at `stop` or when the client is
+    closed. If the acknowledgement at the end of a block meets an outage or a lost hold, that is only logged.
+    The loop raises RuntimeError if its body neither acknowledges an item nor gives it back."""
 
     _driver: Driver
     _job_type = Job
 
     put = awaited(QueueCommands.put)
+    peek = awaited(QueueCommands.peek)
+    dead_letters = awaited(QueueCommands.dead_letters)
+    retry_dead = awaited(QueueCommands.retry_dead)
+    delete_dead = awaited(QueueCommands.delete_dead)
     length = awaited(QueueCommands.length)
     info = awaited(QueueCommands.info)
     delete = awaited(QueueCommands.delete)
@@ -82,18 +94,59 @@ class Queue(BaseQueue[Job]):
 
         Args:
             wait: return None if no item comes within this time. By default, wait forever.
-            timeout: how long the cluster may be unavailable meanwhile.
+            timeout: how long the cluster may be unavailable meanwhile. Without `wait` it gives a warning:
+                write `wait=math.inf` if you mean that.
         """
         return self._job_of(await cast("Awaitable[Any]", self._take(wait, timeout)))
 
     async def __aiter__(self) -> AsyncIterator[Job]:
-        while not self._driver.is_closing:
+        while job := await self._next(self._stop, is_patient=False):
+            yield job
+            self._require_settled(job)
+
+    async def work(self, handler: Callable[[Job], Awaitable[object]], *, concurrency: int = 8) -> None:
+        """Await `handler(job)` for each item, in `concurrency` tasks. Cancelling the call cancels the running
+        jobs, and gives their items back. The rest is as in `Queue.work`."""
+
+        async def run() -> None:
             try:
-                job = await self.take(wait=self._next_wait_s())
-            except KvError as error:
-                self._survive(error)
-                await self._driver.pause(AGAIN_S)
-                continue
-            if job is not None:
-                yield job
-                self._require_settled(job)
+                while job := await self._next(stop, is_patient=True):
+                    await _handle(handler, job)
+            finally:
+                stop.set()
+
+        self._driver.check_loop()
+        with self._working(handler, concurrency) as stop:
+            ends = await asyncio.gather(*(run() for _ in range(concurrency)), return_exceptions=True)
+        for error in ends:
+            if error is not None:
+                raise error
+
+    async def _next(self, stop: Stop, *, is_patient: bool) -> Job | None:
+        driver, loop = self._driver, self._driver.check_loop()
+
+        def interrupt() -> None:
+            with suppress(RuntimeError):  # the wait has ended meanwhile
+                scope.reschedule(0)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as scope:
+                with stop.calling(partial(loop.call_soon_threadsafe, interrupt)):
+                    waiting = self._next_job(stop, driver.claim, driver.pause, is_patient=is_patient)
+                    return await steps.run_async(waiting)
+        return None
+
+
+async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> None:
+    misuse = TypeError("the handler must be an async def; for a plain function, use Client")
+    try:
+        async with job:
+            result = handler(job)
+            if not inspect.isawaitable(result):
+                raise misuse
+            await result
+    except (Exception, asyncio.CancelledError) as error:
+        # A job that has awaited some cancelled task has only failed.
+        if error is misuse or cast("asyncio.Task[None]", asyncio.current_task()).cancelling():
+            raise
+        log.exception("%s failed", repr(job))

@@ -6,22 +6,20 @@ import os
 import socket
 import sys
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from kvstore.client import arguments
 from kvstore.client.base.blocks import Blocks
 from kvstore.client.base.coordination import BaseHeld, log
 from kvstore.client.base.driver import BaseDriver
+from kvstore.client.base.supervisor import Supervisor
 from kvstore.client.coordination import ClaimOptions, ClaimQueue
-from kvstore.errors import DiskFull, InvalidArgument, KvError, Locked, LockLost, OutcomeUnknown
+from kvstore.errors import InvalidArgument, KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 Held = TypeVar("Held", bound=BaseHeld[Any])
-
-CAMPAIGN_PAUSE_S: Final = 1.0
-"""The pause of `lead` after a campaign has failed."""
 
 
 class BaseLock(Generic[Held]):
@@ -86,13 +84,9 @@ class BaseLock(Generic[Held]):
         losses = (held._renewer.lost_error() for held in possible if held._renewer.claim.is_lost)
         return over, next(losses, None)
 
-    def _check_campaign(self, error: KvError, *, is_first: bool) -> None:
-        """Raise the error of a campaign unless another one may succeed. The first of a series is logged."""
-        may_pass = error.retryable or isinstance(error, OutcomeUnknown | DiskFull | Locked | LockLost)
-        if self._driver.is_closing or not may_pass:
-            raise error
-        if is_first:
-            log.warning("the campaign for the leadership of %r failed, and goes on: %s", self._name, error)
+    def _supervisor(self) -> Supervisor:
+        what = f"the campaign for the leadership of {self._name!r}"
+        return Supervisor(what, log, lambda: self._driver.is_closing, self._driver.pause)
 
 
 def calling_frame() -> FrameType | None:

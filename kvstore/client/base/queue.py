@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from kvstore.client import arguments
 from kvstore.client.base.coordination import Flag
 from kvstore.client.base.driver import BaseDriver
+from kvstore.client.base.supervisor import Stop, Supervisor, is_outage, set_at_sigterm
+from kvstore.client.base.txn import may_run_again
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Claim, Release
-from kvstore.client.plan import ApiCall
-from kvstore.client.queues import QueueCalls, QueueInfo, Taken, Taking
-from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown
+from kvstore.client.plan import ApiCall, Plan
+from kvstore.client.queues import QueueCalls, QueueInfo, QueueItem, Retries, Taken, Taking, dead_letters
+from kvstore.client.steps import Steps
+from kvstore.errors import ItemLost, KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -25,14 +31,12 @@ log = logging.getLogger("kvstore.client")
 Job = TypeVar("Job", bound="BaseJob[Any]")
 Lost = TypeVar("Lost", covariant=True)
 
-DELAY_S_MAX = 43_200
-"""The nodes' bound, checked here because a refusal at the end of a failed block would go unseen."""
-AGAIN_S = 0.5
-"""The pause of an iteration after a take that found the cluster unavailable."""
+CONCURRENCY_MAX = 1000
 
 
 class _Renewer(Protocol[Lost]):
     _is_inherited: bool
+    _release: Release
 
     @property
     def claim(self) -> Claim: ...
@@ -60,7 +64,9 @@ class BaseJob(Generic[Flag]):
         self._is_settled = False
         """Whether the worker has tried to acknowledge the item or to give it back."""
         self._outcome = ""
-        release = queue._calls.release(taken.token, queue._retry_after_s)
+        self._is_in_loop = False
+        self._delay_s = queue._retries.delay_s(taken.deliveries)
+        release = queue._calls.release(taken.token, self._delay_s)
         self._renewer = type(self)._renewer_type(
             queue._driver, claim, release, queue.name, f"job {self.id} of queue"
         )
@@ -109,6 +115,30 @@ class BaseJob(Generic[Flag]):
         if self._is_settled:
             raise RuntimeError(f"{self!r} has ended: take the next one")
 
+    def _on_failure(self, error: BaseException) -> None:
+        """Prepare the release at the end of a failed block. Only dead letters show an error, and a cluster
+        that is too old for them would refuse it."""
+        self._is_settled = True
+        if self._queue._retries.deliveries_max is not None:
+            text = "".join(traceback.format_exception_only(error)).strip()
+            self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
+
+    def _on_ack_failure(self, error: KvError) -> None:
+        """Raise the error of the ack at the end of a block, unless the job's loop outlasts it."""
+        if not self._is_in_loop or not (isinstance(error, ItemLost) or is_outage(error)):
+            raise error
+        log.warning("%s is done, but its acknowledgement failed, so it may run again: %s", repr(self), error)
+
+    def _on_committed(self) -> None:
+        """A transaction has acknowledged the item."""
+        self._outcome = "acknowledged"
+        self._end_renewals()
+
+    def _end_renewals(self) -> None:
+        self._is_settled = True
+        self._renewer.claim.gone()
+        self._renewer.stop()
+
     def _abandon(self) -> None:
         self._is_settled = True
         self._renewer.claim.end()
@@ -122,9 +152,7 @@ class BaseJob(Generic[Flag]):
             return driver.ready(None)
         if self._outcome:
             raise RuntimeError(f"{self!r} has been {self._outcome} already")
-        self._is_settled = True
-        self._renewer.claim.gone()
-        self._renewer.stop()
+        self._end_renewals()
         return driver.call_then(call, limit_s, lambda _: setattr(self, "_outcome", outcome))
 
 
@@ -137,55 +165,90 @@ class JobCommands(BaseJob[Flag]):
         """
         return self._settle("acknowledged", self._queue._calls.ack(self._token), timeout)
 
-    def release(self, *, delay: Duration = 0, timeout: Duration | None = None) -> None:
-        """Give the item back. A take can get it again after `delay`. Raises ItemLost, like `ack`."""
+    def release(self, *, delay: Duration = 0, error: str = "", timeout: Duration | None = None) -> None:
+        """Give the item back. A take can get it again after `delay`. If it becomes a dead letter, that shows
+        `error`. Raises ItemLost, like `ack`."""
         delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
-        return self._settle("given back", self._queue._calls.release(self._token, delay_s), timeout)
+        call = self._queue._calls.release(self._token, delay_s, arguments.text(error, "error"))
+        return self._settle("given back", call, timeout)
 
 
 class BaseQueue(Generic[Job]):
     _job_type: type[Job]
 
     def __init__(
-        self, driver: BaseDriver, namespace: bytes, name: str, ttl: Duration, retry_after: Duration
+        self, driver: BaseDriver, namespace: bytes, name: str, ttl: Duration, retries: Retries
     ) -> None:
         self.name = arguments.encodable_text(name, "the name of a queue")
         """The name that `queue` was given."""
         self._driver = driver
         self._calls = QueueCalls(name and namespace + name.encode())
         self._ttl_s = arguments.seconds(ttl, "ttl")
-        self._retry_after_s = arguments.seconds(retry_after, "retry_after", may_be_zero=True)
-        if self._retry_after_s > DELAY_S_MAX:
-            raise InvalidArgument(f"retry_after must be at most {DELAY_S_MAX} s, got {retry_after!r}")
+        self._retries = retries
+        self._stop = Stop()
         self._has_contact = False
 
     def __repr__(self) -> str:
         return f"<queue {self.name!r}>"
 
+    def stop(self) -> None:
+        """Make `work` and the loops over this object end after their running jobs, and later ones at once.
+        It does not wait. Any thread, a job or a signal handler may call it."""
+        self._stop.set()
+
     def _take(self, wait: Duration | None, timeout: Duration | None) -> tuple[Taken, Claim] | None:
         wait_s = math.inf
         if wait is not None:
             wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
+        elif timeout is not None:
+            message = "take(timeout=) limits only an outage: give wait= too, or it waits for an item for ever"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        return self._driver.claim(*self._plans(wait_s, timeout))
+
+    def _plans(
+        self, wait_s: float, timeout: Duration | None = None
+    ) -> tuple[Plan[tuple[Taken, Claim] | None], Callable[[], Plan[None] | None]]:
+        """Return the arguments of the driver's `claim` for one take."""
         driver = self._driver
-        taking = Taking(driver.core, self._calls, self._ttl_s, claim_s)
+        taking = Taking(driver.core, self._calls, self._ttl_s, claim_s, self._retries.deliveries_max)
         plan = taking.take(wait_s, driver.limit(timeout), driver.event())
-        return driver.claim(plan, lambda: taking.give_up(driver.event()))
+        return plan, lambda: taking.give_up(driver.event())
 
     def _job_of(self, found: tuple[Taken, Claim] | None) -> Job | None:
         self._has_contact = True
         return None if found is None else self._job_type(self, *found)
 
-    def _next_wait_s(self) -> float | None:
-        """An iteration's first take does not wait, so that it soon knows whether the cluster is there."""
-        return None if self._has_contact else 0.0
+    def _next_job(
+        self, stop: Stop, claim: Callable[..., Any], pause: Callable[[float], object], *, is_patient: bool
+    ) -> Steps[Job | None]:
+        """Wait for a loop's next job, or return None at its end. Unless `is_patient`, a cluster that has
+        never answered is an error, because the address may be wrong."""
 
-    def _survive(self, error: KvError) -> None:
-        """Raise the error of a take, unless an iteration should go on after it."""
-        if self._driver.is_closing:
-            return
-        if not self._has_contact or not (error.retryable or isinstance(error, OutcomeUnknown)):
-            raise error
-        log.warning("cannot take from queue %r, and keep trying: %s", self.name, error)
+        def is_over() -> bool:
+            return stop.is_set or self._driver.is_closing
+
+        supervisor, job = Supervisor(f"the wait for queue {self.name!r}", log, is_over, pause), None
+        try:
+            if not (is_patient or self._has_contact or is_over()):
+                job = self._job_of((yield claim(*self._plans(0.0))))
+            if job is None and not is_over():
+                job = self._job_of((yield from supervisor.win(lambda: claim(*self._plans(math.inf)))))
+        except KvError:
+            if not is_over():
+                raise
+        if job is not None:
+            job._is_in_loop = True
+        return job
+
+    @contextmanager
+    def _working(self, handler: object, concurrency: int) -> Iterator[Stop]:
+        """Check the arguments of `work`, and give it what stops this one call."""
+        if not callable(handler):
+            raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
+        arguments.integer(concurrency, "concurrency", 1, CONCURRENCY_MAX)
+        stop = Stop()
+        with self._stop.calling(stop.set), set_at_sigterm(stop):
+            yield stop
 
     def _require_settled(self, job: Job) -> None:
         if job._is_open:
@@ -197,24 +260,51 @@ class BaseQueue(Generic[Job]):
 
 
 class QueueCommands(BaseQueue[Job]):
-    def put(self, value: str | bytes, *, timeout: Duration | None = None) -> int:
-        """Append an item, and return its id. Text is encoded as UTF-8."""
-        return self._driver.call(self._calls.put(value), timeout)
+    def put(self, value: str | bytes, *, delay: Duration = 0, timeout: Duration | None = None) -> int:
+        """Append an item, and return its id. Text is encoded as UTF-8. No take gets it before `delay`."""
+        if may_run_again():
+            message = "queue.put() inside transact() is repeated with each run: use t.enqueue(queue, value)"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
+        return self._driver.call(self._calls.put(value, delay_s), timeout)
+
+    def peek(self, *, timeout: Duration | None = None) -> QueueItem | None:
+        """Return the item that a take would get, or None, and leave it in the queue."""
+        return self._driver.call(self._calls.peek(), timeout)
+
+    def dead_letters(self, *, limit: int | None = None, timeout: Duration | None = None) -> list[QueueItem]:
+        """Return the items that have used up `max_deliveries`. `timeout` applies to each page of them."""
+        driver = self._driver
+        limit = None if limit is None else arguments.integer(limit, "limit")
+        return driver.drive(
+            dead_letters(driver.core, self._calls, limit, driver.limit(timeout), driver.event())
+        )
+
+    def retry_dead(self, id: int | None = None, *, timeout: Duration | None = None) -> int:
+        """Put one dead letter back, or all, with a new count of deliveries. Returns their number."""
+        return self._driver.call(self._calls.retry_dead(id), timeout)
+
+    def delete_dead(self, id: int | None = None, *, timeout: Duration | None = None) -> int:
+        """Delete one dead letter, or all, and return their number."""
+        return self._driver.call(self._calls.delete_dead(id), timeout)
 
     def length(self, *, timeout: Duration | None = None) -> int:
-        """Count the items that have not been acknowledged, whether they are waiting or held."""
+        """Count the items that are waiting or held. Dead letters do not count."""
         return self._driver.call_then(self._calls.info(), self._driver.limit(timeout), _length)
 
     def info(self, *, timeout: Duration | None = None) -> QueueInfo:
-        """Count the items that are waiting, and those that are held."""
+        """Count the items that are waiting, held and dead, and tell the age of the oldest."""
         limit_s = self._driver.limit(timeout)
         return self._driver.call_then(
             self._calls.info(), limit_s, lambda found: replace(found, name=self.name)
         )
 
     def delete(self, *, timeout: Duration | None = None) -> int:
-        """Delete all items, also those that are held, and return their number. The queue stays usable."""
+        """Delete all items, also held and dead ones, and return their number. The queue stays usable."""
         return self._driver.call(self._calls.delete(), timeout)
+
+
+SPANS = {name: f"queue.{name}" for name in vars(QueueCommands) if not name.startswith("_")}
 
 
 def _length(found: QueueInfo) -> int:

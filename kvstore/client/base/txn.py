@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 
 from kvstore.client import op
 from kvstore.client.base.driver import BaseDriver
@@ -12,10 +15,17 @@ from kvstore.client.transactions import Committed, OptimisticTxn, read_all
 from kvstore.errors import Conflict, KvError, NotApplied, OutcomeUnknown
 
 _COMMITTED = "has been committed"
+_running: ContextVar[BaseTransaction | None] = ContextVar("kvstore_transact", default=None)
+
+
+def may_run_again() -> bool:
+    """Whether the caller is inside a function that `transact` would repeat after a conflict."""
+    transaction = _running.get()
+    return transaction is not None and transaction._end is None and not transaction._has_applied
 
 
 class BaseTransaction(OptimisticTxn):
-    _has_tried = False
+    _has_committed = False
 
     def __init__(self, driver: BaseDriver, deadline: float) -> None:
         super().__init__()
@@ -29,9 +39,13 @@ class BaseTransaction(OptimisticTxn):
             message = "a transaction's writes were never committed: use it in a `with` block"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
 
+    @property
+    def _is_committed(self) -> bool:
+        return self._has_committed and not self._writes
+
     def _leave(self) -> None:
         """End the transaction at the end of its block or function."""
-        self._end = self._end or "has ended without a commit"
+        self._end = self._end or (_COMMITTED if self._is_committed else "has ended without a commit")
 
     def _check_readable(self) -> None:
         """Reads stay possible after a commit. After any other end they would show writes that never
@@ -39,12 +53,22 @@ class BaseTransaction(OptimisticTxn):
         if self._end != _COMMITTED:
             self._check_open()
 
-    def _check_unapplied(self, error: NotApplied) -> None:
-        """Replace an error of the function of `transact` that would make its caller repeat a commit."""
-        if self._writes and (self._end == _COMMITTED or isinstance(self._failure, OutcomeUnknown)):
-            raise OutcomeUnknown(
-                f"the transaction {self._end}, and then its function failed: {error}"
-            ) from error
+    @contextmanager
+    def _one_run(self) -> Iterator[None]:
+        """Surrounds a run of `transact`. It replaces an error that would make a caller repeat a commit."""
+        token = _running.set(self)
+        try:
+            yield
+        except NotApplied as error:
+            if self._has_applied or (self._writes and isinstance(self._failure, OutcomeUnknown)):
+                end = _COMMITTED if self._has_applied else self._end
+                detail = f"the transaction {end}, and then its function failed: {error}"
+                raise OutcomeUnknown(detail, reason="failed-after-commit") from error
+            raise
+        finally:
+            self._leave()
+            with suppress(ValueError):  # a coroutine that is garbage ends in another context
+                _running.reset(token)
 
     def _committing(self, call: ApiCall[Committed] | None) -> Plan[None]:
         if self._failure is not None:
@@ -61,7 +85,7 @@ class BaseTransaction(OptimisticTxn):
             else:
                 self._end, self._failure = f"has ended with {type(error).__name__}", error
             raise
-        self._end = _COMMITTED
+        self._end, self._has_committed = None, True
 
     def _view(self, key: bytes) -> Item | None:
         known = self._known(key)
@@ -104,10 +128,10 @@ class TransactionCommands(BaseTransaction):
 
     def commit(self) -> None:
         """Apply the writes. The end of the block calls this. Raises Conflict if a key that was read has
-        changed. The writes are applied once: another call repeats the outcome, and a later write raises
-        RuntimeError."""
-        call = None if self._end == _COMMITTED else self._call()
+        changed. Each write is applied once: another call sends only the writes since this one, in a
+        transaction of their own. A write after the block raises RuntimeError."""
+        call = None if self._is_committed else self._call()
         if call is None and self._end in (None, _COMMITTED):
-            self._end = _COMMITTED
+            self._has_committed = True
             return self._driver.ready(None)
         return self._driver.drive(self._committing(call))

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+SOON_S = 0.1
+"""Well below the time until the first renewal of the shortest claim."""
 GRACE_S = 0.002
 """A thread that reads a response shared by several calls may get its own result first. It then waits this
 long for the remaining results, before it leaves the reading to a background thread."""
@@ -65,16 +67,19 @@ class Driver(BaseDriver):
         self._pool = Pool(self._tls, self._token)
         self._claims_pool = Pool(self._tls, self._token)
         """The connections of `claim`, which are closed before the others."""
+        self._own_pools: set[Pool] = set()
+        self._soon: list[Callable[[], None]] = []
         self._claimants: dict[Latch, int] = {}
         """For each running `claim`: a latch that is released at its end, and the id of its thread."""
-        self._sleepers: set[Latch] = set()
+        self._sleepers: dict[Latch, Pool] = {}
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
 
     def _on_fork(self) -> None:
         parents = self._pool
         parents.abandon()
-        self._claims_pool.abandon()
+        for pool in (self._claims_pool, *self._own_pools):
+            pool.abandon()
         self._reset()
         self._pool.is_closed = self._claims_pool.is_closed = self.is_closing = parents.is_closed
 
@@ -98,7 +103,9 @@ class Driver(BaseDriver):
             self.is_closing = True
             claimants = list(self._claimants.items())
         try:
-            self._close_pool(self._claims_pool)
+            for pool in (self._claims_pool, *self._own_pools):
+                self.close_pool(pool)
+            self._call_soon()
             for _, bell in self._threads:
                 bell.release()
             for ended, thread_id in claimants:
@@ -110,20 +117,38 @@ class Driver(BaseDriver):
             if not self.pool.is_closed:
                 self.drive(end_session(self.core))
         finally:
-            self._close_pool(self.pool)
+            self.close_pool(self.pool)
 
-    def _close_pool(self, pool: Pool) -> None:
+    @contextmanager
+    def own_pool(self) -> Iterator[Pool]:
+        """Connections for `claim` and `pause`, whose waits `close_pool` ends without closing the client."""
+        self._notice_fork()
+        self._own_pools.add(pool := Pool(self._tls, self._token))
+        try:
+            yield pool
+        finally:
+            self.close_pool(pool)
+            self._own_pools.discard(pool)
+
+    def close_pool(self, pool: Pool) -> None:
+        self._notice_fork()
         pool.close()
-        for bell in self._sleepers.copy():
-            bell.release()
+        for bell, used in self._sleepers.copy().items():
+            if used is pool:
+                bell.release()
 
-    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+    def _pool_for_claims(self, own: Pool | None) -> Pool:
+        """A forked child must not use a pool of its parent."""
+        self._notice_fork()
+        return own if own in self._own_pools else self._claims_pool
+
+    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None], pool: Pool | None = None) -> T:
         ended = Latch()
         try:
             with self.lock:
                 self._claimants[ended] = threading.get_ident()
             try:
-                result = self.drive(plan, is_claim=True)
+                result = self.drive(plan, pool=self._pool_for_claims(pool))
             except KvError:
                 if not self.is_closing:
                     raise
@@ -139,19 +164,18 @@ class Driver(BaseDriver):
                 self._claimants.pop(ended, None)
             ended.release()
 
-    def pause(self, seconds: float) -> None:
-        self._notice_fork()
-        self._sleep(seconds, self._claims_pool)
+    def pause(self, seconds: float, pool: Pool | None = None) -> None:
+        self._sleep(seconds, self._pool_for_claims(pool))
 
     def _sleep(self, seconds: float, pool: Pool) -> None:
         """Sleep unless the pool is closed. Each sleep has a new latch: one that is older than gevent's patch
         of `threading` would block all greenlets."""
-        self._sleepers.add(bell := Latch())
+        self._sleepers[bell := Latch()] = pool
         try:
             if not pool.is_closed:
                 bell.wait(seconds)
         finally:
-            self._sleepers.discard(bell)
+            self._sleepers.pop(bell, None)
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Run `work` in a background thread. Closing the client releases `bell` and waits briefly for the
@@ -164,6 +188,25 @@ class Driver(BaseDriver):
         if self.is_closing:
             bell.release()
         return thread
+
+    def soon(self, callback: Callable[[], None]) -> None:
+        """Call back within `SOON_S`, or when the client is closed. One thread serves all who wait."""
+
+        def wait() -> None:
+            bell.wait(SOON_S)
+            self._call_soon()
+
+        with self.lock:
+            if not self._soon:
+                bell = Latch()
+                self.in_thread(wait, bell)
+            self._soon.append(callback)
+
+    def _call_soon(self) -> None:
+        with self.lock:
+            callbacks, self._soon = self._soon, []
+            for callback in callbacks:
+                callback()
 
     def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread:
         """Run a plan in a thread, from `effect` on if it has started. Its errors are ignored."""
@@ -235,7 +278,7 @@ class Driver(BaseDriver):
         interrupt: Latch | None = None,
         *,
         effect: Send | Sleep | None = None,
-        is_claim: bool = False,
+        pool: Pool | None = None,
     ) -> T:
         """Run a plan and return its result.
 
@@ -244,7 +287,7 @@ class Driver(BaseDriver):
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
-        pool = self._claims_pool if is_claim else self._pool
+        pool = pool or self._pool
         if pool.is_closed and effect is None:  # a plan that has started must tell its callers the outcome
             plan.close()
             raise Unavailable(CLOSED.detail)

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
-from kvstore.client import arguments
-from kvstore.client.base.lock import CAMPAIGN_PAUSE_S, BaseLock, calling_frame
+from kvstore.client import arguments, steps
+from kvstore.client.base.lock import BaseLock, calling_frame
 from kvstore.client.blocking.coordination import Held, acquire
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.coordination import ClaimOptions
@@ -104,21 +104,15 @@ class Lock(BaseLock[Held]):
     def _lead(self, job: Callable[[Held], T]) -> T:
         if inspect.iscoroutinefunction(job) or not callable(job):
             raise TypeError("the job must be a plain function; for an async def, use AsyncClient")
-        has_failed = False
+        supervisor = self._supervisor()
         while True:
-            try:
-                held, has_failed = self._acquire(self._options), False
-            except KvError as error:
-                self._check_campaign(error, is_first=not has_failed)
-                has_failed = True
-                self._driver.pause(CAMPAIGN_PAUSE_S)
-                continue
+            held = steps.run(supervisor.win(lambda: self._acquire(self._options)))
             try:
                 with held:
                     return _finished(job, job(held))
-            except KvError:
+            except KvError as error:
                 if not held.lost.is_set():
-                    raise
+                    steps.run(supervisor.outlast(error))
 
 
 def _finished(function: Callable[..., T], result: T) -> T:

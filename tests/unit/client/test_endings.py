@@ -31,6 +31,32 @@ def test_a_commit_inside_transact_is_applied_once_and_its_conflict_is_retried(kv
             ended.delete("account")
 
 
+def test_each_commit_sends_only_the_writes_since_the_last(kv):
+    with kv.txn() as t:
+        t.get_all("a", "gone")
+        for key in "abcdef":
+            t.put(key, "1")
+        t.delete("gone")
+        t.commit()
+        t.put("a", t.get("a").text + t.get("b").text)
+        t.commit()
+        t.put("last", "1")
+    found = [(item.text, item.version) for item in kv.get_all("a", "b", "last")]
+    assert found == [("11", 2), ("1", 1), ("1", 1)]
+
+
+def test_a_conflict_after_a_first_commit_does_not_run_the_function_again(kv):
+    def pay(t):
+        t.put("paid", "30")
+        t.commit()
+        kv.put("paid", "0")
+        t.put("receipt", t.get("paid").value)
+
+    with pytest.raises(OutcomeUnknown, match="has been committed"):
+        kv.transact(pay)
+    assert (kv.get("paid").version, kv.get("receipt")) == (2, None)
+
+
 def test_a_function_that_fails_after_its_commit_is_not_reported_as_not_applied(kv):
     def pay(t):
         t.put("paid", "30")

@@ -348,8 +348,7 @@ def fail_campaigns(cluster, monkeypatch, count):
         return problem(507, "disk-full") if is_campaign and next(left, None) is not None else None
 
     cluster.before = refuse
-    for kind in ("blocking", "aio"):
-        monkeypatch.setattr(f"kvstore.client.{kind}.lock.CAMPAIGN_PAUSE_S", 0.01)
+    monkeypatch.setattr("kvstore.client.base.supervisor.PAUSE_S", 0.01)
 
 
 def test_a_leader_is_signalled_at_a_loss_and_campaigns_again_through_failures(
@@ -399,6 +398,18 @@ def test_a_leader_resigns_and_raises_the_error_of_its_job(kv, error):
     assert kv.leader("boss") is None
     with pytest.raises(KvError, match="ttl"):
         kv.lead("boss", job, ttl=0.1)
+
+
+def test_a_leader_whose_job_meets_an_outage_runs_it_again(kv, cluster, monkeypatch):
+    fail_campaigns(cluster, monkeypatch, 0)
+    errors = [Unavailable("no leader")] * 2
+
+    def job(held):
+        if errors:
+            raise errors.pop()
+        return "done"
+
+    assert kv.lead("boss", job) == "done"
 
 
 def test_closing_the_client_ends_a_leader_and_a_standby(blocking, cluster):

@@ -11,13 +11,9 @@ import pytest
 from kvstore.client import AsyncClient, Client, InvalidArgument, ItemLost, QueueInfo, TooLarge, Unavailable
 from kvstore.client.blocking.http import Pool
 from kvstore.service import queues
-from tests.support.either_client import Awaiting, cluster, kv  # noqa: F401
+from tests.support.either_client import cluster, kv, loop_over  # noqa: F401
 from tests.support.live_cluster import Drop, problem
 from tests.support.processes import until
-
-
-def loop_over(queue):
-    return Awaiting(queue.loop, aiter(queue.target)) if isinstance(queue, Awaiting) else iter(queue)
 
 
 def test_items_come_in_order_and_a_block_acknowledges_or_gives_back(kv):

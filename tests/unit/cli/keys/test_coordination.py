@@ -92,6 +92,19 @@ def test_operations_of_a_transaction_take_quotes_options_and_numbers(run: Run, c
     assert cluster.keys[b"a b"].value == b"x y"
 
 
+def test_a_document_may_enqueue_and_acknowledge(run: Run) -> None:
+    def txn(form, **operation):
+        then = [{"op": "incr", "key": "n"}, {"queue": "q", **operation}]
+        return run("txn", "-", "-o", form, stdin=json.dumps({"then": then}).encode())
+
+    row = json.loads(txn("json", op="enqueue", value_b64="/w==").stdout)["results"][1]
+    job = json.loads(run("queue", "take", "q", "-o", "json").stdout)
+    assert (row, job["value_b64"]) == ({"op": "enqueue", "queue": "q", "id": job["id"]}, "/w==")
+    assert "QUEUE" in txn("table", op="ack", token=job["token"]).stdout
+    assert txn("raw", op="ack", token=job["token"]).exit_code != 0
+    assert run("get", "n").stdout.strip() == "2"
+
+
 def test_a_transaction_may_come_as_a_document(run: Run, tmp_path: Path) -> None:
     then = [{"op": "put", "key": "a", "value_b64": "/w=="}, {"op": "get", "key": "a"}]
     document = {"if": [{"key": "a", "revision": {"eq": 0}}], "then": then}

@@ -1,0 +1,122 @@
+"""What keeps `kv.lead`, `queue.work` and the loop over a queue running through outages, and what stops them.
+
+Each of them wins a claim, runs the user's code while it holds that, and begins again."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any, Final
+
+from kvstore.client.exchange import CLOSED
+from kvstore.client.steps import Steps
+from kvstore.errors import DiskFull, KvError, Locked, LockLost, OutcomeUnknown, TxnConflict
+
+PAUSE_S: Final = 0.5
+"""The pause after a failure."""
+
+
+class Supervisor:
+    """Its methods are steps (`client/steps.py`), so it serves both clients."""
+
+    def __init__(
+        self, what: str, log: logging.Logger, is_over: Callable[[], bool], pause: Callable[[float], object]
+    ) -> None:
+        self._what, self._log, self._is_over, self._pause = what, log, is_over, pause
+
+    def win(self, attempt: Callable[[], Any]) -> Steps[Any]:
+        """Repeat `attempt` until it returns. Raises an error that will not pass, and any once `is_over`."""
+        has_failed = False
+        while True:
+            try:
+                return (yield attempt())
+            except KvError as error:
+                may_pass = error.retryable or isinstance(error, OutcomeUnknown | DiskFull | Locked | LockLost)
+                if self._is_over() or not may_pass:
+                    raise
+                if not has_failed:
+                    self._log.warning("%s failed, and goes on: %s", self._what, error)
+            has_failed = True
+            yield self._pause(PAUSE_S)
+
+    def outlast(self, error: Exception) -> Steps[None]:
+        """Raise an error of the user's code, unless it is an outage."""
+        if self._is_over() or not is_outage(error):
+            raise error
+        self._log.warning("%s begins again, because its job met an outage: %s", self._what, error)
+        yield self._pause(PAUSE_S)
+
+
+def is_outage(error: BaseException | None) -> bool:
+    if not isinstance(error, KvError) or isinstance(error, TxnConflict) or CLOSED.detail in error.detail:
+        return False
+    if error.fields.get("reason") == "failed-after-commit":  # `transact` has wrapped the real error
+        return is_outage(error.__cause__)
+    return error.retryable or isinstance(error, OutcomeUnknown)
+
+
+class Stop:
+    """A request to stop. It takes no lock, so any thread and any signal handler may set it."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._callbacks: set[Callable[[], object]] = set()
+
+    def set(self) -> None:
+        self.is_set = True
+        for callback in self._callbacks.copy():
+            callback()
+
+    @contextmanager
+    def calling(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Call `callback` at least once if the request comes before the end of the block."""
+        self._callbacks.add(callback)
+        try:
+            if self.is_set:
+                callback()
+            yield
+        finally:
+            self._callbacks.discard(callback)
+
+
+class _Sigterm:
+    """A signal handler. The workers of one event loop share it, because they may end in any order."""
+
+    def __init__(self, previous: Any) -> None:
+        self.previous = previous
+        self.stops: set[Stop] = set()
+        self.pid = os.getpid()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        stops = self.stops.copy() if self.pid == os.getpid() else ()  # a job may have forked this process
+        for stop in stops:
+            stop.set()
+        if callable(self.previous):
+            self.previous(number, frame)
+        elif not stops:
+            signal.signal(number, self.previous)
+            signal.raise_signal(number)
+
+
+@contextmanager
+def set_at_sigterm(stop: Stop) -> Iterator[None]:
+    """Python lets only the main thread handle signals, and cannot restore a handler that C code has set."""
+    found = signal.getsignal(signal.SIGTERM)
+    if found is None or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handler = found if isinstance(found, _Sigterm) and found.pid == os.getpid() else _Sigterm(found)
+    handler.stops.add(stop)
+    signal.signal(signal.SIGTERM, handler)
+    try:
+        yield
+    finally:
+        handler.stops.discard(stop)
+        is_installed = signal.getsignal(signal.SIGTERM) is handler
+        if is_installed and not handler.stops:
+            signal.signal(signal.SIGTERM, handler.previous)
