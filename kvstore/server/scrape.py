@@ -90,15 +90,15 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
 
 def fill_peers(metrics: NodeMetrics, node: Node) -> None:
     """What this node sees of the others, so that alerts need no scrape of a node that is gone."""
-    host, vitals = node.host, node.heartbeats.vitals.read(node.status.reached())
-    linked = vitals.round_trips_us.keys() - vitals.broken
+    host, round_trips_s = node.host, node.status.round_trips_s()
+    linked = round_trips_s.keys() - host.lanes.broken
     for family in (metrics.peer_up, metrics.link_up, metrics.round_trip_min_seconds, metrics.leaders_avoid):
         family.cells.clear()
     for peer in host.peers:
-        metrics.peer_up.of(peer).value = peer in linked or peer in vitals.broken
+        metrics.peer_up.of(peer).value = peer in linked or peer in host.lanes.broken
         metrics.link_up.of(peer).value = peer in linked
-    for peer, us in vitals.round_trips_us.items():
-        metrics.round_trip_min_seconds.of(peer).value = us / 1e6
+    for peer, seconds in round_trips_s.items():
+        metrics.round_trip_min_seconds.of(peer).value = seconds
     for kind, nodes in sorted(node.balancer.steering.penalized):
         metrics.leaders_avoid.of(kind, " and ".join(nodes)).value = 1
     for shard, replica in host.replicas.items():

@@ -181,7 +181,7 @@ GROWN: list[peer.PeerMessage] = [
         seal_refusal=(SHARD, "the end of a backup"),
         measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
         damaged_tablets=(SHARD,),
-        vitals=Vitals(900, 200, {N1: 350}, (N1,), (N2,)),
+        vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),

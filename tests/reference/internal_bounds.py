@@ -103,6 +103,7 @@ node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
+node.replication.vitals: SYNCS_MIN
 base.runtime.gathering: WRITES_MIN
 node.scrub.exchange: RUNNING_MAX
 node.scrub.reading: REST_S_MAX

@@ -6,7 +6,7 @@ delay that doubles with each relapse. Penalties only steer transfers (`preferenc
 
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
-from statistics import median_high, median_low
+from statistics import median_high
 from typing import Final, NamedTuple
 
 from kvstore.core.placement.vitals import Penalty, Vitals
@@ -38,7 +38,11 @@ class Symptom(NamedTuple):
 def symptoms(vitals: Mapping[NodeId, Vitals], may_lead: Container[NodeId]) -> set[Symptom]:
     """Compare the nodes that have reported. Those outside `may_lead` may be as far away as they like."""
     syncs = {node: own.sync_us for node, own in vitals.items() if own.sync_us is not None}
-    distances = {node: us for node in vitals if node in may_lead and (us := _distance_us(node, vitals[node]))}
+    distances = {
+        node: own.distance_us
+        for node, own in vitals.items()
+        if node in may_lead and own.distance_us is not None
+    }
     found = {Symptom(SLOW_DISK, (node,)) for node in _outliers(syncs, vitals)}
     found |= {Symptom(FAR, (node,)) for node in _outliers(distances, vitals)}
     flapping = _flapping(vitals)
@@ -49,16 +53,9 @@ def symptoms(vitals: Mapping[NodeId, Vitals], may_lead: Container[NodeId]) -> se
         own = vitals[node]
         # If only one end has seen lapses, they may have been restarts of the other.
         mutual = [peer for peer in own.unsteady if peer in vitals and node in vitals[peer].unsteady]
-        good = own.round_trips_us.keys() - {*own.broken, *mutual}
-        found |= {Symptom(BAD_LINK, tuple(sorted((node, peer)))) for peer in steady - good - {node}}
+        bad = steady.intersection((*own.unlinked, *mutual))
+        found |= {Symptom(BAD_LINK, tuple(sorted((node, peer)))) for peer in bad}
     return found
-
-
-def _distance_us(node: NodeId, own: Vitals) -> int:
-    """The round trip within which the node reaches a majority of the machines, or 0 if it reaches none."""
-    by_machine = {machine_of(peer): us for peer, us in own.round_trips_us.items()}
-    by_machine.pop(machine_of(node), None)
-    return max(1, median_low(by_machine.values())) if by_machine else 0
 
 
 def _outliers(times_us: Mapping[NodeId, int], vitals: Mapping[NodeId, Vitals]) -> Iterator[NodeId]:

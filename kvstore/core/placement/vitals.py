@@ -12,10 +12,10 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     """The median time of a log sync, or None if the node has written too little."""
     lag_us: int
     """The median delay of its event loop."""
-    round_trips_us: dict[NodeId, int]
-    """The shortest round trip to each peer that answers heartbeats."""
-    broken: tuple[NodeId, ...] = ()
-    """The running peers whose link is down or loses data, in either direction."""
+    distance_us: int | None
+    """The round trip within which it reaches most machines, or None if it reaches no other."""
+    unlinked: tuple[NodeId, ...] = ()
+    """The peers that answer no heartbeats, or whose link loses data."""
     unsteady: tuple[NodeId, ...] = ()
     """The peers that have repeatedly gone silent and come back."""
 

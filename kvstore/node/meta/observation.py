@@ -49,7 +49,7 @@ def observe(
             frozenset(live),
             frozenset(node for node in live if each.shard in statuses[node].ready_to_seal),
             sizes.get((leader, each.shard), 0),
-            frozenset(unfit).union(vitals.broken if vitals else ()),
+            frozenset(unfit).union(vitals.unlinked if vitals else ()),
         )
 
     return Observation(

@@ -68,6 +68,7 @@ class Status:
         reached: Callable[[], tuple[NodeId, ...]],
         sealed: Callable[[], int],
         seal_refusal: Callable[[], tuple[ShardId, str] | None],
+        round_trips_s: Callable[[], Mapping[NodeId, float]],
         vitals: Callable[[], Vitals],
         penalties: Callable[[], tuple[Penalty, ...]],
         on_leader: Callable[[ShardId, NodeId], None],
@@ -81,6 +82,7 @@ class Status:
         self.reached = reached
         self._sealed = sealed
         self._seal_refusal = seal_refusal
+        self.round_trips_s = round_trips_s
         self._vitals = vitals
         self._penalties = penalties
         self._on_leader = on_leader
@@ -125,7 +127,7 @@ class Status:
         answers = {self._host.me: self.mine(with_measures=with_measures)}
         wanted = {node for node in self._host.peers if self._host.frames.reaches(node)}
         number, promise = self._questions.collect(wanted, answers)
-        farthest_s = max(self._vitals().round_trips_us.values(), default=0) / 1e6
+        farthest_s = max(self.round_trips_s().values(), default=0.0)
         timer = self._host.runtime.call_later(ASK_S + min(farthest_s, ASK_S), promise.resolve, answers)
 
         def finish(_: object) -> None:

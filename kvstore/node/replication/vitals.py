@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Collection
 from statistics import median_low
 from typing import Final
 
 from kvstore.base.runtime.measures import Recent
 from kvstore.core.placement.vitals import Vitals
 from kvstore.node.replication.host import Host
-from kvstore.types import NodeId
+from kvstore.types import NodeId, machine_of
 
 SYNCS_MIN: Final = 5
 LAPSES: Final = 3
@@ -37,14 +37,21 @@ class VitalsMeter:
             self._lapses[node].append(self._host.runtime.now())
         self._seqs[node] = seq
 
-    def read(self, reached: Iterable[NodeId]) -> Vitals:
+    def round_trips_s(self, reached: Collection[NodeId]) -> dict[NodeId, float]:
+        """The shortest of the recent round trips to each peer, which has waited least in queues."""
+        now = self._host.runtime.now()
+        return {node: min(times) for node in reached if (times := self._round_trips[node].read(now))}
+
+    def read(self, reached: Collection[NodeId]) -> Vitals:
         host, now = self._host, self._host.runtime.now()
         syncs, lags = host.log.recent_syncs.read(now, SYNCS_MIN), host.ticks.recent_delays.read(now)
+        by_machine = {machine_of(node): seconds for node, seconds in self.round_trips_s(reached).items()}
+        by_machine.pop(machine_of(host.me), None)
         return Vitals(
             _us(median_low(syncs)) if syncs else None,
             _us(median_low(lags or [0.0])),
-            {node: _us(min(times)) for node in reached if (times := self._round_trips[node].read(now))},
-            tuple(sorted(host.lanes.broken)),
+            _us(median_low(by_machine.values())) if by_machine else None,
+            tuple(sorted({*host.peers}.difference(reached).union(host.lanes.broken))),
             tuple(
                 node
                 for node, at in sorted(self._lapses.items())

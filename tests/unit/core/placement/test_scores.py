@@ -7,7 +7,7 @@ from kvstore.core.placement.scores import BAD_LINK, FLAPPING, SLOW_DISK, Penalti
 from kvstore.core.placement.vitals import Vitals
 
 NODES = ("n1", "n2", "n3")
-HEALTHY = {node: Vitals(1000, 500, {peer: 300 for peer in NODES if peer != node}) for node in NODES}
+HEALTHY = {node: Vitals(1000, 500, 300) for node in NODES}
 SLOW = {"sync_us": 90_000}
 
 
@@ -19,7 +19,7 @@ SLOW = {"sync_us": 90_000}
         ({"n1": {**SLOW, "lag_us": 30_000}}, set()),
         ({"n1": SLOW, "n2": SLOW}, set()),
         ({"n1": SLOW, "n2": {"sync_us": None}, "n3": {"sync_us": None}}, set()),
-        ({"n2": {"broken": ("n1",)}}, {(BAD_LINK, ("n1", "n2"))}),
+        ({"n2": {"unlinked": ("n1",)}}, {(BAD_LINK, ("n1", "n2"))}),
         ({"n2": {"unsteady": ("n1",)}}, set()),
         ({"n1": {"unsteady": ("n2",)}, "n2": {"unsteady": ("n1",)}}, {(BAD_LINK, ("n1", "n2"))}),
         ({"n2": {"unsteady": ("n1",)}, "n3": {"unsteady": ("n1",)}}, {(FLAPPING, ("n1",))}),
