@@ -268,12 +268,10 @@ def incr(
 def enqueue(queue: BaseQueue[Any] | str, value: str | bytes, *, delay: Duration = 0) -> Operation[int]:
     """Return an operation like `Queue.put`, for `commit`. `queue` is a queue of the same cluster, or its
     name. The result is the item's id."""
-    from kvstore.client.base.queue import BaseQueue
-
     fields: dict[str, Any] = {"value": arguments.octets(value, "a value")}
     if delay_s := arguments.seconds(delay, "delay", may_be_zero=True):
         fields["delay"] = codec.milliseconds(delay_s)
-    if isinstance(queue, BaseQueue):
+    if hasattr(queue, "_calls"):
         return QueueOperation("enqueue", queue._calls.name, fields)
     return QueueOperation("enqueue", arguments.octets(queue, "the name of a queue"), fields, is_relative=True)
 
@@ -281,9 +279,7 @@ def enqueue(queue: BaseQueue[Any] | str, value: str | bytes, *, delay: Duration 
 def ack(job: BaseJob[Any]) -> Operation[int]:
     """Return an operation like `Job.ack`, for `commit`, which raises ItemLost and changes nothing if the job
     is no longer held. The result is the item's id."""
-    from kvstore.client.base.queue import BaseJob
-
-    if not isinstance(job, BaseJob):
+    if not hasattr(job, "_on_committed"):
         raise TypeError(f"expected a job that was taken from a queue, not {type(job).__name__}")
     return QueueOperation("ack", job._queue._calls.name, {"token": job._token}, on_applied=job._on_committed)
 

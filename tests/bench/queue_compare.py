@@ -69,8 +69,16 @@ def running(directory: Path, count: int, *arguments: str, **variables: str) -> I
             command = [sys.executable, *arguments]
             worker = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
             stack.enter_context(worker)
-            stack.callback(worker.terminate)
+            stack.callback(end, worker)
         yield
+
+
+def end(worker: subprocess.Popen) -> None:
+    worker.terminate()
+    try:
+        worker.wait(5)
+    except subprocess.TimeoutExpired:  # RQ's worker sometimes outlives a SIGTERM
+        worker.kill()
 
 
 @contextmanager
@@ -143,7 +151,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--jobs", type=int, default=800)
+    parser.add_argument("--jobs", type=int, default=3000, help="RQ gets a tenth of them")
     parser.add_argument("--workers", type=int, default=4, help="processes")
     parser.add_argument("--producers", type=int, default=32, help="threads")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
@@ -154,13 +162,14 @@ def main() -> None:
     samples: dict[str, list[tuple[float, float]]] = {name: [] for name in SYSTEMS}
     for number in range(options.rounds):
         for name in SYSTEMS if number % 2 == 0 else reversed(SYSTEMS):
+            count = max(1, options.jobs // 10) if name.startswith("RQ") else options.jobs
             with tempfile.TemporaryDirectory(dir=options.directory) as place:
                 done = Path(place, "done")
                 done.touch()
                 done.with_name("jobs.py").write_text(WORK)
                 with SYSTEMS[name](Path(place), options.workers) as put:
-                    run(put, max(1, options.jobs // 10), options.producers, done)
-                    samples[name].append(run(put, options.jobs, options.producers, done))
+                    run(put, max(1, count // 4), options.producers, done)
+                    samples[name].append(run(put, count, options.producers, done))
             print(f"round {number + 1}: {name}: {samples[name][-1][1]:,.0f} jobs/s", flush=True)
     rates = {
         name: [statistics.median(each) for each in zip(*found, strict=True)]

@@ -205,10 +205,10 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
                 also by the death of its workers. By default it comes back for ever.
         """
         from kvstore.client.aio.queue import Queue
-        from kvstore.client.queues import Retries
 
-        retries = Retries.of(retry_after, backoff, max_retry_after, max_deliveries)
-        return Queue(self._root._driver, self._prefix, name, ttl, retries)
+        return Queue(
+            self._root._driver, self._prefix, name, ttl, retry_after, backoff, max_retry_after, max_deliveries
+        )
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:
         """Yield the leader of an election, now and after every change; None while it has no leader."""

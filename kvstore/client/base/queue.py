@@ -19,7 +19,16 @@ from kvstore.client.base.txn import may_run_again
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Claim, Release
 from kvstore.client.plan import ApiCall, Plan
-from kvstore.client.queues import QueueCalls, QueueInfo, QueueItem, Retries, Taken, Taking, dead_letters
+from kvstore.client.queues import (
+    DELAY_S_MAX,
+    QueueCalls,
+    QueueInfo,
+    QueueItem,
+    Retries,
+    Taken,
+    Taking,
+    dead_letters,
+)
 from kvstore.client.steps import Steps
 from kvstore.errors import ItemLost, KvError
 
@@ -177,14 +186,22 @@ class BaseQueue(Generic[Job]):
     _job_type: type[Job]
 
     def __init__(
-        self, driver: BaseDriver, namespace: bytes, name: str, ttl: Duration, retries: Retries
+        self,
+        driver: BaseDriver,
+        namespace: bytes,
+        name: str,
+        ttl: Duration,
+        retry_after: Duration,
+        backoff: float = 1.0,
+        max_retry_after: Duration = DELAY_S_MAX,
+        max_deliveries: int | None = None,
     ) -> None:
         self.name = arguments.encodable_text(name, "the name of a queue")
         """The name that `queue` was given."""
         self._driver = driver
         self._calls = QueueCalls(name and namespace + name.encode())
         self._ttl_s = arguments.seconds(ttl, "ttl")
-        self._retries = retries
+        self._retries = Retries.of(retry_after, backoff, max_retry_after, max_deliveries)
         self._stop = Stop()
         self._has_contact = False
 
