@@ -164,9 +164,11 @@ class Health:
             lag, core = replica.lag, replica.core
             if self._node.shard_map.is_sealed(shard):
                 continue
-            has_leader = now - lag.heard_at < JOIN_S
+            if replica.has_applied_all:
+                self.opened.discard((shard, replica.me))  # It leads. `lag` learns that only at the next tick.
+            has_leader = now - lag.heard_at < JOIN_S or (core.is_leader and self._is_joining())
             if replica.machine.applied < lag.first_commit and (shard, replica.me) in self.opened:
-                if has_leader or (self._is_joining() and not core.is_leader):
+                if has_leader or self._is_joining():
                     behind.append(shard)
                 is_ok &= not (has_leader and core.is_voter and replica.damage is None)
             elif lag.is_lagging and has_leader and core.is_voter and not core.is_leader:
