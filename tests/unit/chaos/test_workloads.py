@@ -39,3 +39,13 @@ def test_what_a_workload_finds_is_a_violation(monkeypatch: pytest.MonkeyPatch) -
     outcome = Outcome(plan, history, [], [], check(history), {}, Counter())
     evaluate(outcome)
     assert outcome.wrong == ["2 holders"]
+
+
+@pytest.mark.parametrize(
+    ("totals", "count"), [((5, 5), 0), ((7, 7), 0), ((5, 10), 1), ((7, 5), 1), ((2, 2), 1), ((10, 10), 1)]
+)
+def test_payments_must_equal_the_orders(totals: tuple[int, int], count: int) -> None:
+    orders = [Operation(0, "order", "", 5, outcome="ok"), Operation(0, "order", "", 2)]
+    workload, end = WORKLOADS["payments"](), Operation(0, "totals", "", outcome="ok", result=totals)
+    assert len(workload.check([*orders, end])) == count
+    assert workload.doubts(orders)
