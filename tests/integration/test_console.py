@@ -346,6 +346,18 @@ def test_activity_shows_hot_keys_slow_requests_and_quotas_as_text(page):
     shows(page, "12.5")
 
 
+def test_queues_show_their_counts_and_their_names_as_text(page, api):
+    path = "/v1/queues/" + quote(f"é{MARKUP}", safe="")
+    for query in ("", "", "", "?delay=1h"):
+        api("POST", f"{path}/items{query}", b"job")
+    api("POST", f"{path}/{api('POST', f'{path}/take?max_deliveries=1')['token']}/release")
+    page.goto("#/leases")
+    shows(page, "worker-1")
+    page.keyboard.press("0")
+    cells = page.get_by_role("row").filter(has_text="é").get_by_role("cell")
+    expect(cells).to_have_text([f"é{MARKUP}", "2", re.compile(r"\d s"), "1", "1"])
+
+
 def test_a_standby_has_a_banner_until_it_is_promoted(page, api):
     info = api("GET", "/v1/info") | {"standby": msgspec.to_builtins(StandbyRow(MARKUP, 1, 1.5))}
     page.route("**/v1/info", lambda route: route.fulfill(json=info))

@@ -33,6 +33,7 @@ PAGES = {
     "experiments": "button",
     "tokens": "billing",
     "activity": "Hot keys",
+    "queues": "invoices",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
 
@@ -95,6 +96,7 @@ def furnish(api: Api) -> None:
         api("POST", "/v1/leases", {"id": f"worker-{number}", "ttl": f"{number}h"})
         api("PUT", f"/v1/kv/workers/{number}?lease=worker-{number}", b"idle", "text/plain")
     api("POST", "/v1/locks/nightly-report", {"ttl": "1h", "value": "batch-host-3"})
+    api("POST", "/v1/queues/invoices/items", b"1001")
     api("POST", "/v1/elections/scheduler", {"ttl": "1h", "value": "10.0.0.7"})
     policy = {"by": "user", "rate": 100, "period": "minute", "endpoints": ["POST /api/*"]}
     api("PUT", "/v1/limits/policies/api-minute", policy | {"rates": {"tier:premium": 1000}})

@@ -90,7 +90,11 @@ function quotaTable(page, quotas) {
   return [table(["Name", "For", "State", "#Size", "#Keys"], rows, nothing), pager(page, next)];
 }
 
-function scopeOf({ prefix, etcd, redis, queue }) {
+function scopeOf({ prefix, etcd, redis, queue, queue_prefix: names }) {
+  if (typeof names === "string") {
+    const own = fromText(names);
+    return [muted("queues "), h("a", { href: address("queues", { prefix: own }) }, own ? name(own, 60) : "all")];
+  }
   if (typeof queue === "string") return [muted("queue "), unfolding(fromText(queue))];
   if (typeof redis === "number") return h("a", { href: address("redis", { database: `${redis}` }) }, `Redis ${redis}`);
   const [base, own] = typeof etcd === "string" ? [ETCD, fromText(etcd)] : ["", fromText(prefix)];

@@ -20,6 +20,7 @@ import { overview } from "./overview.js";
 import { SET_ASIDE, address, brief, button, empty, heading, muted, problem, reopen } from "./parts.js";
 import { offers } from "./places.js";
 import { policies } from "./policies.js";
+import { queues } from "./queues.js";
 import { redis, redisKey } from "./redis.js";
 import { signIn, userOf } from "./sign_in.js";
 import { tokens } from "./tokens.js";
@@ -27,7 +28,7 @@ import { tokens } from "./tokens.js";
 const PAGES = new Map(
   Object.entries({
     ...{ overview, keys, key, redis, redisKey, leases, lease, locks },
-    ...{ policies, caches, experiments, tokens, activity },
+    ...{ policies, caches, experiments, tokens, activity, queues },
   }),
 );
 const MENU = {
@@ -40,6 +41,7 @@ const MENU = {
   experiments: "Experiments",
   tokens: "Gateway tokens",
   activity: "Activity",
+  queues: "Queues",
 };
 const LISTED_IN = { key: "keys", redis: "keys", redisKey: "keys", lease: "leases" };
 const THEME = "kvstore.theme";
@@ -68,7 +70,7 @@ function show() {
       "a",
       { href: address(each), "aria-current": each === section && "page" },
       title,
-      h("kbd", { "aria-hidden": "true" }, at + 1),
+      h("kbd", { "aria-hidden": "true" }, (at + 1) % 10),
     );
   patch(nav, Object.entries(MENU).map(link));
   main.replaceChildren();
@@ -173,7 +175,7 @@ addEventListener("hashchange", () => {
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
   const target =
-    event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children[event.key - 1];
+    event.key === "/" ? main.querySelector("input") : /^\d$/.test(event.key) && nav.children["1234567890".indexOf(event.key)];
   if (!target) return;
   event.preventDefault();
   target.focus();

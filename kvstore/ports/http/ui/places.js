@@ -61,6 +61,7 @@ export function offers() {
     ownPrefixes("read", ETCD).map(keys("etcd's keys")),
     scopesOf("redis").map((database) => link("redis", { database }, `Redis' database ${database}`)),
     scopesOf("lock").map((prefix) => link("locks", { prefix }, "Locks", prefix && [" ", name(prefix)])),
+    scopesOf("queue").map((prefix) => link("queues", { prefix }, "Queues", prefix && [" ", name(prefix)])),
     Object.entries(FEATURES).map(([kind, [page, title]]) => scopesOf(kind).map(() => link(page, {}, title))),
   ].flatMap((group) => group.flat().slice(0, OFFERS_MAX));
   return links.length > 0 && h("section.card", h("h2", "Your token may see"), h("ul.offers", links));
