@@ -12,6 +12,7 @@ from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.status import last_cut
 from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.node.telemetry.queues import fill_queues
 from kvstore.server.certificates import NodeCertificates
 from kvstore.types import node_of
 
@@ -29,6 +30,9 @@ def scraper(
     metrics.wal_fsync_duration_seconds.show(host.log.write_seconds)
     metrics.commit_duration_seconds.show(host.tally.commit_seconds)
     metrics.apply_duration_seconds.show(host.tally.apply_seconds)
+    metrics.on_full_scrape(
+        lambda: fill_queues(metrics, host.replicas.values(), int(host.runtime.wall_s() * 1000))
+    )
 
     def fill() -> None:
         metrics.event_loop_lag_seconds.of().value = host.ticks.delay.read(host.runtime.now())

@@ -145,6 +145,17 @@ GROUPS = {
             "service.queues:RETURNED_COUNTED_MAX",
             "the rest count as held",
         ),
+        (
+            "the same in a node's metrics, shared by its queues",
+            "node.telemetry.queues:RETURNED_COUNTED_MAX",
+            "the rest count as held",
+        ),
+        ("queues in a node's metrics", "node.telemetry.queues:REPORTED_MAX", "the smallest are left out"),
+        (
+            "queues among which it chooses these",
+            "node.telemetry.queues:SEEN_MAX",
+            "the last names of each shard are left out",
+        ),
     ),
     "Nodes and clusters": (
         ("connections of a node, on all client ports", "limits.connections_max", CROWDED),

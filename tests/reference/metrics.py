@@ -20,6 +20,7 @@ GROUPS = {
     "Shards and replicas": "kv_shards kv_replication kv_keys kv_quarantined_ kv_state_hash_",
     "Raft and peers": "kv_raft_ kv_commit_ kv_apply_ kv_peer_",
     "Disk": "kv_wal_ kv_storage_ kv_tablet_ kv_scrub_ kv_disk_",
+    "Work queues": "kv_queue_",
     "Quotas": "kv_quota_",
     "The node's process": "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_",
     "Rate limits and shared caches": "kv_limit_ kv_cache_",

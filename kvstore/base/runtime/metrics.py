@@ -84,6 +84,7 @@ class Metrics:
 
     def __init__(self) -> None:
         self.families: list[Family[Any]] = []
+        self._costly_fillers: list[Callable[[], None]] = []
         self._fillers: list[Callable[[], None]] = []
 
     def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Family[Number]:
@@ -107,9 +108,13 @@ class Metrics:
         """Call `fill` before each export, to set gauges and to copy counters that are kept elsewhere."""
         self._fillers.append(fill)
 
+    def on_full_scrape(self, fill: Callable[[], None]) -> None:
+        """Like `on_scrape`, for costly metrics that `select` is never asked for."""
+        self._costly_fillers.append(fill)
+
     def collect(self) -> Iterable[Metric]:
         """Implements the Collector protocol of prometheus_client."""
-        for fill in self._fillers:
+        for fill in self._fillers + self._costly_fillers:
             fill()
         return [family.export() for family in self.families]
 

@@ -16,6 +16,7 @@ from kvstore.base.runtime.measures import Histogram
 from kvstore.base.runtime.metrics import Number
 from kvstore.base.tls.dates import Dates, Period
 from kvstore.node.peers.links import LinkCounters
+from kvstore.node.telemetry import queues
 from kvstore.server.certificates import NodeCertificates
 from kvstore.server.scrape import scraper
 from kvstore.types import NodeId
@@ -111,6 +112,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
         script.ask(N1, "GET", f"/v1/caches/pages/{key}/none")
     report = {"cluster_id": json.loads(script.ask(N1, "GET", "/v1/cluster").body)["id"], "lag_ms": 5}
     script.ask(N1, "PUT", "/v1/followers/archive", json.dumps(report).encode())
+    script.ask(N1, "POST", "/v1/queues/mail/items", b"job")
     script.ask(N1, "PUT", "/v1/quotas/small", b'{"prefix": "small/", "max_bytes": 1}')
     script.run(2.0)
     assert script.put(N1, "small/a", "too much").status == 507
@@ -185,3 +187,33 @@ def test_a_replica_with_another_state_is_counted(script: Script) -> None:
     machine._meta = machine._meta._replace(state_hash=machine.state_hash ^ 1)
     script.run(3.0)
     assert [scraped(script, name)["kv_state_hash_mismatches", "0"] for name in (N1, N2, N3)] == [1, 2, 1]
+
+
+def test_only_the_leader_reports_a_queue_and_only_the_largest(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def post(target: str) -> Any:
+        return json.loads(script.ask(N1, "POST", f"/v1/queues/{target}").body)
+
+    def series(metric: str, name: str | None) -> list[float]:
+        families = (each for node in (N1, N2, N3) for each in script.process(node).api.metrics.collect())
+        samples = (sample for each in families if each.name == metric for sample in each.samples)
+        return [each.value for each in samples if each.labels.get("queue") == name]
+
+    for query in ("", "", "", "", "", "?delay=1h"):
+        post(f"mail/items{query}")
+    post(f"mail/{post('mail/take?max_deliveries=1')['token']}/release")
+    post("mail/take?ttl=1s")
+    post("mail/take?ttl=1m")
+    script.run(2.0)
+    assert series("kv_queue_items", "mail") == [3, 2, 1]
+    assert series("kv_queue_oldest_seconds", "mail") == [pytest.approx(2, abs=0.5)]
+    assert not any(series("kv_queue_metrics_truncated", None))
+    for name in "abcdef":
+        post(f"{name}/items")
+    monkeypatch.setattr(queues, "REPORTED_MAX", 1)
+    assert sum(bool(series("kv_queue_items", name)) for name in "abcdef") <= 1
+    assert series("kv_queue_items", "mail") == [3, 2, 1]
+    assert any(series("kv_queue_metrics_truncated", None))
+    script.ask(N1, "DELETE", "/v1/queues/mail")
+    assert series("kv_queue_items", "mail") == []

@@ -1,0 +1,87 @@
+"""The metrics of the work queues in the shards that this node leads.
+
+They are read from the tablets at each scrape, so that puts and takes pay nothing for them. The bounds are for
+the whole node, however many shards it leads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from heapq import nlargest
+from typing import Final, NamedTuple
+
+from kvstore.errors import Fatal, KvError
+from kvstore.node.replication.replica import Replica
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.reserved import is_queue_key, prefix_end
+from kvstore.store.kv.queries import CountKeys, Row, Scan
+from kvstore.store.queries import A, Query
+from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
+from kvstore.store.queues.queries import Front
+
+SEEN_MAX: Final = 2000
+"""Summaries that a scrape reads. Each shard gets an equal share of what the earlier ones have left."""
+REPORTED_MAX: Final = 100
+"""Of these, the queues with the most items get series."""
+RETURNED_COUNTED_MAX: Final = 5000
+"""Items whose hold or delay has ended, shared equally by the queues that may have some. The rest count as
+held."""
+_UNREADABLE: Final = (KvError, Fatal)
+"""A shard that is being restored or is damaged must not fail the scrape."""
+
+
+class _Queue(NamedTuple):
+    name: bytes
+    summary: Summary
+    replica: Replica
+
+    def item_count(self) -> int:
+        return self.summary.fresh_count + self.summary.hold_count + self.summary.dead_count
+
+    def may_have_due(self) -> bool:
+        return self.summary.may_have_due(self.replica.known_clock_ms)
+
+
+def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int) -> None:
+    metrics.queue_items.cells.clear()
+    metrics.queue_oldest_seconds.cells.clear()
+    # A standby's deadlines refer to the clocks of its source.
+    led = [each for each in replicas if each.led_term is not None and not each.machine.is_standby]
+    seen, room, has_more = list[_Queue](), SEEN_MAX, False
+    for at, replica in enumerate(led):
+        with suppress(*_UNREADABLE):
+            limit = max(1, room // (len(led) - at))
+            page = _ask(replica, Scan(SUMMARIES, prefix_end(SUMMARIES), {"limit": limit}))
+            room, has_more = room - len(page.rows), has_more or page.has_more
+            seen += _queues_in(replica, (Row(*row) for row in page.rows))
+    metrics.queue_metrics_truncated.of().value = has_more or len(seen) > REPORTED_MAX
+    reported = nlargest(REPORTED_MAX, seen, key=_Queue.item_count)
+    returned_max = RETURNED_COUNTED_MAX // max(1, sum(map(_Queue.may_have_due, reported)))
+    for queue in reported:
+        with suppress(*_UNREADABLE):
+            _report(metrics, queue, returned_max, unix_ms)
+
+
+def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
+    for row in rows:
+        if is_queue_key(row.key) and (summary := decoded(row.value, Summary)) and summary.has_items:
+            yield _Queue(name_in(row.key), summary, replica)
+
+
+def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int) -> None:
+    name, summary, replica = queue
+    clock_ms, returned = replica.known_clock_ms, 0
+    if queue.may_have_due():
+        start, end = map(Layout(name).due, (summary.floor_ms, clock_ms + 1))
+        returned = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count
+    waited_ms = _ask(replica, Front(name, clock_ms, False)).waited_ms(clock_ms, unix_ms)
+    label = name.decode("utf-8", "replace")
+    metrics.queue_items.of(label, "waiting").value = summary.fresh_count + returned
+    metrics.queue_items.of(label, "held").value = summary.hold_count - returned
+    metrics.queue_items.of(label, "dead").value = summary.dead_count
+    metrics.queue_oldest_seconds.of(label).value = waited_ms / 1000
+
+
+def _ask(replica: Replica, query: Query[A]) -> A:
+    return query.named(replica.machine.query(query.packed()))
