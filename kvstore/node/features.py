@@ -199,6 +199,8 @@ SUPPORTED: Final = len(LEVELS) - 1
 FINAL_REMOVALS_LEVEL: Final = 3
 """From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
 QUOTAS_LEVEL: Final = 3
+QUEUE_PREFIX_LEVEL: Final = 4
+"""From this level on, a quota may have `queue_prefix`. Earlier releases cannot decode such a record."""
 CORES_LEVEL: Final = 3
 """From this level on, a machine may have extra nodes (`cores`)."""
 SHORT_PROMISES_LEVEL: Final = 3

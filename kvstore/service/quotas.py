@@ -10,7 +10,7 @@ import msgspec
 
 from kvstore.base.runtime.promises import sleep
 from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
-from kvstore.node.features import QUOTAS_KEY, QUOTAS_LEVEL
+from kvstore.node.features import QUEUE_PREFIX_LEVEL, QUOTAS_KEY, QUOTAS_LEVEL
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.quotas import record
 from kvstore.node.quotas.record import Quota
@@ -41,6 +41,7 @@ class QuotaRow(TypedDict, total=False):
     etcd: str
     redis: int
     queue: str
+    queue_prefix: str
     max_bytes: Required[int | None]
     max_keys: Required[int | None]
     used_bytes: Required[int | None]
@@ -77,6 +78,7 @@ class Quotas:
 
     async def put(self, context: Context, name: str, quota: Quota) -> QuotaRow:
         context.caller.use(ADMIN)
+        _check_level(self._backend, quota)
         await self._change(context, lambda quotas: record.with_quota(quotas, name, quota))
         [row] = await self._rows({name: quota})
         return row
@@ -167,17 +169,25 @@ def _largest(groups: dict[bytes, Use], count: int) -> list[tuple[bytes, Use]]:
     return nlargest(count, groups.items(), key=lambda item: item[1].bytes)
 
 
-def quotas_in(stored: bytes, whose: str) -> dict[str, Quota]:
-    """Decodes another cluster's record. Raises: InvalidArgument."""
+def _check_level(backend: Backend, quota: Quota) -> None:
+    if quota.queue_prefix is not None:
+        backend.guard.check_level(QUEUE_PREFIX_LEVEL, "a quota on a prefix of queue names")
+
+
+def quotas_in(backend: Backend, stored: bytes, whose: str) -> dict[str, Quota]:
+    """Decodes another cluster's record. Raises: InvalidArgument, Unsupported."""
     try:
-        return record.decode(stored)
+        quotas = record.decode(stored)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(f"the {whose} quotas cannot be read: {error}") from None
+    for quota in quotas.values():
+        _check_level(backend, quota)
+    return quotas
 
 
 async def restore_quotas(backend: Backend, backed_up: bytes, deadline: float) -> None:
     """Adds a backup's quotas. Where the cluster has one of the same name or keys, it keeps its own."""
-    restored = quotas_in(backed_up, "backup's")
+    restored = quotas_in(backend, backed_up, "backup's")
 
     def merged(stored: bytes | None) -> bytes:
         quotas = record.decode(stored)

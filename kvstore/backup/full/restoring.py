@@ -44,6 +44,7 @@ USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
 QUOTAS_KEY = b"quotas"
 QUOTAS_LEVEL = 3
+QUEUE_PREFIX_LEVEL = 4
 ROWS_PER_STEP = 1000
 
 
@@ -101,7 +102,10 @@ class Restorer:
             self._report(Notice(f"this cluster also keeps its own {', '.join(kept)}"))
 
     def _check_level(self, own: int, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
-        if backup_records.get(QUOTAS_KEY, b"{}") != b"{}":
+        quotas = msgspec.json.decode(backup_records.get(QUOTAS_KEY) or b"{}")
+        if any("queue_prefix" in quota for quota in quotas.values()):
+            what, level = "has a quota on a prefix of queue names, which needs", QUEUE_PREFIX_LEVEL
+        elif quotas:
             what, level = "has quotas, which need", QUOTAS_LEVEL
         elif QUEUES in (used := _prefixes_in(preview if own < RESERVED[QUEUES].level else ())):
             what, level = "has queues, which need", RESERVED[QUEUES].level

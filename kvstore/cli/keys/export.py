@@ -21,10 +21,21 @@ from kvstore.cli.keys import etcd_dump, etcd_import, item_lines
 from kvstore.cli.keys.item_lines import Line
 from kvstore.cli.keys.kv import key_of
 from kvstore.cli.progress import Progress
+from kvstore.client import codec
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
 from kvstore.client.item import Item
 from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
-from kvstore.reserved import CACHES, ELECTIONS, EXPERIMENTS, LIMITS, LOCKS, RESERVED, is_queue_key, prefix_end
+from kvstore.reserved import (
+    CACHES,
+    ELECTIONS,
+    EXPERIMENTS,
+    LIMITS,
+    LOCKS,
+    QUEUES,
+    RESERVED,
+    is_queue_key,
+    prefix_end,
+)
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
@@ -82,7 +93,21 @@ def export(settings: Settings, prefix: str) -> None:
                 lines, size = [], 0
         click.echo(b"".join(lines), nl=False)
         progress.add(len(lines), size)
+        has_queues = _has_queues(client, key_of(prefix))
     settings.hint(progress.text())
+    if has_queues:
+        settings.tell("queues are not exported; `kvctl backup create` saves their items")
+
+
+def _has_queues(client: Client, prefix: bytes) -> bool:
+    """Whether the prefix covers queues, by their keys or, as a namespace does, by their names. False if the
+    user may not list them, or the cluster cannot."""
+    names = b"" if QUEUES.startswith(prefix[: len(QUEUES)]) else prefix
+    try:
+        page = client.fetch("GET", codec.query("/v1/queues", prefix=names))
+    except KvError:
+        return False
+    return bool(page["queues"] or page["next"])
 
 
 def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) -> Iterator[Item]:

@@ -1,10 +1,11 @@
-"""`kvctl queue put`, `take`, `ack`, `release`, `keepalive`, `ls` and `rm`."""
+"""`kvctl queue`: the items of work queues, and their dead letters."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import asdict
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -26,6 +27,7 @@ Examples:
   kvctl queue put mail ann@example.org       append an item
   kvctl queue take mail --ttl 5m -o json     hold the first item; print it and its token
   kvctl queue ls                             count the items of all queues
+  kvctl queue dead mail                      list its dead letters
   kvctl queue rm mail                        delete all its items
 """
 
@@ -35,7 +37,8 @@ queue = LazyGroup("queue", help=_HELP, no_args_is_help=True)
 @queue.command("put", is_write=True, short_help="Append an item and print its id.")
 @click.argument("name")
 @click.argument("value")
-def put(settings: Settings, name: str, value: str) -> None:
+@click.option("--delay", type=DURATION_OR_ZERO, default="0", help="No take gets the item for this long.")
+def put(settings: Settings, name: str, value: str, delay: float) -> None:
     """Append VALUE to the queue NAME, and print the item's id. VALUE is the text itself, "-" for stdin, or
     @FILE for a file's bytes.
 
@@ -44,7 +47,7 @@ def put(settings: Settings, name: str, value: str) -> None:
       kvctl queue put mail ann@example.org
       echo hello | kvctl queue put mail - -o json
     """
-    item_id = _call(settings, QueueCalls(key_of(name)).put(value_of(value)))
+    item_id = _call(settings, QueueCalls(key_of(name)).put(value_of(value), delay))
     settings.show_value(item_id, {"id": item_id})
 
 
@@ -52,7 +55,13 @@ def put(settings: Settings, name: str, value: str) -> None:
 @click.argument("name")
 @click.option("--ttl", type=DURATION, default="30s", show_default=True, help="It comes back after this time.")
 @click.option("--wait", type=DURATION_OR_ZERO, help="Wait at most this long for an item. Default: forever.")
-def take(settings: Settings, name: str, ttl: float, wait: float | None) -> None:
+@click.option(
+    "--max-deliveries",
+    type=click.IntRange(1),
+    metavar="N",
+    help="An item that fails N times becomes a dead letter.",
+)
+def take(settings: Settings, name: str, ttl: float, wait: float | None, max_deliveries: int | None) -> None:
     """Take the first item of the queue NAME, and print its token, id, deliveries and value. With -o raw, the
     first line is the token and the rest is the value. Exits 3 if no item comes within --wait.
 
@@ -63,7 +72,7 @@ def take(settings: Settings, name: str, ttl: float, wait: float | None) -> None:
     """
     with settings.client(is_long=True) as client:
         driver = client._driver
-        taking = Taking(driver.core, QueueCalls(key_of(name)), ttl, claim_s)
+        taking = Taking(driver.core, QueueCalls(key_of(name)), ttl, claim_s, max_deliveries)
         plan = taking.take(math.inf if wait is None else wait, settings.timeout(), driver.event())
         found = driver.claim(plan, lambda: taking.give_up(driver.event()))
     if found is None:
@@ -73,10 +82,28 @@ def take(settings: Settings, name: str, ttl: float, wait: float | None) -> None:
     if form == "raw":
         click.echo(taken.token)
         output.bare(taken.value, form)
-    elif form == "table":
-        output.show(form, fields | {"value": output.printable(taken.value)})
     else:
-        output.show(form, fields | output.named_bytes("value", taken.value))
+        output.show(form, fields | _value_field(taken.value, form))
+
+
+@queue.command("peek", short_help="Print the first item without taking it.")
+@click.argument("name")
+def peek(settings: Settings, name: str) -> None:
+    """Print the id, deliveries and value of the item that a take would get; with -o raw, only the value.
+    Exits 3 if there is none.
+
+    \b
+    Examples:
+      kvctl queue peek mail || echo empty
+      kvctl queue put mail hi && kvctl queue peek mail -o json
+    """
+    item, form = _call(settings, QueueCalls(key_of(name)).peek()), settings.form()
+    if item is None:
+        raise Failure(f"no item in queue {name}", exit_codes.NOT_FOUND)
+    if form == "raw":
+        output.bare(item.value, form)
+    else:
+        output.show(form, {"id": item.id, "deliveries": item.deliveries} | _value_field(item.value, form))
 
 
 @queue.command("ack", is_write=True, short_help="Acknowledge an item, which deletes it.")
@@ -98,7 +125,8 @@ def ack(settings: Settings, name: str, token: str) -> None:
 @click.argument("name")
 @click.argument("token")
 @click.option("--delay", type=DURATION_OR_ZERO, default="0", help="No take gets the item for this long.")
-def release(settings: Settings, name: str, token: str, delay: float) -> None:
+@click.option("--error", default="", metavar="TEXT", help="Why the job failed. A dead letter shows it.")
+def release(settings: Settings, name: str, token: str, delay: float, error: str) -> None:
     """Give the item that TOKEN holds back to its queue. Exits 3 if TOKEN no longer holds it.
 
     \b
@@ -106,7 +134,7 @@ def release(settings: Settings, name: str, token: str, delay: float) -> None:
       kvctl queue put mail hi && kvctl queue release mail "$(kvctl queue take mail -o raw | sed -n 1p)"
       kvctl queue release mail 7-5f0c1e9a44d2b7c3e8a1906d --delay 1m || echo lost
     """
-    _call(settings, QueueCalls(key_of(name)).release(token, delay))
+    _call(settings, QueueCalls(key_of(name)).release(token, delay, error))
     settings.hint("given back")
 
 
@@ -129,7 +157,8 @@ def keepalive(settings: Settings, name: str, token: str) -> None:
 @queue.command("ls", short_help="List queues, and count their items.")
 @click.argument("prefix", default="")
 def ls(settings: Settings, prefix: str) -> None:
-    """List the queues that have items, and whose names begin with PREFIX.
+    """List the queues that have items, and whose names begin with PREFIX. Delayed items count as held.
+    OLDEST is how long the oldest waiting item has been ready.
 
     \b
     Examples:
@@ -142,13 +171,82 @@ def ls(settings: Settings, prefix: str) -> None:
         for each in found:
             click.echo(each.name)
         return
-    settings.show_rows("queues", map(asdict, found), ("name", "waiting", "held"))
+    rows = [asdict(each) for each in found]
+    for row in rows if settings.form() == "table" else ():
+        row["oldest"] = f"{row['oldest_s']:.0f}s" if row["waiting"] and row["oldest_s"] is not None else None
+    settings.show_rows("queues", rows, ("name", "waiting", "held", "dead", "oldest"))
+
+
+@queue.command("dead", short_help="List dead letters.")
+@click.argument("name")
+def dead(settings: Settings, name: str) -> None:
+    """List the dead letters of the queue NAME, each with its last error.
+
+    \b
+    Examples:
+      kvctl queue dead mail
+      kvctl queue dead mail -o jsonl
+    """
+    rows = _dead_rows(settings, QueueCalls(key_of(name)))
+    settings.show_rows("items", rows, ("id", "deliveries", "value", "error"))
+
+
+def _dead_rows(settings: Settings, calls: QueueCalls) -> Iterator[dict[str, Any]]:
+    cursor, form = None, settings.form()
+    with settings.client(is_long=True) as client:
+        while True:
+            items, cursor = client._driver.call(calls.dead_page(cursor), settings.timeout())
+            for item in items:
+                fields = {"id": item.id, "deliveries": item.deliveries, "error": item.error}
+                yield fields | _value_field(item.value, form)
+            if cursor is None:
+                return
+
+
+@queue.command("retry", is_write=True, short_help="Put dead letters back.")
+@click.argument("name")
+@click.argument("item_id", metavar="[ID]", type=click.IntRange(0), required=False)
+@click.option("--all", "is_all", is_flag=True, help="All dead letters of the queue.")
+def retry(settings: Settings, name: str, item_id: int | None, is_all: bool) -> None:
+    """Put the dead letter ID back into the queue NAME. Exits 3 if ID is not a dead letter.
+
+    \b
+    Examples:
+      kvctl queue retry mail --all
+      kvctl queue retry mail 7 || echo not dead
+    """
+    _clear_dead(settings, QueueCalls(key_of(name)).retry_dead(item_id), item_id, is_all, "retried")
+
+
+@queue.command("discard", is_write=True, short_help="Delete dead letters.")
+@click.argument("name")
+@click.argument("item_id", metavar="[ID]", type=click.IntRange(0), required=False)
+@click.option("--all", "is_all", is_flag=True, help="All dead letters of the queue.")
+def discard(settings: Settings, name: str, item_id: int | None, is_all: bool) -> None:
+    """Delete the dead letter ID of the queue NAME. Exits 3 if ID is not a dead letter.
+
+    \b
+    Examples:
+      kvctl queue discard mail --all
+      kvctl queue discard mail 7 || echo not dead
+    """
+    _clear_dead(settings, QueueCalls(key_of(name)).delete_dead(item_id), item_id, is_all, "deleted")
+
+
+def _clear_dead(settings: Settings, call: ApiCall[int], item_id: int | None, is_all: bool, done: str) -> None:
+    if is_all == (item_id is not None):
+        raise click.UsageError("give either the ID of a dead letter or --all")
+    count = _call(settings, call)
+    if not count and not is_all:
+        raise Failure(f"the queue has no dead letter {item_id}", exit_codes.NOT_FOUND)
+    settings.show_on_request({done: count})
+    settings.hint(f"{done} {count}")
 
 
 @queue.command("rm", is_write=True, short_help="Delete all items of a queue.")
 @click.argument("name")
 def rm(settings: Settings, name: str) -> None:
-    """Delete all items of the queue NAME, also those that are held.
+    """Delete all items of the queue NAME, also those that are held or dead.
 
     \b
     Examples:
@@ -158,6 +256,10 @@ def rm(settings: Settings, name: str) -> None:
     count = _call(settings, QueueCalls(key_of(name)).delete())
     settings.show_on_request({"deleted": count})
     settings.hint(f"deleted {count}")
+
+
+def _value_field(value: bytes, form: str) -> dict[str, Any]:
+    return {"value": output.printable(value)} if form == "table" else output.named_bytes("value", value)
 
 
 def _call(settings: Settings, call: ApiCall[T]) -> T:

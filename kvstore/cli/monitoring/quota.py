@@ -18,7 +18,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls, codec
 
-_SCOPES = ("prefix", "etcd", "redis", "queue")
+_SCOPES = ("prefix", "etcd", "redis", "queue", "queue_prefix")
 _LIMITS = ("max_bytes", "max_keys")
 _NO_LIMIT = "none"
 USAGE_S = 120.0
@@ -48,6 +48,7 @@ def _limit(context: click.Context, parameter: click.Parameter, text: str | None)
 @click.option("--etcd", metavar="P", help="Cover etcd's keys with this prefix; '' is all of them.")
 @click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Cover this Redis database.")
 @click.option("--queue", metavar="NAME", help="Cover the items of this work queue.")
+@click.option("--queue-prefix", metavar="P", help="Cover all queues whose names begin with P; '' is all.")
 @click.option(
     "--bytes", "max_bytes", callback=_limit, metavar="SIZE", help="The most bytes, like 64MiB, or none."
 )
@@ -71,7 +72,7 @@ def set_(settings: Settings, name: str, **fields: Any) -> None:
         body = {field: value for field, value in merged.items() if value is not None}
         body = {field: value for field, value in body.items() if field in _SCOPES or value != _NO_LIMIT}
         if len(body.keys() & _SCOPES) != 1:
-            raise click.UsageError("give one of --prefix, --etcd, --redis and --queue")
+            raise click.UsageError("give one of --prefix, --etcd, --redis, --queue and --queue-prefix")
         if not body.keys() & _LIMITS:
             raise click.UsageError("a quota needs --bytes, --keys or both; `kvctl quota rm` removes a quota")
         row = client.fetch("PUT", _route(name), body)

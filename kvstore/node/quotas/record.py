@@ -22,19 +22,23 @@ _Limit = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 
 
 class Quota(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Covers one of: a `prefix` of ordinary keys, a prefix of `etcd`'s keys, a `redis` database, or the items
-    of a `queue`. It needs at least one of the two limits."""
+    """Covers one of: a `prefix` of ordinary keys, a prefix of `etcd`'s keys, a `redis` database, the items
+    of a `queue`, or those of all queues whose names begin with `queue_prefix`. It needs at least one of the
+    two limits."""
 
     prefix: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     etcd: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     redis: Annotated[int, msgspec.Meta(ge=0, lt=REDIS_DATABASES)] | None = None
     queue: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
+    queue_prefix: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     max_bytes: _Limit | None = None
     max_keys: _Limit | None = None
 
     def stored_prefix(self) -> bytes:
         if self.queue is not None:
             return Layout(self.queue.encode()).items
+        if self.queue_prefix is not None:
+            return Layout(self.queue_prefix.encode()).items.removesuffix(b"}/")
         if self.redis is not None:
             return prefix_of(self.redis)
         return (self.prefix or "").encode() if self.etcd is None else ETCD_KEYS + self.etcd.encode()
@@ -57,8 +61,8 @@ def with_quota(quotas: Mapping[str, Quota], name: str, quota: Quota) -> dict[str
         raise InvalidArgument(
             f"a quota's name is a letter or digit and up to {NAME_CHARS_MAX - 1} more of A-Z a-z 0-9 . _ -"
         )
-    if [quota.prefix, quota.etcd, quota.redis, quota.queue].count(None) != 3:
-        raise InvalidArgument("a quota needs exactly one of prefix, etcd, redis and queue")
+    if [quota.prefix, quota.etcd, quota.redis, quota.queue, quota.queue_prefix].count(None) != 4:
+        raise InvalidArgument("a quota needs exactly one of prefix, etcd, redis, queue and queue_prefix")
     if quota.max_bytes is None and quota.max_keys is None:
         raise InvalidArgument("a quota needs max_bytes, max_keys or both")
     if quota.prefix == "":

@@ -35,7 +35,9 @@ async def quotas(exchange: Exchange) -> None:
 )
 async def quota_put(exchange: Exchange, encoded_name: str) -> None:
     """Create or replace a quota."""
-    quota = exchange.body(Quota, '"prefix", "etcd", "redis" or "queue", and "max_bytes" or "max_keys"')
+    quota = exchange.body(
+        Quota, '"prefix", "etcd", "redis", "queue" or "queue_prefix", and "max_bytes" or "max_keys"'
+    )
     exchange.reply(
         await exchange.service.quotas.put(exchange, api.path_text(encoded_name, "the name"), quota)
     )

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.errors import Unsupported
 from kvstore.node.quotas import ledger
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.etcd.api.methods import METHODS
@@ -16,6 +17,7 @@ from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.server.scrape import fill_quotas
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.quotas import quotas_in
 from kvstore.store.quotas.use import Use
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId, ShardId
@@ -157,6 +159,14 @@ def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> Non
     ]
 
 
+def test_the_queues_of_a_prefix_share_a_quota() -> None:
+    script = RedisScript(shards=2)
+    _set(script, queue_prefix="{a}", max_keys=3)
+    statuses = [_ask(script, "POST", f"/v1/queues/%7Ba%7D{number}/items", 1)[0] for number in range(8)]
+    assert (statuses[:3], statuses[5:], _used(script)[1]) == ([201] * 3, [507] * 3, statuses.count(201))
+    assert _ask(script, "POST", "/v1/queues/a/items", 1)[0] == 201
+
+
 def test_a_full_queue_refuses_items_until_one_is_acknowledged() -> None:
     script = RedisScript()
     _set(script, queue="jobs", max_keys=1)
@@ -286,3 +296,12 @@ def test_quotas_need_level_3() -> None:
     script.lead(N1)
     assert _ask(script, "PUT", "/v1/quotas/q", {"prefix": "a", "max_keys": 1}, N1)[0] == 501
     assert _ask(script, "GET", "/v1/quotas", via=N1) == (200, {"quotas": []})
+
+
+def test_a_quota_on_a_prefix_of_queues_needs_level_4_also_from_another_cluster() -> None:
+    script, quota = Script(nodes=1), {"queue_prefix": "", "max_keys": 1}
+    script.cluster.machines[N1].supported = 3
+    script.start()
+    assert "needs feature level 4" in _ask(script, "PUT", "/v1/quotas/q", quota, N1)[1]["detail"]
+    with pytest.raises(Unsupported, match="needs feature level 4"):
+        quotas_in(script.process(N1).api.service.backend, json.dumps({"q": quota}).encode(), "source's")

@@ -409,6 +409,30 @@ def test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the
     standby.check()
 
 
+@pytest.mark.slow
+def test_delayed_puts_and_dead_letters_are_mirrored_and_work_after_the_promotion() -> None:
+    source, standby, path = Script(nodes=1), Standby(seed=100, nodes=1, shards=2), "/v1/queues/mail"
+    source.start()
+    source.ask(N1, "POST", f"{path}/items", b"failing")
+    token = msgspec.json.decode(source.ask(N1, "POST", f"{path}/take?max_deliveries=1").body)["token"]
+    mirror = Mirror(source, standby, Random(0))
+    mirror.restart()
+    for target, body in (("items?delay=10s", b"late"), (f"{token}/release?error=bounced", b"")):
+        assert source.ask(N1, "POST", f"{path}/{target}", body).status < 300
+        for _ in range(150):
+            source.run(0.02)
+            standby.run(0.02)
+            mirror.poll()
+    standby.promote()
+    standby.run(3.0)
+    assert standby.ask(N1, "POST", f"{path}/take").status == 204
+    assert [each["error"] for each in standby.json("GET", f"{path}/dead")["items"]] == ["bounced"]
+    assert standby.json("POST", f"{path}/retry") == {"retried": 1}
+    standby.run(3.0)
+    assert [standby.json("POST", f"{path}/take")["value"] for _ in range(2)] == ["failing", "late"]
+    standby.check()
+
+
 def test_a_delayed_step_does_not_bring_back_older_quotas() -> None:
     standby, gate, write = copied(), Promise(), MetaRecords.replace
 

@@ -18,7 +18,8 @@ from kvstore.store.queues.layout import Layout, hold_in
 
 @pytest.fixture
 def token(run, cluster, tmp_path):
-    """Of a held item. The backup also has one that is delayed, and one that has come back."""
+    """Of a held item. The backup also has one that is delayed, and one that has come back. The queue
+    `mail` has a dead letter and two delayed puts."""
     with Client(*cluster.endpoints) as kv:
         tokens = []
         for value in ("held", "delayed", "back"):
@@ -26,6 +27,11 @@ def token(run, cluster, tmp_path):
             tokens.append(kv.fetch("POST", "/v1/queues/q/take?ttl=2m")["token"])
         kv.fetch("POST", f"/v1/queues/q/{tokens[1]}/release?delay=2m")
         kv.fetch("POST", f"/v1/queues/q/{tokens[2]}/release")
+        kv.queue("mail").put("failing")
+        failed = kv.fetch("POST", "/v1/queues/mail/take?max_deliveries=1")["token"]
+        kv.fetch("POST", f"/v1/queues/mail/{failed}/release?error=bounced")
+        kv.queue("mail").put("late", delay=3600)
+        kv.queue("mail").put("soon", delay=2)
     assert run("backup", "create", str(tmp_path)).exit_code == 0
     return tokens[0]
 
@@ -53,7 +59,15 @@ def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, toke
             assert job.value == b"back"
         assert kv.queue("q").take(wait=0) is None
         kv.fetch("POST", f"/v1/queues/q/{token}/ack")
-        assert len(list(kv.scan(prefix="_kvstore/queues/d/"))) == 1
+        assert len(list(kv.scan(prefix="_kvstore/queues/d/{q}"))) == 1
+        mail = kv.queue("mail")
+        with mail.take(wait=60) as job:
+            assert job.value == b"soon"
+        assert [(each.value, each.error) for each in mail.dead_letters()] == [(b"failing", "bounced")]
+        assert mail.retry_dead() == 1
+        with mail.take(wait=0) as job:
+            assert (job.value, job.deliveries) == (b"failing", 1)
+        assert (mail.peek(), mail.info().held) == (None, 1)
 
 
 @pytest.mark.slow
@@ -61,6 +75,10 @@ def test_an_earlier_level_is_refused_before_the_restore_begins(run, new, token, 
     monkeypatch.setattr(restoring.Restorer, "_level", lambda restorer: 2)
     refused = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
     assert (refused.exit_code, "has queues, which need feature level 3" in refused.stderr) == (7, True)
+    assert run("quota", "set", "all", "--queue-prefix", "", "--keys", "9").exit_code == 0
+    assert run("backup", "create", str(tmp_path / "later")).exit_code == 0
+    refused = run("backup", "restore", str(tmp_path / "later"), "--endpoints", new.endpoints[0])
+    assert "queue names, which needs feature level 4" in refused.stderr
     assert not new.requests("POST", "/v1/restore")
 
 

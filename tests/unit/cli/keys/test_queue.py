@@ -1,0 +1,41 @@
+"""kvctl queue."""
+
+import json
+
+from tests.unit.cli.conftest import Run
+
+
+def answer(run: Run, *arguments: str):
+    done = run("queue", *arguments, "-o", "json")
+    assert done.exit_code == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def test_dead_letters_are_listed_put_back_and_deleted(run: Run) -> None:
+    ids = [str(answer(run, "put", "q", value)["id"]) for value in "abc"]
+    for _ in ids:
+        token = answer(run, "take", "q", "--max-deliveries", "1")["token"]
+        assert run("queue", "release", "q", token, "--error", "no\x1bink").exit_code == 0
+    first, *others = answer(run, "dead", "q")["items"]
+    assert (first, len(others)) == (
+        {"id": int(ids[0]), "deliveries": 1, "error": "no\x1bink", "value": "a"},
+        2,
+    )
+    assert "no\\x1bink" in run("queue", "dead", "q", "-o", "table").stdout
+    assert run("queue", "ls", "-o", "table").stdout.split()[-5:] == ["q", "0", "0", "3", "-"]
+    assert answer(run, "retry", "q", ids[1]) == {"retried": 1}
+    for command in ("retry", "discard"):
+        codes = [run("queue", command, "q", *rest).exit_code for rest in ([ids[1]], [], [ids[0], "--all"])]
+        assert codes == [3, 2, 2]
+    assert answer(run, "discard", "q", "--all") == {"deleted": 2}
+    assert answer(run, "peek", "q") == {"id": int(ids[1]), "deliveries": 0, "value": "b"}
+
+
+def test_a_delayed_item_is_held_and_an_export_says_that_it_is_left_out(run: Run) -> None:
+    assert run("export").stderr == ""
+    answer(run, "put", "q", "later", "--delay", "1h")
+    assert run("queue", "peek", "q").exit_code == 3
+    assert answer(run, "ls")["queues"] == [{"name": "q", "waiting": 0, "held": 1, "dead": 0, "oldest_s": 0}]
+    for prefix, count in (("", 1), ("q", 1), ("_kvstore/", 1), ("other", 0)):
+        done = run("export", prefix)
+        assert (done.exit_code, done.stdout, done.stderr.count("queues are not exported")) == (0, "", count)
