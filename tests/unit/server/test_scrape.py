@@ -116,6 +116,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.ask(N1, "PUT", "/v1/quotas/small", b'{"prefix": "small/", "max_bytes": 1}')
     script.run(2.0)
     assert script.put(N1, "small/a", "too much").status == 507
+    script.process(N1).node.balancer.steering.penalized.add(("slow_disk", (N2,)))
     for name in (N1, N2, N3):
         script.process(name).api.metrics.exposition()
     unfed = {
