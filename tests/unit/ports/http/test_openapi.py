@@ -73,7 +73,8 @@ def test_the_document_is_valid_openapi(document: Any) -> None:
 def test_operations_are_described_with_the_fields_that_are_understood(document: Any) -> None:
     schemas = document["components"]["schemas"]
     ops = schemas["Batch"]["properties"]["ops"]["items"]
-    assert ops == schemas["Txn"]["properties"]["then"]["items"]
+    of_txn = schemas["Txn"]["properties"]["then"]["items"]
+    assert of_txn["discriminator"]["mapping"].keys() == {*ops["discriminator"]["mapping"], "enqueue", "ack"}
     assert ops["discriminator"]["mapping"].keys() == {"put", "get", "delete", "incr"}
     assert schemas["BatchPut"]["properties"].keys() == names_of(bodies.BatchPut) | {"op"}
     assert schemas["Txn"]["properties"].keys() == names_of(txn_bodies.Txn)
