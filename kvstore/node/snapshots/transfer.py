@@ -82,6 +82,8 @@ class Flow:
             step = 1 if now - asked_at < self._settings.retry_s else -1
             self.window_chunks = min(max(1, self.window_chunks + step), self._settings.window_chunks)
             self._chunk_s = max(now - max(asked_at, self._heard_at), 0.75 * self._chunk_s)
+        elif not self._chunk_s:  # the link may be slow, so wait longer before the next repeat
+            self._chunk_s = self._settings.retry_s
         self._heard_at, self._probe_count = now, 0
 
     def on_duplicate(self, now: float) -> None:

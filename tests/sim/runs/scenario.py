@@ -104,6 +104,8 @@ class Scenario:
     `failures` is for the verdicts of checks. All else that fails a seed, such as an exception, goes to
     `errors`, and does not count as finding a planted bug."""
 
+    may_apply_slowly = True
+
     def __init__(
         self,
         seed: int,
@@ -237,7 +239,7 @@ class Scenario:
         try:
             with (
                 nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")),
-                slices_of_seed(self.seed),
+                slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
             ):
                 self._run()
         except Exception as error:

@@ -44,6 +44,9 @@ CLIENTS = ("groups", "locks", "leases", "transactions", "limits", "queues", "cac
 
 
 class Sick(Scenario):
+    may_apply_slowly = False
+    """Tiny slices would be a second fault, on every node."""
+
     def __init__(self, seed: int, *, aim: Aim = ANYTHING, **how: Any) -> None:
         kinds = aim.faults or tuple(FAULTS)
         self._kind = kinds[seed % len(kinds)]

@@ -19,3 +19,8 @@ def test_ready_nodes_serve_everything_under_a_lasting_fault(fault):
     outcome = run_seed(2, kind=partial(Sick, aim=Aim(faults=(fault,))))
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + f" --sick --fault {fault}"
     assert outcome.counts["checkups"] >= 4, "hardly any node was examined"
+
+
+@pytest.mark.slow
+def test_three_senders_of_snapshots_share_a_thin_link_without_waste():
+    assert not run_seed(1094, kind=partial(Sick, aim=Aim(faults=("lagging_node",)))).failures
