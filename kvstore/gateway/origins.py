@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from encodings.idna import nameprep
+from ipaddress import IPv6Address
 from typing import Final
 
 AMBIGUOUS_LETTERS: Final = re.compile("([ßẞς])")
@@ -27,12 +28,19 @@ def _expression(origin: str) -> str:
         raise ValueError(problem)
     scheme, wildcard, host, port = match.groups()
     try:
-        scheme, host = scheme.lower(), ascii_host(host)
-    except UnicodeError:
+        scheme, host = scheme.lower(), _short_ipv6(host) if host[0] == "[" else ascii_host(host)
+    except ValueError:
         raise ValueError(problem) from None
     if port is not None and int(port) != _DEFAULT_PORTS.get(scheme):
         host += f":{int(port)}"
     return f"{re.escape(scheme)}://{_SUBDOMAINS if wildcard else ''}{re.escape(host)}"
+
+
+def _short_ipv6(host: str) -> str:
+    address = IPv6Address(host[1:-1])
+    if (mapped := address.ipv4_mapped) is not None:  # Python 3.13 writes dots here, and browsers do not
+        return f"[::ffff:{int(mapped) >> 16:x}:{int(mapped) & 0xFFFF:x}]"
+    return f"[{address}]"
 
 
 def ascii_host(host: str) -> str:

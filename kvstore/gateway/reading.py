@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.base.config import conversion
-from kvstore.base.config.blanks import check_blanks
+from kvstore.base.config.blanks import Path, blank_error, dotted, find_blanks
 from kvstore.base.config.errors import ConfigError, printable
 from kvstore.base.config.yaml_scalars import schema_of
 from kvstore.base.config.yaml_text import read_yaml, shown
@@ -36,6 +36,7 @@ MAY_BE_EMPTY: Final = (
     "pages.*.sections.*.fallback.**",
 )
 """The settings that may have no value. List none whose default admits more callers than a value would."""
+_UNSET_MEANS: Final = {"address_limit": "no limit", "cors": "the gateway's own `cors`"}
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 
 
@@ -73,13 +74,27 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         file=file,
         passport_keys=passport_keys,
     )
-    check_blanks(content or "", file, schema, written, harmless)
+    blanks = [
+        _defaulted(parsed, each) for each in find_blanks(content or "", file, schema, written, harmless)
+    ]
     for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
-    ineffective = tuple(printable(f"{path}: {problem}") for path, problem in ineffective_settings(parsed))
+    ineffective = tuple(
+        printable(f"{path}: {problem}") for path, problem in (*blanks, *ineffective_settings(parsed))
+    )
     doubts = (*idle_settings(parsed), *likely_mistakes(parsed), *_blank_variables(parsed, environment))
     warnings += [printable(f"{path}: {problem}") for path, problem in doubts]
     return msgspec.structs.replace(parsed, unused=tuple(warnings), ineffective=ineffective)
+
+
+def _defaulted(parsed: Settings, path: Path) -> tuple[str, str]:
+    """The warning for a field without a value. Raises ConfigError where the default would trust strangers."""
+    name = str(path[-1])
+    if name in ("issuer", "audience", "ca") or not hasattr(parsed, str(path[0])):
+        raise blank_error(parsed.file, path)
+    default = getattr(parsed, name) if len(path) == 1 else None
+    taken = _UNSET_MEANS.get(name, "not set") if default is None else default
+    return dotted(path), f"has no value, so its default applies: {taken}"
 
 
 def _blank_variables(parsed: Settings, environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:

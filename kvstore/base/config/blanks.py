@@ -4,12 +4,14 @@ Such a field must not count as left out, because its default often means "all" o
 spelled out is meant, and passes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from kvstore.base.config.errors import ConfigError
 from kvstore.base.config.yaml_scalars import Schema
 from kvstore.base.config.yaml_text import read_yaml
+
+Path = tuple[str | int, ...]
 
 
 def check_blanks(
@@ -20,25 +22,40 @@ def check_blanks(
 
     `may_be_empty` has the paths where a blank is harmless. In them, `*` is any name, a list's elements have
     the path of the list, and a final `**` covers all that is below."""
+    for path in find_blanks(content, file, schema, tree, may_be_empty):
+        raise blank_error(file, path)
+
+
+def find_blanks(
+    content: str | bytes, file: str, schema: Schema, tree: Any, may_be_empty: Sequence[str]
+) -> Iterator[Path]:
+    """The fields that have no value. The arguments are those of `check_blanks`."""
     patterns = [each.split(".") for each in may_be_empty]
     # Only a file that has a null at all is read again, to tell blanks from the word.
-    if _first_null(tree, patterns) and (
-        path := _first_null(read_yaml(content, file, schema, null=""), patterns)
-    ):
-        problem = "has no value: give it one, or leave the field out to get its default"
-        raise ConfigError(file, path.removeprefix("."), problem)
+    if any(_nulls(tree, patterns, ())):
+        yield from _nulls(read_yaml(content, file, schema, null=""), patterns, ())
 
 
-def _first_null(value: Any, patterns: list[list[str]]) -> str | None:
-    if value is None or ["**"] in patterns:
-        return None if [] in patterns or ["**"] in patterns else ""
-    if isinstance(value, dict):
+def blank_error(file: str, path: Path) -> ConfigError:
+    return ConfigError(
+        file, dotted(path), "has no value: give it one, or leave the field out to get its default"
+    )
+
+
+def dotted(path: Path) -> str:
+    return "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in path).removeprefix(".")
+
+
+def _nulls(value: Any, patterns: list[list[str]], path: Path) -> Iterator[Path]:
+    if ["**"] in patterns:
+        return
+    if value is None and [] not in patterns:
+        yield path
+    elif isinstance(value, dict):
         for name, each in value.items():
             inner = [pattern[1:] for pattern in patterns if pattern[:1] in (["*"], [name])]
-            if (rest := _first_null(each, inner)) is not None:
-                return f".{name}{rest}"
+            yield from _nulls(each, inner, (*path, str(name)))
     elif isinstance(value, list):
         for number, each in enumerate(value):
-            if not isinstance(each, str | int) and (rest := _first_null(each, patterns)) is not None:
-                return f"[{number}]{rest}"
-    return None
+            if not isinstance(each, str | int):
+                yield from _nulls(each, patterns, (*path, number))

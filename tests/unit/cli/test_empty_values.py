@@ -92,8 +92,19 @@ def reads(parse):
 def test_gateway_yaml():
     widening = ["jwt.audience", "jwt.issuer", "address_limit", "without_policies", "store_tls.ca"]
     widening += [f"routes.0.{name}" for name in ("auth", "scopes", "host", "cors", "body_bytes_max")]
-    is_accepted = reads(lambda text: gateway_file.parse(text, "f", {}))
+
+    def check(text):
+        for each in gateway_file.parse(text, "f", {}).ineffective:
+            if "has no value" in each:
+                raise ConfigError("f", "", each)
+
+    is_accepted = reads(check)
     assert_only_the_harmless_pass(Settings, GATEWAY, is_accepted, gateway_file.MAY_BE_EMPTY, widening)
+
+
+def test_a_gateway_starts_with_the_default_of_an_empty_value_and_names_it():
+    parsed = gateway_file.parse("auth: none\naddress_limit:\n", "f", {"KVGATEWAY_ROUTES": "/*=http://users"})
+    assert parsed.ineffective == ("address_limit: has no value, so its default applies: no limit",)
 
 
 def test_a_variable_may_fill_in_what_the_file_leaves_empty():

@@ -162,3 +162,9 @@ def test_a_host_is_encoded_as_browsers_do(written, sent):
 
 def test_a_url_with_a_sharp_s_does_not_lead_to_another_domain():
     assert origin_of("https://straße.example") == "https://xn--strae-oqa.example:443"
+
+
+def test_an_ipv6_origin_matches_in_the_form_that_browsers_send():
+    pattern = origin_pattern(["http://[2001:DB8:0:0:0:0:0:1]:3000", "http://[::ffff:1.2.3.4]"])
+    assert pattern.fullmatch("http://[2001:db8::1]:3000")
+    assert pattern.fullmatch("http://[::ffff:102:304]")
