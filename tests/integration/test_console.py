@@ -310,6 +310,24 @@ def test_keys_of_redis_and_etcd_can_be_read(page):
     shows(page, "59job-59")
 
 
+def test_a_flag_shows_its_traffic_by_rule(page, api):
+    rules = [{"plan": {"eq": "pro"}}, {"traffic": "5%"}]
+    api("PUT", "/v1/experiments/staged", {"enabled": True, "target": rules})
+    page.goto("#/experiments")
+    expect(page.get_by_role("row", name="staged")).to_contain_text("rule 1: 100%rule 2: 5%")
+    api("DELETE", "/v1/experiments/staged")
+
+
+def test_a_deleted_key_comes_back_with_its_time_to_live(page, api):
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "brief", "value": "code", "ttl": "1h"}]})
+    page.goto("#/key?key=brief")
+    shows(page, "Version 1")
+    api("DELETE", "/v1/kv/brief")
+    press(page, "Restore this version")
+    save(page)
+    assert 0 < stored(api, b"brief")["ttl_ms"] <= 3_600_000
+
+
 def test_a_switch_changes_nothing_else_of_a_flag(page, api):
     variants = b'{"2": {"weight": 1, "value": 1.0}, "1": {"weight": 1, "value": {"enabled": true}}}'
     before = api("PUT", "/v1/experiments/order", b'{"variants": %b}' % variants)

@@ -17,7 +17,7 @@ export function experiments(page) {
     cells: (each, name) => [
       each.error ? brief(each.error) : each.enabled === false ? badge("quiet", "off") : badge("good", "on"),
       each.variants ? list(variantsOf(each.variants)) : muted("flag"),
-      brief(typeof each.traffic === "number" ? `${+(100 * each.traffic).toFixed(4)}%` : (each.traffic ?? "100%")),
+      trafficOf(each),
       each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
       each.force ? list(each.force) : brief(null),
       ...(isLimited() ? [] : [!each.error && switchButton(page, name, each.enabled === false)]),
@@ -31,6 +31,14 @@ export function experiments(page) {
   );
   const actions = h("div.actions.start", h("button.primary", "Evaluate"));
   return [heading("Experiments"), listing, card("Try an evaluation", form("stack", [fields, actions], evaluate))];
+}
+
+function trafficOf({ traffic, target }) {
+  const shown = (share) => (typeof share === "number" ? `${+(100 * share).toFixed(4)}%` : (share ?? "100%"));
+  // With conditions, `traffic` is an attribute like any other.
+  const own = [target].flat().map((rule) => (typeof rule?.traffic === "object" ? undefined : rule?.traffic));
+  if (own.every((share) => share === undefined)) return brief(shown(traffic));
+  return list(own.map((share, index) => `rule ${index + 1}: ${shown(share ?? traffic)}`));
 }
 
 function switchButton(page, name, isOff) {

@@ -17,7 +17,8 @@ export const metadataFacts = (item) => ({
   Lease: item.lease ? leaseLink(item.lease) : muted("–"),
 });
 
-/** With an `earlier` version of the key, the content type stays that of this version. */
+/** With an `earlier` version of the key, the content type stays that of this version. If the key is deleted, so do
+    the time to live and the lease. */
 export function metadataInputs(first, earlier) {
   const element = h(
     "div.fields",
@@ -34,10 +35,10 @@ export function metadataInputs(first, earlier) {
 
   /** Makes the unchanged fields those of `item`, which may be null. */
   const follow = (item) => {
-    source = item;
+    source = item ?? earlier;
     fill(type, (earlier ?? item)?.content_type ?? "");
-    fill(ttl, item?.expiresAt ? `${Math.max(1, Math.ceil(leftMs(item) / 1000))}s` : "");
-    fill(lease, item?.lease ?? "");
+    fill(ttl, source?.expiresAt ? `${Math.max(1, Math.ceil(leftMs(source) / 1000))}s` : "");
+    fill(lease, source?.lease ?? "");
   };
 
   /** If the time to live that would be kept has run out, makes the user enter one, and returns true. */
