@@ -23,6 +23,7 @@ import asyncio, dataclasses, sys
 import kvstore
 from kvstore import AsyncClient, Client
 from kvstore.apps import *
+from kvstore.gateway import passport
 
 Cart = dataclasses.make_dataclass("Cart", [("size", int)])
 with Client(sys.argv[1]) as kv, kv.lock("carts"), Experiments(kv):
@@ -103,6 +104,9 @@ def test_it_works_alone_and_beside_the_server(tmp_path, kv_cluster):
     print(f"{site.parent.name}: {size / 1e6:.1f} MB")
     assert size < 10_000_000
     assert package_in_use() == site / "kvstore_client/kvstore"
+    # PyInstaller and pylint look for the package without running it.
+    search = "from importlib.util import find_spec; print(find_spec('kvstore').origin)"
+    assert Path(run(python, "-c", search)) == site / "kvstore_client/kvstore/__init__.py"
     assert package_in_use(PYTHONPATH=f"{site}{os.pathsep}{ROOT}") == ROOT / "kvstore"
 
     pip("install", "--no-deps", "--no-compile", str(ROOT))
