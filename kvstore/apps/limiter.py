@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, overload
+from typing import TYPE_CHECKING, Any, Final, Self, overload
 
 from kvstore.apps import verdict
 from kvstore.apps.waiting import Queues
@@ -53,7 +53,19 @@ class _Guard(forks.PerProcess):
         time.sleep(seconds)
 
 
-class Limiter:
+class _LimiterState:
+    """Apart from `Limiter`, because mypy ignores a `__new__` that has an `__init__` in the same class."""
+
+    def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:
+        if bytes_max < BYTES_MAX_LEAST:
+            raise InvalidArgument(f"bytes_max must be at least {BYTES_MAX_LEAST}, got {bytes_max}")
+        self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
+        self._guard = _Guard()
+        self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
+        self._queues = Queues()
+
+
+class Limiter(_LimiterState):
     """A thread-safe rate limiter in this process, with a separate counter for each name.
 
         limiter = Limiter("100/minute")
@@ -68,7 +80,7 @@ class Limiter:
     """
 
     @overload
-    def __new__(cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> Limiter: ...
+    def __new__(cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> Self: ...
 
     @overload
     def __new__(  # type: ignore[misc] # deliberately not a Limiter
@@ -83,14 +95,6 @@ class Limiter:
         if bytes_max != BYTES_MAX:
             log.warning("bytes_max has no effect on Limiter(kv): the nodes' limits.policy_bytes_max applies")
         return BlockingLimiter(limit, **options)
-
-    def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:
-        if bytes_max < BYTES_MAX_LEAST:
-            raise InvalidArgument(f"bytes_max must be at least {BYTES_MAX_LEAST}, got {bytes_max}")
-        self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
-        self._guard = _Guard()
-        self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
-        self._queues = Queues()
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
         """Return whether a request of `name` is within the limit, and if so count it."""

@@ -43,6 +43,8 @@ OUTAGE_BYTES_MAX: Final = 16 << 20
 _CLOSED: Final = Verdict(False, ASK_GAP_S, is_outage=True)
 _OWN: Final = ""
 """The key of the local counters of limits that are passed with a check. No policy can have this name."""
+TIER_WARNINGS: Final = 20
+"""How many unknown tiers are logged, once each."""
 PREFETCH_MIN: Final = 20
 """The smallest allowance worth fetching: an allowance costs a request of its own, while checks share
 theirs."""
@@ -166,6 +168,7 @@ class SharedLimits:
         self._policies = policies
         self._without_policies = without_policies
         self._has_warned = False
+        self._unknown_tiers: set[str] = set()
         self._is_followed = False
         """Whether changes of the policies are arriving."""
         self._clock_s = clock_s
@@ -224,12 +227,22 @@ class SharedLimits:
         if sender.key is not None:
             fields["key"] = sender.key
         found = matches(self._policies.documents.values(), sender)
+        if sender.tier and self._knows_policies:
+            self._warn_if_unknown(sender.tier)
         if own:
             fields["limits"] = [_document_of(each) for each in own]
             found += [Match(each.name, each.subject, each.limit, is_own=True) for each in own]
             return RequestKind(fields, found, [])
         prefetches = [self._prefetch_for(each) for each in found] if self._knows_policies else []
         return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
+
+    def _warn_if_unknown(self, tier: str) -> None:
+        if tier in self._unknown_tiers or len(self._unknown_tiers) >= TIER_WARNINGS:
+            return
+        rules = [each for each in self._policies.documents.values() if "tier" in each.identities]
+        if rules and not any(f"tier:{tier}" in each.policy.rates for each in rules):
+            self._unknown_tiers.add(tier)
+            log.warning("no policy has a rate for the tier %.80r, so it gets the general rates", tier)
 
     def _prefetch_for(self, match: Match) -> Prefetch | None:
         """Returns None if the policy does not allow prefetching. A shadow policy never does, because its

@@ -113,6 +113,6 @@ class StoreLoads(Loads[Hashable, bytes]):
 
 def loads_of(kv: Client | AsyncClient) -> StoreLoads:
     """Return the loads that all caches of this client, or of this namespace of it, share."""
-    prefix = None if kv._namespace is None else kv._namespace.prefix
+    prefix = None if kv._kvstore_namespace is None else kv._kvstore_namespace.prefix
     loads: StoreLoads = kv._root._driver.attached.setdefault((StoreLoads, prefix), StoreLoads())
     return loads

@@ -222,6 +222,9 @@ class ClaimQueue(NamedTuple):
             absent=("lock-lost",),
         )
 
+    def is_taken(self) -> ApiCall[bool]:
+        return ApiCall(Kind.READ, "GET", self.path, _is_taken, key=self.key, absent=("key-not-found",))
+
     def leader(self) -> ApiCall[Leader | None]:
         return ApiCall(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
 
@@ -240,6 +243,13 @@ def _claimed(reply: Reply) -> Claimed:
     if not isinstance(fields.get("token"), str):
         raise Garbled("a claim without a token")
     return Claimed(fields["token"], codec.integer(fields, "fence"))
+
+
+def _is_taken(reply: Reply) -> bool:
+    fields = {} if reply.status == 404 else codec.document(reply)
+    if fields.get("holders"):
+        return len(fields["holders"]) >= codec.integer(fields, "permits")
+    return fields.get("fence") is not None
 
 
 def _leader(reply: Reply) -> Leader | None:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -18,6 +19,16 @@ if TYPE_CHECKING:
 
 PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
+
+_WATCH_MODULES: Final = (
+    "client.blocking.watch",
+    "client.probes",
+    "client.resolver",
+    "base.encoding.api",
+    "core.placement",
+)
+"""What a watch imports late. If its thread were importing one during a fork, the child would wait forever for
+that module's lock."""
 
 log = logging.getLogger("kvstore.apps.following")
 """Released programs configure the logger by this name."""
@@ -91,6 +102,8 @@ class BackgroundWatch(_BaseWatch):
 
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
+        for name in _WATCH_MODULES:
+            import_module(f"kvstore.{name}")
         super().__init__(copy, watch)
         self._kv = kv
         self._reset()

@@ -5,12 +5,14 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
+import threading
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+from kvstore.base.forks import now_s
 from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client.typed_json import InvalidValue, JsonCodec
@@ -20,6 +22,9 @@ if TYPE_CHECKING:
     from kvstore.client.item import Item
 
 T = TypeVar("T")
+
+FORK_WAIT_S: Final = 1.0
+"""How long the first read in a forked child waits for the cluster, before it uses the parent's value."""
 
 log = logging.getLogger("kvstore.client")
 
@@ -38,17 +43,30 @@ class _Copy(Generic[T]):
         self.refusal: KvError | None = None
         self._stored: bytes | None = None
         """The key's present value, good or bad. None if it does not exist."""
+        self.answered = threading.Event()
+        """Set once this process has read the key, or has given up waiting for that."""
 
     def begin(self, item: Item | None) -> None:
         self._stored = None if item is None else item.value
-        self.value = self._decode()
+        try:
+            self.value = self._decode()
+        except InvalidValue as error:
+            if self._default is None:
+                raise
+            self.value, self.error = self._default, error
+            log.warning("%s; the default is used", error)
+        self.answered.set()
 
     def callbacks(self) -> WatchCallbacks:
-        return WatchCallbacks(self._apply, lambda: None, self._note_failure)
+        return WatchCallbacks(self._apply, self._on_fork, self._note_failure)
+
+    def _on_fork(self) -> None:
+        self.answered = threading.Event()
 
     def _note_failure(self, error: KvError) -> None:
         if is_refusal(error):
             self.refusal = error
+            self.answered.set()
 
     def _apply(self, change: Change) -> None:
         self.refusal = None
@@ -59,6 +77,7 @@ class _Copy(Generic[T]):
                 self._take(None)
             case Resynced(items):
                 self._take(items[0].value if items else None)
+                self.answered.set()
 
     def _take(self, stored: bytes | None) -> None:
         if stored == self._stored:
@@ -70,6 +89,7 @@ class _Copy(Generic[T]):
             self.error = error
             log.warning("%s; the last good value stays in use", error)
             return
+        self.answered.set()  # `on_change` may read the live value
         if self.on_change is not None:
             try:
                 self.on_change(self.value)
@@ -153,6 +173,9 @@ class Live(BaseLive[T]):
 
     def _keep_following(self) -> None:
         self._watch.start()
+        if not (answered := self._copy.answered).is_set() and not answered.wait(FORK_WAIT_S):
+            answered.set()
+            log.warning("the key %r keeps its value from before the fork until the store answers", self._key)
 
 
 class AsyncLive(BaseLive[T]):
@@ -178,6 +201,10 @@ class AsyncLive(BaseLive[T]):
                     loop.call_soon_threadsafe(watch.close)
 
             self._stop_when_dropped(stop)
+        self._watch.start()
+        deadline = now_s() + FORK_WAIT_S
+        while not self._copy.answered.is_set() and now_s() < deadline:  # noqa: ASYNC110 - a thread's event
+            await asyncio.sleep(0.01)
         return self
 
     async def __aexit__(self, *exception: object) -> None:

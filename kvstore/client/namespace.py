@@ -153,12 +153,12 @@ class _Pending(Pending[T]):
 
 
 def view_of(client: C, prefix: str | bytes) -> C:
-    outer = b"" if client._namespace is None else client._namespace.prefix
+    outer = b"" if client._kvstore_namespace is None else client._kvstore_namespace.prefix
     root = client._root
     kind: type = type(root)
     view: C = object.__new__(_view_type(kind))
     vars(view).update(
-        vars(root), _root=root, _namespace=Namespace(outer + arguments.octets(prefix, "prefix"))
+        vars(root), _root=root, _kvstore_namespace=Namespace(outer + arguments.octets(prefix, "prefix"))
     )
     return view
 
@@ -182,11 +182,11 @@ def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 
     def shown(view: Any, result: Any) -> Any:
         # The result of `transact` is that of the caller's own function.
-        return result if name == "transact" else view._namespace.shown(result)
+        return result if name == "transact" else view._kvstore_namespace.shown(result)
 
     def call(view: Any, *args: Any, **keywords: Any) -> Any:
         bound = signature.bind(view._root, *args, **keywords)
-        view._namespace.move(bound.arguments, is_range=is_range)
+        view._kvstore_namespace.move(bound.arguments, is_range=is_range)
         return getattr(view._root, name)(*bound.args[1:], **bound.kwargs)
 
     def blocking(view: Any, /, *args: Any, **keywords: Any) -> Any:

@@ -70,11 +70,12 @@ class BaseTyped(Generic[T]):
                 old = self.decode(self.encode(default))  # a copy, because `change` may modify its argument
             else:
                 raise KeyNotFound(f"there is no key {codec.key_bytes(key)!r} to update: give a default")
+            rewrite = self.encode if item is None else self._codec.rewriter(item.value, old)
             new = change(old)
             if new is None:
                 raise InvalidValue(f"the function must return the new {self._codec.name}, and returned None")
             try:
-                yield from self._put(key, new, timeout=limit_s, **options)
+                yield self._kv.put(key, rewrite(new), content_type=JSON, timeout=limit_s, **options)
             except Conflict:
                 if now_s() >= deadline:
                     raise
@@ -121,8 +122,9 @@ class Typed(BaseTyped[T]):
         default: T | None = None,
         timeout: Duration | None = None,
     ) -> T:
-        """Replace the value with `change(value)`, and return that. The key keeps its lease, and the time
-        that it had left to live. If another client writes the key meanwhile, `change` is called again.
+        """Replace the value with `change(value)`, and return that. The key keeps its lease, the time that
+        it had left to live, and fields that the class does not have.
+        If another client writes the key meanwhile, `change` is called again.
 
         Args:
             default: the value to change if the key does not exist. Without it, that raises KeyNotFound.
@@ -144,7 +146,7 @@ class Typed(BaseTyped[T]):
             on_change: is called with each new value, in the background. What it raises is logged.
 
         Raises:
-            InvalidValue: the present value does not fit, so there is no good value to begin with.
+            InvalidValue: the present value does not fit, and there is no `default` to begin with.
         """
         return Live(*self._live_arguments(key, default, on_change))
 

@@ -4,8 +4,10 @@ libraries' rules. It imports pydantic only for a type of pydantic's."""
 from __future__ import annotations
 
 import dataclasses
+import logging
 from codecs import BOM_UTF8
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin
@@ -17,6 +19,8 @@ T = TypeVar("T")
 _BY_IDENTITY: Final[object] = object.__eq__
 _CODECS: Final = 256
 """Preparing a codec takes up to a millisecond, so the codecs of this many types are kept."""
+
+log = logging.getLogger("kvstore.client")
 
 
 class InvalidValue(ValueError):
@@ -65,6 +69,25 @@ class JsonCodec(Generic[T]):
             )
         return stored
 
+    def rewriter(self, stored: bytes, old: T) -> Callable[[T], bytes]:
+        """Return an `encode` that keeps the fields of `stored` which its decoded value `old` has ignored.
+        The caller may modify `old` afterwards."""
+        known = self._dump(old)
+
+        def encode(new: T) -> bytes:
+            plain = self.encode(new)
+            if type(new) is not type(old):
+                return plain
+            # A validator that renames an old field could let that field undo the change.
+            with suppress(ValueError, RecursionError, msgspec.MsgspecError):
+                merged = _with_unknown(stored.removeprefix(BOM_UTF8).strip(), known, plain)
+                if merged == plain or _difference(new, self.decode(merged), False) is None:
+                    return merged
+            log.warning("the stored fields that %s does not write cannot be kept in this update", self.name)
+            return plain
+
+        return encode
+
     def unknown_fields(self, stored: bytes, value: T) -> list[str]:
         """The top-level fields of `stored` that `value`, which was decoded from it, has ignored."""
         if not _is_model(self._kind):
@@ -92,6 +115,45 @@ def codec_of(kind: Any) -> JsonCodec[Any]:
 
 
 _kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
+
+
+def _with_unknown(stored: bytes, known: bytes, new: bytes) -> bytes:
+    """Add to the JSON `new` the fields that `stored` has and `known` lacks, at any depth, byte for byte."""
+    texts = stored, known, new
+    if stored == known:
+        return new
+    if all(each.startswith(b"{") for each in texts):
+        given, before, after = (msgspec.json.decode(each, type=dict[str, msgspec.Raw]) for each in texts)
+        for name, value in given.items():
+            if name not in before:
+                after.setdefault(name, value)
+            elif name in after:
+                after[name] = msgspec.Raw(_with_unknown(*map(bytes, (value, before[name], after[name]))))
+        return msgspec.json.encode(after)
+    if all(each.startswith(b"[") for each in texts):
+        lists = ([*map(bytes, msgspec.json.decode(each, type=list[msgspec.Raw]))] for each in texts)
+        return b"[%b]" % b",".join(_items_with_unknown(*lists))
+    return new
+
+
+def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes]) -> list[bytes]:
+    """An unchanged item is found wherever it has moved. A changed one is found by its index, if no item has
+    moved."""
+    if len(stored) != len(known):
+        return new
+    origins = {at: at for at, each in enumerate(new[: len(known)]) if each == known[at]}
+    unmatched: dict[bytes, list[int]] = {}
+    for at in reversed(range(len(known))):
+        if at not in origins:
+            unmatched.setdefault(known[at], []).append(at)
+    moved = {
+        at: unmatched[each].pop() for at, each in enumerate(new) if at not in origins and unmatched.get(each)
+    }
+    origins |= moved if moved or len(new) < len(known) else {at: at for at in range(len(known))}
+    return [
+        _with_unknown(stored[origins[at]], known[origins[at]], each) if at in origins else each
+        for at, each in enumerate(new)
+    ]
 
 
 def _has_pydantic(kind: Any) -> bool:

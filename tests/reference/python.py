@@ -256,10 +256,11 @@ def describe_errors(errors):
     def row_of(error):
         base = "Exception" if error is client.KvError else error.__mro__[1].__name__
         code = f"{error.http_status} `{error.code}`" if "code" in vars(error) else ""
-        return f"`{error.__name__}`", f"`{base}`", code, " ".join(docstring_of(definition_of(error), error))
+        meaning = docstring_of(definition_of(error), error) if error.__doc__ else [f"{error.title}."]
+        return f"`{error.__name__}`", f"`{base}`", code, " ".join(meaning)
 
     yield "## Errors"
-    yield "`kvstore.client.errors` has these, and a class for every other [error of the API](errors.md)."
+    yield "`kvstore.client` exports a class for every [error of the API](errors.md)."
     ordered = sorted(errors, key=lambda error: [base.__name__ for base in reversed(error.__mro__)])
     yield table(("error", "is a", "over HTTP", "meaning"), map(row_of, ordered))
 

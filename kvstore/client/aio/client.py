@@ -116,7 +116,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
                 first. With False, only each operation's `result()` raises.
         """
         limit_s = self._root._driver.limit(timeout)
-        batch = Batch(self._namespace)
+        batch = Batch(self._kvstore_namespace)
         try:
             yield batch
         finally:
@@ -207,7 +207,14 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         from kvstore.client.aio.queue import Queue
 
         return Queue(
-            self._root._driver, self._prefix, name, ttl, retry_after, backoff, max_retry_after, max_deliveries
+            self._root._driver,
+            self._kvstore_prefix,
+            name,
+            ttl,
+            retry_after,
+            backoff,
+            max_retry_after,
+            max_deliveries,
         )
 
     def observe(self, name: str | bytes, *, timeout: Duration | None = None) -> Observed:

@@ -52,6 +52,10 @@ class Lock(BaseLock[Held]):
         return self._acquire_for(_task(), blocking, wait)
 
     @returns_coroutine
+    async def locked(self, *, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - sent to the server
+        """Like `Lock.locked`."""
+        return await self._driver.call(self._queue.is_taken(), timeout)
+
     def release(self) -> Coroutine[Any, Any, None]:
         """Like `Lock.release`."""
         return self._release_for(_task())

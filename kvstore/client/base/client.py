@@ -66,7 +66,8 @@ class BaseScan:
 class BaseClient(Generic[Scan, Watch, Lock]):
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
-    _namespace: Namespace | None = None
+    _kvstore_namespace: Namespace | None = None
+    """The long name leaves `_namespace` and `_prefix` to subclasses."""
 
     def __init__(
         self,
@@ -122,8 +123,8 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         return self
 
     @property
-    def _prefix(self) -> bytes:
-        return b"" if self._namespace is None else self._namespace.prefix
+    def _kvstore_prefix(self) -> bytes:
+        return b"" if self._kvstore_namespace is None else self._kvstore_namespace.prefix
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
         """Replace `_call` with a version that combines concurrent calls into shared requests."""
@@ -230,7 +231,8 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             Locked: the lock was not acquired within `wait`.
             LockLost: at the end of the block, if the lock was not held throughout.
         """
-        return self.semaphore(name, 1, ttl=ttl, wait=wait, value=value, timeout=timeout)
+        # A subclass may have its own `semaphore`.
+        return BaseClient.semaphore(self, name, 1, ttl=ttl, wait=wait, value=value, timeout=timeout)
 
     def semaphore(
         self,
@@ -495,7 +497,7 @@ class Commands(BaseClient[Scan, Watch, Lock]):
 
         driver, start = self._root._driver, arguments.octets(prefix, "prefix")
         return driver.drive(
-            all_queues(driver.core, self._prefix, start, driver.limit(timeout), driver.event())
+            all_queues(driver.core, self._kvstore_prefix, start, driver.limit(timeout), driver.event())
         )
 
     def leader(self, name: str | bytes, *, timeout: Duration | None = None) -> Leader | None:

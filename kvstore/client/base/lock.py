@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+import warnings
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -33,6 +34,11 @@ class BaseLock(Generic[Held]):
         self._blocks: Blocks[Held] = Blocks()
         self._owners: dict[Held, object] = {}
         """For each result of `acquire`: the thread or task that called it."""
+
+    def __bool__(self) -> bool:
+        advice = "use `with`, acquire(blocking=False) or locked()"
+        warnings.warn(f"a lock object is always true: {advice}", RuntimeWarning, stacklevel=2)
+        return True
 
     def __repr__(self) -> str:
         return f"<{self._queue.what} {self._name!r}>"

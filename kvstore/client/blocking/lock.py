@@ -68,6 +68,10 @@ class Lock(BaseLock[Held]):
         """
         self._forget(threading.current_thread()).release()
 
+    def locked(self, *, timeout: Duration | None = None) -> bool:
+        """Ask the cluster whether any client holds the lock, or all permits of the semaphore are taken."""
+        return self._driver.call(self._queue.is_taken(), timeout)
+
     def __enter__(self) -> Held:
         held = self._acquire(self._options)
         with self._driver.lock:

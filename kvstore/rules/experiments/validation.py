@@ -36,6 +36,12 @@ def validate_definition(definition: Definition, at: str = "") -> None:
 
 def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
     """Describe the conditions that work, but probably not as intended."""
+    for number, traffic in enumerate(definition.rule_traffic):
+        if traffic == 0 and any(definition.by_traffic()):
+            problem = (
+                " is 0%, which excludes no user who meets another rule: add a condition to the other rules"
+            )
+            yield str(field_error(f"{at}{_place_of(definition, number)}.traffic", problem))
     for number, rule in enumerate(definition.rules):
         for attribute, operator, wanted in rule:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"

@@ -126,7 +126,7 @@ def test_a_prefix_cannot_spoil_hash_tags_or_reach_reserved_keys():
             with pytest.raises(InvalidArgument):
                 kv.namespace(prefix)
         for prefix in ("shop/", "{shop}/", "a{}/", "a}/"):
-            stored = kv.namespace(prefix)._namespace.key
+            stored = kv.namespace(prefix)._kvstore_namespace.key
             assert token_of(stored("{ann}/cart")) == token_of(stored("orders/{ann}"))
 
 

@@ -4,6 +4,8 @@ import asyncio
 import gc
 import inspect
 import queue
+import subprocess
+import sys
 import threading
 import time
 from dataclasses import dataclass, field, replace
@@ -216,7 +218,11 @@ async def test_a_live_value_has_its_default_while_the_key_is_missing(kv, other):
     await until(lambda: live.value.size == 7)
     other.put("k", "nonsense")
     with pytest.raises(InvalidValue):
-        await done(values.live("k", default=AsStruct(7)))
+        await done(values.live("k"))
+    late = await done(values.live("k", default=AsStruct(7)))
+    assert (late.value.size, type(late.error)) == (7, InvalidValue)
+    other.put("k", '{"SIZE": 2}')
+    await until(lambda: (late.value.size, late.error) == (2, None))
     with pytest.raises(TypeError, match="look at its `value`"):
         bool(live)
 
@@ -249,3 +255,42 @@ def test_the_repeated_hour_and_a_default_written_as_text_are_no_changes(other):
     backups = other.typed(Backup)
     read = backups.decode(backups.encode(Backup(at=at)))
     assert (read.at.timestamp(), read.folder) == (at.timestamp(), Path("/backups"))
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda old: old[::-1], b'[{"SIZE":3,"b":[]},{"SIZE":2,"a":1.10}]'),
+        (lambda old: old[1:], b'[{"SIZE":3,"b":[]}]'),
+        (lambda old: [AsStruct(), old[1]], b'[{"a":1.10},{"SIZE":3,"b":[]}]'),
+        (lambda old: [AsStruct(9), old[0]], b'[{"SIZE":9},{"SIZE":2,"a":1.10}]'),
+    ],
+)
+def test_an_update_keeps_unknown_fields_with_their_objects(other, change, expected):
+    other.put("k", '{"gone": [], "x": [{"SIZE": 2, "a": 1.10}, {"SIZE": 3, "b": []}]}')
+    other.typed(dict[str, list[AsStruct]]).update("k", lambda old: {"x": change(old["x"])})
+    assert other.get("k").value == b'{"x":%b}' % expected
+
+
+FORKING = """
+import os, sys, threading
+from kvstore.client import Client, live
+live.FORK_WAIT_S = 60
+def note(event, arguments):  # a fork during such an import would leave the module locked
+    if event == "import" and threading.current_thread().name == "kvstore-following":
+        print("the watch imports", arguments[0], flush=True)
+sys.addaudithook(note)
+kv = Client(sys.argv[1])
+setting = kv.typed(int).live("k", default=1)
+if os.fork() == 0:
+    kv.put("k", "2")
+    print(setting.value, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_the_first_read_of_a_forked_child_is_current(cluster, other):
+    assert (
+        subprocess.check_output([sys.executable, "-c", FORKING, cluster.endpoints[0]], timeout=90) == b"2\n"
+    )
