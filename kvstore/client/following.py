@@ -21,11 +21,8 @@ PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
 
 _WATCH_MODULES: Final = (
-    "client.blocking.watch",
-    "client.probes",
-    "client.resolver",
-    "base.encoding.api",
-    "core.placement",
+    *("kvstore.client.blocking.watch", "kvstore.client.probes", "kvstore.client.resolver"),
+    *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
 )
 """What a watch imports late. If its thread were importing one during a fork, the child would wait forever for
 that module's lock."""
@@ -103,7 +100,7 @@ class BackgroundWatch(_BaseWatch):
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
         for name in _WATCH_MODULES:
-            import_module(f"kvstore.{name}")
+            import_module(name)
         super().__init__(copy, watch)
         self._kv = kv
         self._reset()
