@@ -141,6 +141,7 @@ def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes
     moved."""
     if len(stored) != len(known):
         return new
+    stored = _in_order_of(known, stored)
     origins = {at: at for at, each in enumerate(new[: len(known)]) if each == known[at]}
     unmatched: dict[bytes, list[int]] = {}
     for at in reversed(range(len(known))):
@@ -154,6 +155,21 @@ def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes
         _with_unknown(stored[origins[at]], known[origins[at]], each) if at in origins else each
         for at, each in enumerate(new)
     ]
+
+
+def _in_order_of(known: list[bytes], stored: list[bytes]) -> list[bytes]:
+    """A set or a validator may have reordered the objects. They are paired by the fields that decoding has
+    left as they were."""
+    if not known or not all(each.startswith(b"{") for each in (*known, *stored)):
+        return stored
+    sides = [[*map(msgspec.json.decode, side)] for side in (known, stored)]
+    columns = ([[repr(each.get(name)) for each in side] for side in sides] for name in sides[0][0])
+    kept = [pair for pair in columns if sorted(pair[0]) == sorted(pair[1])]
+
+    def ranking(side: int) -> list[int]:
+        return sorted(range(len(known)), key=lambda at: [pair[side][at] for pair in kept])
+
+    return [stored[at] for _, at in sorted(zip(ranking(0), ranking(1), strict=True))]
 
 
 def _has_pydantic(kind: Any) -> bool:

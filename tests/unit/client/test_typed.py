@@ -18,6 +18,7 @@ import pydantic
 import pytest
 
 from kvstore.client import AsyncClient, Client, Conflict, InvalidValue, Unavailable
+from kvstore.client.typed_json import codec_of
 from kvstore.errors import KeyNotFound
 from tests.support.live_cluster import LiveCluster
 
@@ -293,4 +294,15 @@ os.wait()
 def test_the_first_read_of_a_forked_child_is_current(cluster, other):
     assert (
         subprocess.check_output([sys.executable, "-c", FORKING, cluster.endpoints[0]], timeout=90) == b"2\n"
+    )
+
+
+def test_unknown_fields_stay_with_their_items_if_decoding_sorts_a_list():
+    line = msgspec.defstruct("Line", [("name", str)], order=True)
+    sorting = {"__post_init__": lambda self: self.lines.sort()}
+    kind = msgspec.defstruct("Order", [("lines", list[line])], namespace=sorting)
+    codec, stored = codec_of(kind), b'{"lines":[{"name":"b","price":2},{"name":"a","price":1}]}'
+    order = codec.decode(stored)
+    assert (
+        codec.rewriter(stored, order)(order) == b'{"lines":[{"name":"a","price":1},{"name":"b","price":2}]}'
     )
