@@ -173,6 +173,13 @@ CASES: dict[str, Case] = {
     "locks.lock": Case("lock app", lambda s, c: s.locks.lock(c, b"app").take(TERMS).run()),
     "locks.election": Case("lock app", lambda s, c: s.locks.election(c, b"app").holder()),
     "queues.open": Case("queue app", lambda s, c: s.queues.open(c, b"app").put(b"v")),
+    "queues.put_op": Case(
+        "queue app", lambda s, c: s.txns.run(c, [], [s.queues.put_op(c, b"app", b"v", 0)], [])
+    ),
+    "queues.acknowledge_op": Case(
+        "queue app",
+        lambda s, c: s.txns.run(c, [], [], [s.queues.acknowledge_op(c, b"app", "1-" + "00" * 12)]),
+    ),
     "queues.page": Case("queue app", lambda s, c: s.queues.page(c, b"app", b"")),
     "backups.begin": Case("admin", lambda s, c: s.backups.begin(c)),
     "backups.keep_alive": Case("admin", lambda s, c: s.backups.keep_alive(c, SHARD, 0)),

@@ -18,8 +18,8 @@ from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/apps/test_queues.py::test_"
 CROWD = TESTS + "the_checker_accepts_a_crowd_that_loses_its_leader"
-TOTAL = "tests/sim/stories/apps/test_queue_transactions.py::test_the_total_is_exact_after_kills_and_a_split"
-UNITS = "tests/unit/store/queues/test_failing_jobs.py::test_"
+JOBS = "tests/sim/stories/apps/test_queue_transactions.py::test_"
+TOTAL = JOBS + "the_total_is_exact_after_kills_and_a_split"
 
 
 @planted(0, "a hold ends after a tenth of its TTL", shown_by=CROWD, sign="two holders")
@@ -115,7 +115,7 @@ def lost_hold_commits() -> Iterator[None]:
 @planted(
     0,
     "a take ignores a prepared acknowledgement",
-    shown_by=UNITS + "a_prepared_acknowledgement_pins_its_item_and_no_other",
+    shown_by=JOBS + "a_hold_outlives_its_ttl_while_its_acknowledgement_is_undecided",
     sign="a pinned item is delivered",
 )
 def pinned_item_is_redelivered() -> Iterator[None]:
@@ -126,7 +126,7 @@ def pinned_item_is_redelivered() -> Iterator[None]:
 @planted(
     0,
     "every redelivery goes ahead of fresh items",
-    shown_by=UNITS + "a_first_redelivery_goes_ahead_and_later_ones_take_turns",
+    shown_by=JOBS + "a_job_that_always_fails_lets_the_next_one_run",
     sign="fresh items starve",
 )
 def failing_jobs_never_take_turns() -> Iterator[None]:

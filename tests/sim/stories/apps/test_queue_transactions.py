@@ -62,6 +62,28 @@ def test_a_queue_is_not_empty_while_a_committed_put_is_on_its_way(method, action
     assert ask(script, method, PATH + action)[field] == value
 
 
+def test_a_hold_outlives_its_ttl_while_its_acknowledgement_is_undecided():
+    script = started(nodes=1, shards=4)
+    ask(script, "POST", f"{PATH}/items", 1)
+    ack = {"op": "ack", "queue": "mail", "token": ask(script, "POST", f"{PATH}/take?ttl=1s")["token"]}
+    script.run(0.9)
+    with patch.object(Transactions, "_commit", lambda *_: Promise()):
+        script.send(N1, "POST", "/v1/txn", json.dumps({"then": [ack, *PUTS]}).encode())
+        assert ask(script, "POST", f"{PATH}/take?wait=2s") is None, "a pinned item is delivered"
+    assert (script.value(N1, "order0"), ask(script, "GET", "/v1/queues")["queues"]) == ("1", [])
+
+
+def test_a_job_that_always_fails_lets_the_next_one_run():
+    script, seen = started(nodes=1), ""
+    for value in (1, 2):
+        ask(script, "POST", f"{PATH}/items", value)
+    for _ in range(4):
+        job = ask(script, "POST", f"{PATH}/take")
+        ask(script, "POST", f"{PATH}/{job['token']}/release")
+        seen += job["value"]
+    assert seen == "1112", "fresh items starve"
+
+
 def test_a_delayed_item_ages_dies_and_is_put_back():
     script = started(nodes=1)
     item = ask(script, "POST", f"{PATH}/items?delay=2s", 7) | {"value": "7"}
