@@ -357,7 +357,17 @@ class Claim:
     """A claim that is held, and its expiry time. `clock` returns seconds, and must run while the machine is
     suspended."""
 
-    __slots__ = ("_clock", "_has_token", "_is_over", "_renewal", "_sent_at", "_until", "ttl_s", "why_lost")
+    __slots__ = (
+        "_clock",
+        "_has_token",
+        "_is_over",
+        "_renewal",
+        "_sent_at",
+        "_until",
+        "ending",
+        "ttl_s",
+        "why_lost",
+    )
 
     def __init__(
         self,
@@ -378,6 +388,8 @@ class Claim:
         self._is_over = False
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
+        self.ending: Ticket | None = None
+        """The holder's last transaction that ends the claim if it commits."""
 
     @property
     def remaining_s(self) -> float:
@@ -453,6 +465,8 @@ class Claim:
                     yield from self.renew(core, limit_s, event)
                     break
                 except NotFound:
+                    while self.ending is not None and self.ending.is_open:
+                        yield Sleep(RENEWAL_S_MIN)  # its response tells whether this is a loss
                     return
                 except KvError:
                     # After any other error, a later renewal may still succeed in time.

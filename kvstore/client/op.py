@@ -9,7 +9,6 @@ Each function takes the arguments of the client's method of the same name, but s
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -164,7 +163,7 @@ class Operation(Generic[T]):
 class QueueOperation(Operation[int]):
     """A put into a work queue, or an acknowledgement. Its `key` only finds the queue's shard."""
 
-    __slots__ = ("_on_applied", "is_relative")
+    __slots__ = ("is_relative", "job")
 
     def __init__(
         self,
@@ -173,7 +172,7 @@ class QueueOperation(Operation[int]):
         fields: dict[str, Any],
         *,
         is_relative: bool = False,
-        on_applied: Callable[[], None] = lambda: None,
+        job: BaseJob[Any] | None = None,
     ) -> None:
         from kvstore.reserved import queue_tag
 
@@ -184,11 +183,12 @@ class QueueOperation(Operation[int]):
         self.fields = {**fields, "op": name, "queue": text}
         self.is_relative = is_relative
         """Whether a namespace adds its prefix. A `Queue` or a `Job` has that of its own namespace already."""
-        self._on_applied = on_applied
+        self.job = job
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> int:
         item_id = codec.integer(fields, "id")
-        self._on_applied()
+        if self.job is not None:
+            self.job._on_committed()
         return item_id
 
 
@@ -281,7 +281,7 @@ def ack(job: BaseJob[Any]) -> Operation[int]:
     is no longer held. The result is the item's id."""
     if not hasattr(job, "_on_committed"):
         raise TypeError(f"expected a job that was taken from a queue, not {type(job).__name__}")
-    return QueueOperation("ack", job._queue._calls.name, {"token": job._token}, on_applied=job._on_committed)
+    return QueueOperation("ack", job._queue._calls.name, {"token": job._token}, job=job)
 
 
 def check(operation: Any) -> None:

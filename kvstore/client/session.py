@@ -85,6 +85,10 @@ class Ticket:
         return self._session.acked_below
 
     @property
+    def is_open(self) -> bool:
+        return self._user_count > 0
+
+    @property
     def headers(self) -> tuple[tuple[str, str], ...]:
         """What a later request sends to refer to this write."""
         return ("KV-Session", self.session), ("KV-Sequence", str(self.sequence))

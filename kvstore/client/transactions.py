@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.queue import BaseJob, BaseQueue
     from kvstore.client.namespace import Namespace
+    from kvstore.client.session import Ticket
 
 RERUN_S_MIN = 0.01
 RERUN_S_MAX = 0.5
@@ -153,6 +154,12 @@ def commit(
         "then": [operation.fields for operation in then],
         "else": [operation.fields for operation in otherwise],
     }
+    jobs = [each.job for each in named if isinstance(each, op.QueueOperation) and each.job]
+
+    def tell_jobs(ticket: Ticket) -> None:
+        for job in jobs:
+            job._renewer.claim.ending = ticket
+
     return ApiCall(
         Kind.WRITE if any(each.is_write for each in (*then, *otherwise)) else Kind.READ,
         "POST",
@@ -162,6 +169,7 @@ def commit(
         headers=(("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK),
         key=keys[0],
         other_keys=keys[1:],
+        on_identity=tell_jobs,
     )
 
 
