@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 DELAY_S_MAX = 43_200
 """The nodes' bound, checked here because a refusal at the end of a failed block would go unseen."""
+DELIVERIES_MAX = 1_000_000
+TTL_S_MAX = 43_200
 ERROR_BYTES_MAX = 1000
 """The error of a release is cut to this length."""
 POLL_S = 10.0
@@ -90,13 +92,15 @@ class Retries(NamedTuple):
         if longest_s > DELAY_S_MAX:
             raise InvalidArgument(f"max_retry_after must be at most {DELAY_S_MAX} s, got {longest!r}")
         if first_s > longest_s:
-            raise InvalidArgument(f"retry_after must be at most {longest_s:g} s, got {first!r}")
+            raise InvalidArgument(
+                f"retry_after must be at most {longest_s:g} s (max_retry_after), got {first!r}"
+            )
         if type(factor) not in (int, float) or not factor >= 1:
             raise InvalidArgument(f"backoff must be a factor of at least 1, like 2, got {factor!r}")
         if factor > 1 and not first_s:
             raise InvalidArgument("backoff multiplies retry_after, which must then be above 0")
         if deliveries_max is not None:
-            deliveries_max = arguments.integer(deliveries_max, "max_deliveries", 1)
+            deliveries_max = arguments.integer(deliveries_max, "max_deliveries", 1, DELIVERIES_MAX)
         return cls(first_s, float(factor), longest_s, deliveries_max)
 
     def delay_s(self, deliveries: int) -> float:

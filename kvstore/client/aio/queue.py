@@ -15,7 +15,7 @@ from kvstore.client import steps
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coordination import Renewer
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.queue import SPANS, BaseJob, BaseQueue, JobCommands, QueueCommands, log
+from kvstore.client.base.queue import SPANS, BaseJob, BaseQueue, JobCommands, QueueCommands, Slot, log
 from kvstore.client.base.supervisor import Stop
 from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
@@ -100,7 +100,7 @@ class Queue(BaseQueue[Job]):
         return self._job_of(await cast("Awaitable[Any]", self._take(wait, timeout)))
 
     async def __aiter__(self) -> AsyncIterator[Job]:
-        while job := await self._next(self._stop, is_patient=False):
+        while job := await self._next(self._stop):
             yield job
             self._require_settled(job)
 
@@ -108,21 +108,21 @@ class Queue(BaseQueue[Job]):
         """Await `handler(job)` for each item, in `concurrency` tasks. Cancelling the call cancels the running
         jobs, and gives their items back. The rest is as in `Queue.work`."""
 
-        async def run() -> None:
+        async def run(slot: Slot) -> None:
             try:
-                while job := await self._next(stop, is_patient=True):
+                while job := await self._next(stop, slot):
                     await _handle(handler, job)
             finally:
                 stop.set()
 
         self._driver.check_loop()
         with self._working(handler, concurrency) as stop:
-            ends = await asyncio.gather(*(run() for _ in range(concurrency)), return_exceptions=True)
+            ends = await asyncio.gather(*map(run, self._slots(concurrency)), return_exceptions=True)
         for error in ends:
             if error is not None:
                 raise error
 
-    async def _next(self, stop: Stop, *, is_patient: bool) -> Job | None:
+    async def _next(self, stop: Stop, slot: Slot | None = None) -> Job | None:
         driver, loop = self._driver, self._driver.check_loop()
 
         def interrupt() -> None:
@@ -132,7 +132,7 @@ class Queue(BaseQueue[Job]):
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as scope:
                 with stop.calling(partial(loop.call_soon_threadsafe, interrupt)):
-                    waiting = self._next_job(stop, driver.claim, driver.pause, is_patient=is_patient)
+                    waiting = self._next_job(stop, driver.claim, driver.pause, slot)
                     return await steps.run_async(waiting)
         return None
 
@@ -144,7 +144,9 @@ async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> None
             result = handler(job)
             if not inspect.isawaitable(result):
                 raise misuse
-            await result
+            if inspect.iscoroutine(forgotten := await result):
+                forgotten.close()
+                raise TypeError("the handler has returned a coroutine that never ran: await it")
     except (Exception, asyncio.CancelledError) as error:
         # A job that has awaited some cancelled task has only failed.
         if error is misuse or cast("asyncio.Task[None]", asyncio.current_task()).cancelling():

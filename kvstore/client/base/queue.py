@@ -8,8 +8,8 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from kvstore.client import arguments
 from kvstore.client.base.coordination import Flag
@@ -21,6 +21,7 @@ from kvstore.client.coordination import Claim, Release
 from kvstore.client.plan import ApiCall, Plan
 from kvstore.client.queues import (
     DELAY_S_MAX,
+    TTL_S_MAX,
     QueueCalls,
     QueueInfo,
     QueueItem,
@@ -41,6 +42,30 @@ Job = TypeVar("Job", bound="BaseJob[Any]")
 Lost = TypeVar("Lost", covariant=True)
 
 CONCURRENCY_MAX = 1000
+START_CHECK_S = 0.05
+
+
+@dataclass(slots=True)
+class _Start:
+    """The start of `work`, during which only its first slot takes items."""
+
+    until_s: float
+
+    @property
+    def is_over(self) -> bool:
+        return claim_s() >= self.until_s
+
+
+class Slot(NamedTuple):
+    """One thread or task of `work`.
+
+    A job that kills its process also ends the jobs beside it, and would do so again if they came back
+    together. So each slot has another TTL. And since all may be due by the time a new process starts, that
+    runs redeliveries one by one until it meets a fresh item or none, for at most one TTL."""
+
+    is_first: bool
+    ttl_s: float
+    start: _Start
 
 
 class _Renewer(Protocol[Lost]):
@@ -223,11 +248,11 @@ class BaseQueue(Generic[Job]):
         return self._driver.claim(*self._plans(wait_s, timeout))
 
     def _plans(
-        self, wait_s: float, timeout: Duration | None = None
+        self, wait_s: float, timeout: Duration | None = None, slot: Slot | None = None
     ) -> tuple[Plan[tuple[Taken, Claim] | None], Callable[[], Plan[None] | None]]:
         """Return the arguments of the driver's `claim` for one take."""
-        driver = self._driver
-        taking = Taking(driver.core, self._calls, self._ttl_s, claim_s, self._retries.deliveries_max)
+        driver, ttl_s = self._driver, slot.ttl_s if slot else self._ttl_s
+        taking = Taking(driver.core, self._calls, ttl_s, claim_s, self._retries.deliveries_max)
         plan = taking.take(wait_s, driver.limit(timeout), driver.event())
         return plan, lambda: taking.give_up(driver.event())
 
@@ -236,20 +261,30 @@ class BaseQueue(Generic[Job]):
         return None if found is None else self._job_type(self, *found)
 
     def _next_job(
-        self, stop: Stop, claim: Callable[..., Any], pause: Callable[[float], object], *, is_patient: bool
+        self, stop: Stop, claim: Callable[..., Any], pause: Callable[[float], object], slot: Slot | None
     ) -> Steps[Job | None]:
-        """Wait for a loop's next job, or return None at its end. Unless `is_patient`, a cluster that has
+        """Wait for a loop's next job, or return None at its end. Outside of `work`, a cluster that has
         never answered is an error, because the address may be wrong."""
 
         def is_over() -> bool:
             return stop.is_set or self._driver.is_closing
 
+        def take(wait_s: float) -> Any:
+            return claim(*self._plans(wait_s, slot=slot))
+
         supervisor, job = Supervisor(f"the wait for queue {self.name!r}", log, is_over, pause), None
         try:
-            if not (is_patient or self._has_contact or is_over()):
-                job = self._job_of((yield claim(*self._plans(0.0))))
+            if not (slot or self._has_contact or is_over()):
+                job = self._job_of((yield take(0.0)))
+            while slot and not (job or slot.start.is_over or is_over()):
+                if slot.is_first:
+                    job = self._job_of((yield from supervisor.win(lambda: take(0.0))))
+                    if job is None or job.deliveries == 1:
+                        slot.start.until_s = -math.inf
+                else:
+                    yield pause(START_CHECK_S)
             if job is None and not is_over():
-                job = self._job_of((yield from supervisor.win(lambda: claim(*self._plans(math.inf)))))
+                job = self._job_of((yield from supervisor.win(lambda: take(math.inf))))
         except KvError:
             if not is_over():
                 raise
@@ -266,6 +301,11 @@ class BaseQueue(Generic[Job]):
         stop = Stop()
         with self._stop.calling(stop.set), set_at_sigterm(stop):
             yield stop
+
+    def _slots(self, count: int) -> list[Slot]:
+        start = _Start(claim_s() + self._ttl_s)
+        step_s = max(0.0, min(self._ttl_s, TTL_S_MAX - self._ttl_s)) / count
+        return [Slot(index == 0, self._ttl_s + index * step_s, start) for index in range(count)]
 
     def _require_settled(self, job: Job) -> None:
         if job._is_open:

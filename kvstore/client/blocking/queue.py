@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, overload
 
 from kvstore.client import steps
-from kvstore.client.base.queue import SPANS, JobCommands, QueueCommands, log
+from kvstore.client.base.queue import SPANS, JobCommands, QueueCommands, Slot, log
 from kvstore.client.base.supervisor import Stop
 from kvstore.client.blocking.coordination import Renewer
 from kvstore.client.blocking.driver import Driver, Latch
@@ -98,25 +98,26 @@ class Queue(QueueCommands[Job]):
         return self._job_of(self._take(wait, timeout))
 
     def __iter__(self) -> Iterator[Job]:
-        return self._jobs(self._stop, is_patient=False)
+        return self._jobs(self._stop)
 
     def work(self, handler: Callable[[Job], object], *, concurrency: int = 8) -> None:
         """Call `handler(job)` for each item, in `concurrency` threads and through any outage.
 
         A job is acknowledged when its handler returns. An exception is logged, and gives the item back.
+        The jobs of a worker that dies come back one by one, after one to two times the queue's `ttl`.
 
         After `stop`, the call takes no more items, waits for the running jobs and returns. In the main
-        thread SIGTERM does the same, and a signal handler that the program had set is still called. Ctrl-C
-        and errors that will not pass, like Denied, are raised after the running jobs.
+        thread SIGTERM does the same, and a signal handler that the program had set is still called. Ctrl-C,
+        a handler's SystemExit and errors that will not pass, like Denied, are raised after the running jobs.
         """
-        if inspect.iscoroutinefunction(handler):
+        if inspect.iscoroutinefunction(handler) or inspect.isgeneratorfunction(handler):
             raise TypeError(_NOT_PLAIN)
         errors: list[BaseException] = []
         ends: list[Latch] = []  # not `Thread.join`, which cannot be repeated after a Ctrl-C
 
-        def run(ended: Latch) -> None:
+        def run(slot: Slot, ended: Latch) -> None:
             try:
-                with closing(self._jobs(stop, is_patient=True)) as jobs:
+                with closing(self._jobs(stop, slot)) as jobs:
                     for job in jobs:
                         _handle(handler, job)
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
@@ -127,8 +128,8 @@ class Queue(QueueCommands[Job]):
 
         with self._working(handler, concurrency) as stop:
             try:
-                for _ in range(concurrency):
-                    target = partial(copy_context().run, run, ended := Latch())
+                for slot in self._slots(concurrency):
+                    target = partial(copy_context().run, run, slot, ended := Latch())
                     threading.Thread(target=target, name="kvstore-worker", daemon=True).start()
                     ends.append(ended)
                 _wait_for(ends)
@@ -138,11 +139,11 @@ class Queue(QueueCommands[Job]):
         if errors:
             raise errors[0]
 
-    def _jobs(self, stop: Stop, *, is_patient: bool) -> Generator[Job, None, None]:
+    def _jobs(self, stop: Stop, slot: Slot | None = None) -> Generator[Job, None, None]:
         driver = self._driver
         with driver.own_pool() as pool, stop.calling(partial(driver.close_pool, pool)):
             claim, pause = partial(driver.claim, pool=pool), partial(driver.pause, pool=pool)
-            while job := steps.run(self._next_job(stop, claim, pause, is_patient=is_patient)):
+            while job := steps.run(self._next_job(stop, claim, pause, slot)):
                 yield job
                 self._require_settled(job)
 

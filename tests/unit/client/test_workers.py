@@ -56,6 +56,7 @@ def test_options_of_retries_are_checked_and_a_delay_never_overflows():
             ("backoff", True),
             ("backoff", 0.5),
             ("max_deliveries", 0),
+            ("max_deliveries", 10**6 + 1),
             ("max_retry_after", "2d"),
         ):
             with pytest.raises(InvalidArgument, match=name):
@@ -148,7 +149,7 @@ def test_work_outlasts_an_outage_and_stop_ends_its_waits_but_not_its_jobs(kv, cl
     cluster.before = lambda seen: next(failures, None) if "/take?ttl" in seen.target else None
     with ThreadPoolExecutor(1) as thread:
         working = thread.submit(queue.work, lambda job: (all_run.wait(60), may_end.wait(60)), concurrency=3)
-        until(lambda: sum("/take?ttl" in seen.target for seen in cluster.seen) >= 6)
+        until(lambda: sum("&wait=" in seen.target for seen in cluster.seen) >= 3)
         queue.put("1"), queue.put("2")
         all_run.wait(60)
         cluster.seen.clear()
@@ -208,14 +209,69 @@ async def test_a_job_whose_handler_is_cancelled_or_never_runs_is_not_acknowledge
         working.cancel()
         await asyncio.Event().wait()
 
+    async def forget(job):
+        queue.stop()
+        return cancel(job)
+
     async with AsyncClient(*cluster.endpoints, timeout=60) as akv:
         queue = akv.queue("q", ttl=600, retry_after=0)
         await queue.put("1")
         await asyncio.wait([working := asyncio.create_task(queue.work(cancel, concurrency=1))])
         with pytest.raises(TypeError, match="async def"):
             await queue.work(repr, concurrency=1)
+        await queue.work(forget, concurrency=1)
     with Client(*cluster.endpoints, timeout=60) as kv:
-        with pytest.raises(TypeError, match="generator"):
-            kv.queue("q", retry_after=0).work(lambda job: (yield), concurrency=1)
-        with kv.queue("q").take() as job:
-            assert (working.cancelled(), job.deliveries) == (True, 4)
+        for handler in (lambda job: (yield), lambda job: (byte for byte in job.value)):
+            with pytest.raises(TypeError, match="generator"):  # the first costs no delivery
+                kv.queue("q", retry_after=0).work(handler, concurrency=1)
+        with kv.queue("q").take(wait=60) as job:
+            assert (working.cancelled(), job.deliveries) == (True, 5)
+
+
+def test_jobs_that_may_have_died_together_are_kept_apart(kv, cluster):
+    queue, takes_before, all_run = kv.queue("q", ttl=600), [], threading.Barrier(3)
+    for value in "abcde":
+        queue.put(value)
+    for job in [queue.take(), queue.take()]:
+        job.release()
+    cluster.seen.clear()
+
+    def ttls():
+        return [seen.target.split("ttl=")[1].split("&")[0] for seen in cluster.seen if "ttl=" in seen.target]
+
+    def handle(job):
+        if job.deliveries > 1:
+            takes_before.append(len(ttls()))
+        else:
+            all_run.wait(60)
+            queue.stop()
+
+    queue.work(handle, concurrency=3)
+    assert (takes_before, set(ttls())) == ([1, 2], {"600000ms", "800000ms", "1000000ms"})
+
+
+@pytest.mark.slow
+def test_a_long_redelivery_does_not_keep_a_new_worker_from_other_jobs(kv):
+    queue = kv.queue("q", ttl=1)
+    both_run = threading.Barrier(2, queue.stop)
+    queue.put("1"), queue.put("2")
+    kv.queue("q").take().release()
+    queue.work(lambda job: both_run.wait(60), concurrency=2)
+    assert not both_run.broken
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_renewal_that_overtakes_a_commit_is_a_loss_only_if_that_fails(kv, cluster, caplog, commits):
+    def overtake(seen):
+        if seen.target.endswith("/keepalive") and any("/txn" in each.target for each in cluster.seen):
+            return problem(404, ItemLost.code)
+        return problem(503, "unavailable") if "/txn" in seen.target and job.is_held else None
+
+    kv.queue("q").put("1")
+    taken = kv.queue("q", ttl=6).take()
+    job, cluster.before = getattr(taken, "target", taken), overtake
+    kv.commit([] if commits else [when("a").exists()], [op.ack(job)])
+    until(lambda: commits or "was lost" in caplog.text)
+    kv.close()
+    assert (job.lost.is_set(), "was lost" in caplog.text) == (not commits, not commits)
