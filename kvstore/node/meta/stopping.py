@@ -7,6 +7,7 @@ leader had in the first. What is not known counts against stopping.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
+from itertools import combinations
 from typing import Final
 
 import msgspec
@@ -68,12 +69,23 @@ def _risk(
             if len(voters) == 1:
                 return "single_copy", f"its only copy is on {_nodes(voters)}"
             return "too_few_copies", f"it needs {needed} of its copies on {_nodes(voters)}"
-        problems = [
-            f"{node_of(each)} {why}" for each in others if (why := _problem(each, goal, led, statuses))
-        ]
-        if len(others) - len(problems) < needed:
-            return "no_majority", ", ".join(problems)
+        problems = {node_of(each): _problem(each, goal, led, statuses) for each in others}
+        healthy = [node for node, why in problems.items() if not why]
+        if len(healthy) < needed:
+            return "no_majority", ", ".join(f"{node} {why}" for node, why in problems.items() if why)
+        # Votes and entries are not relayed, so the next leader needs its own links to a majority.
+        if all(sum(_are_linked(a, b, statuses) for b in healthy) < needed for a in healthy):
+            broken = [f"{a} and {b}" for a, b in combinations(healthy, 2) if not _are_linked(a, b, statuses)]
+            return "no_majority", f"no working link between {', '.join(broken)}"
     return None
+
+
+def _are_linked(a: NodeId, b: NodeId, statuses: Statuses) -> bool:
+    return a == b or (_has_link(statuses[a], b) and _has_link(statuses[b], a))
+
+
+def _has_link(status: StatusReply, node: NodeId) -> bool:
+    return node in status.reached and (status.vitals is None or node not in status.vitals.unlinked)
 
 
 def _problem(voter: ReplicaId, goal: int, led: LedShard, statuses: Statuses) -> str:

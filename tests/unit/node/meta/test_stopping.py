@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from kvstore.core.placement.vitals import Vitals
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.node.meta.stopping import shards_at_risk
 
@@ -67,9 +68,18 @@ def test_new_writes_do_not_make_a_voter_behind() -> None:
         ("c", {"troubles": (("running", ""),)}),
         ("c", {"troubles": (("caught_up", ""),)}),
         ("a", {"reached": ("b",)}),
+        ("c", {"vitals": Vitals(None, 0, None, unlinked=("a",))}),
     ],
 )
 def test_a_complete_log_is_not_enough(node: str, change: dict[str, Any]) -> None:
     statuses = reports("abc")
     statuses[node] = replace(statuses[node], **change)
     assert reason("abc", statuses) == "no_majority"
+
+
+@pytest.mark.parametrize(("voters", "expected"), [("abc", "no_majority"), ("abcde", "")])
+def test_the_next_leader_needs_links_to_a_majority(voters: str, expected: str) -> None:
+    statuses = reports(voters)
+    statuses["b"] = replace(statuses["b"], reached=tuple(voters.replace("c", "")))
+    assert reason(voters, statuses, stopping="a") == expected
+    assert reason(voters, statuses, stopping="b") == ""
