@@ -60,8 +60,12 @@ class Steering:
         return bool(due or unconfirmed)
 
     def _in_zones(self, observed: Observation) -> set[NodeId]:
-        unknown = sorted({*self._zones} - {each.zone for each in observed.members})
-        self.problems = [f"placement.leader_zones names {zone!r}, where no node is" for zone in unknown]
+        known = sorted({each.zone for each in observed.members if each.zone})
+        advice = f"expected one of {', '.join(known)}" if known else "set each node's `zone`"
+        self.problems = [
+            f"placement.leader_zones names {zone!r}, where no node is: {advice}"
+            for zone in sorted({*self._zones}.difference(known))
+        ]
         inside = {each.node for each in observed.members if each.zone in self._zones}
         return inside or {each.node for each in observed.members}
 

@@ -378,11 +378,14 @@ def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
         for labels, lag in metrics.of(name):
             if lag >= earlier.get((node, *labels.values()), 0) > LAG_ENTRIES_MAX:
                 behind[labels["peer"]] += int(lag)
+    # A new leader knows nothing of the log of a node that is down, and `_nodes` reports that node anyway.
+    for node in (down := _down(now)):
+        del behind[node]
     if behind:
         found = _first_few([f"{node} by {lag:,} entries" for node, lag in behind.most_common()])
         step = "check the node's disk, CPU and network"
         return Finding("lag", FAILED, f"falling behind: {found}", step)
-    return Finding("lag", OK, "all replicas keep up")
+    return Finding("lag", OK, "the running replicas keep up" if down else "all replicas keep up")
 
 
 def _transactions(_before: ClusterSample, now: ClusterSample) -> Finding:

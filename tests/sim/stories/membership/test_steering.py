@@ -167,4 +167,4 @@ def test_leaders_spread_over_their_zones_and_come_to_rest() -> None:
     script.run(30.0)
     assert Counter(map(script.leader, range(4))) == {N1: 2, N2: 2}
     assert terms(script) == before
-    assert b"leader_zones names 'typo', where no node is" in script.ask(N1, "GET", "/v1/cluster").body
+    assert b"'typo', where no node is: expected one of a, b, c" in script.ask(N1, "GET", "/v1/cluster").body

@@ -367,3 +367,10 @@ def test_the_links_are_printed_as_a_matrix(run: Run, cluster: LiveCluster) -> No
     assert run("doctor", "--links").stdout.splitlines()[1].endswith("no link  40.0 ms")
     rows = json.loads(run("doctor", "--links", "-o", "json").stdout)["links"]
     assert rows[0] == {"from": "n1", "to": "n8", "round_trip_ms": None}
+
+
+def test_a_node_that_is_down_is_not_also_called_slow() -> None:
+    found = findings(
+        survey(lag(5000)), survey(lag(6000), nodes={"n2": {"up": False}}, n2=NodeScrape(None, "refused"))
+    )
+    assert [name for name, each in found.items() if each.state == FAILED] == ["nodes"]
