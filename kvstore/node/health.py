@@ -135,7 +135,7 @@ class Health:
         replicas = self._host.replicas
         leaderless = [replica.shard for replica in replicas.values() if self._lacks_leader(replica)]
         self._has_known_leaders |= not leaderless
-        if isolation := self._isolation() or self._broken_links():
+        if isolation := self._isolation() or self.broken_links():
             return Check("leaders_known", False, isolation)
         if not leaderless:
             return Check("leaders_known", True)
@@ -197,7 +197,7 @@ class Health:
     def _lastingly_broken(self) -> list[NodeId]:
         return [node for node, checks in self._host.lanes.broken.items() if checks >= LASTING_CHECKS]
 
-    def _broken_links(self) -> str:
+    def broken_links(self) -> str:
         """Explain that no link to another machine works although other nodes' links do, or return ""."""
         lanes, mine = self._host.lanes, machine_of(self._node.me)
         lasting = self._lastingly_broken()

@@ -83,6 +83,11 @@ class NodeView:
     def leader_of(self, shard: ShardId) -> NodeId | None:
         return self._node.router.leader_node(shard)
 
+    @property
+    def loses_data(self) -> bool:
+        """Whether all links of this node lose data, while those between other nodes work."""
+        return bool(self._node.health.broken_links())
+
     async def reaches_leader(self, shard: ShardId) -> bool:
         """Whether a node that answers this one says that it leads the shard. A leader that has lost its
         majority still says so until it steps down."""

@@ -28,6 +28,7 @@ from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadD
 from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.forwarding import DOUBT_S, Forwarder, ForwardReceiver
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.leaders import KnownLeaders
 from kvstore.node.replication.read_indexes import ReadIndexes
 from kvstore.node.replication.replica import Replica
@@ -250,11 +251,16 @@ class Router:
 
     def local(self, shard: ShardId) -> Replica | None:
         """The local replica if it is a voter. A learner may not have the shard's data yet, and a follower
-        that is damaged or cut off leaves reads to the leader."""
+        that is damaged, cut off or held up by its disk leaves reads to the leader."""
         replica = self._host.replicas.get(shard)
         if replica is None or not replica.core.is_voter or self._leaders.is_cut_off(replica):
             return None
-        return replica if replica.damage is None or replica.led_term is not None else None
+        is_unfit = replica.damage is not None or (replica.lag.is_lagging and self._waits_for_disk(replica))
+        return None if is_unfit and replica.led_term is None else replica
+
+    def _waits_for_disk(self, replica: Replica) -> bool:
+        """Lag alone is no reason to ask the leader for changes: a thin link would carry them twice."""
+        return replica.core.leader is not None and self._host.log.busy_s(self._now()) > LAG_S
 
     def hosts(self, replica: Replica) -> bool:
         """Whether the replica is still in service on this node."""

@@ -163,3 +163,30 @@ def test_a_large_delete_and_a_range_stream_outlast_a_crash_and_a_split() -> None
     assert (listing.is_ended, listing.failure) == (True, None)
     assert [each.key for message in listing.messages for each in message.range_response.kvs] == names
     cluster.check()
+
+
+def test_a_stream_that_requires_a_leader_ends_at_a_node_whose_links_lose_data() -> None:
+    cluster = Cluster()
+    sick = cluster.leader()
+    streams = {name: cluster.watch(name, requires_leader=True, key=b"a") for name in cluster.names}
+    cluster.network.frame_bytes_max |= dict.fromkeys(cluster.cluster.links_from(sick), 1400)
+    for _ in range(12):
+        cluster.send(sick, "PUT", "/v1/kv/large", bytes(3000))
+        LocalCall(cluster.ports[cluster.outsider], "Put", METHODS["Put"].request(key=b"a", value=bytes(3000)))
+        cluster.run(1.0)
+    assert [name for name, each in streams.items() if each.is_ended] == [sick]
+
+
+def test_a_watch_gets_each_change_once_while_the_disk_of_its_node_hangs_and_afterwards() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    sick = min({*cluster.names} - {leader, cluster.outsider})
+    stream = cluster.watch(sick, key=b"a")
+    disk = cluster.cluster.machines[sick].disk
+    disk.hung_until, disk.hung_lane = cluster.world.now + 10.0, "wal"
+    revisions = []
+    for second in range(14):
+        revisions.append(cluster.call(leader, "Put", key=b"a").header.revision)
+        cluster.run(1.0)
+        assert second < 4 or revisions_of(stream) == revisions
+    cluster.check()
