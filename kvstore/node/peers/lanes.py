@@ -37,6 +37,9 @@ DOUBLINGS_MAX: Final = 2
 FRESH_CHECKS: Final = 3
 """How long a probe or a report counts as current."""
 RELAYS_TRIED: Final = 2
+SUSPICIOUS_STALLS: Final = 2
+"""With this many stalled links, the fault may be this machine's, so its other links get a large probe.
+Otherwise relayed calls would find the bad ones, one after another."""
 PADDING: Final = bytes(10_000)
 """More than a jumbo frame holds."""
 
@@ -136,8 +139,9 @@ class Lanes:
     def _has_new_data(self, node: NodeId, lane: Lane, out: OutLane) -> bool:
         return lane is not Lane.CONTROL and self._transport.sent_bytes(node, lane) != out.probed_bytes
 
-    def _probe(self, node: NodeId, link: Link, lane: Lane) -> None:
-        out, is_large = link.lanes[lane], link.is_stalled and lane is Lane.SNAPSHOT
+    def _probe(self, node: NodeId, link: Link, lane: Lane, *, is_large: bool = False) -> None:
+        out = link.lanes[lane]
+        is_large |= link.is_stalled and lane is Lane.SNAPSHOT
         if is_large and out.waits_since and self._number % STALL_CHECKS:
             return
         probe = LaneProbe(self._number, lane, link.is_broken, PADDING if is_large else b"")
@@ -197,6 +201,10 @@ class Lanes:
             # A small probe that is still on its way must not count as the large one.
             link.lanes[Lane.SNAPSHOT].waits_since = 0
             self._probe_relays(node, link)
+            if sum(each.is_stalled for each in self._links.values()) == SUSPICIOUS_STALLS:
+                for other, its_link in self._links.items():
+                    if not its_link.is_broken:
+                        self._probe(other, its_link, Lane.SNAPSHOT, is_large=True)
 
     @staticmethod
     def _has_waited(out: OutLane, checks: int, patience: int) -> bool:

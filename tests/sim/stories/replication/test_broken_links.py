@@ -185,3 +185,17 @@ def test_a_stuck_leader_stays_if_the_others_are_no_majority():
     assert script.replica(N1).led_term == term, "the leader has stepped down in vain"
     assert is_ready(script, N1)
     assert script.value(N1, "k") == "0"
+
+
+def test_after_two_stalls_a_node_tests_its_idle_links_too():
+    script = Script(nodes=5)
+    script.start()
+    script.run(12.0)
+    sick = script.leader()
+    drop_large(script, *script.cluster.links_from(sick))
+    script.send(sick, "PUT", "/v1/kv/large", LARGE.encode())
+    script.run(7.0)
+    assert not is_ready(script, sick)
+    script.network.frame_bytes_max.clear()
+    script.run(8.0)
+    assert is_ready(script, sick)
