@@ -26,7 +26,9 @@ from tests.support.live_cluster import problem
 from tests.support.processes import until
 
 
-def test_a_failing_job_backs_off_and_becomes_a_dead_letter_with_its_error(kv, cluster, caplog):
+def test_a_failing_job_backs_off_and_becomes_a_dead_letter_with_its_error(kv, cluster, monkeypatch):
+    logged = []  # Not `caplog`: pytest-xdist cannot send a report that has a lone surrogate.
+    monkeypatch.setattr("kvstore.client.base.queue.log.exception", lambda *parts: logged.append(parts))
     queue = kv.queue("q", retry_after=0.001, backoff=4, max_retry_after=0.01, max_deliveries=3)
     item_id = queue.put(b"\xff")
 
@@ -40,7 +42,7 @@ def test_a_failing_job_backs_off_and_becomes_a_dead_letter_with_its_error(kv, cl
     delays = {
         seen.target.split("delay=")[1].split("&")[0] for seen in cluster.seen if "/release" in seen.target
     }
-    assert (delays, caplog.text.count("> failed")) == ({"1ms", "4ms", "10ms"}, 3)
+    assert (delays, len(logged)) == ({"1ms", "4ms", "10ms"}, 3)
     [dead] = queue.dead_letters()
     assert (dead.id, dead.deliveries, dead.error[:23]) == (item_id, 3, "ValueError: é & \\udcffx")
     assert (queue.retry_dead(item_id + 1), queue.retry_dead(item_id)) == (0, 1)
