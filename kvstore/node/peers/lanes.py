@@ -233,7 +233,8 @@ class Lanes:
         else:
             log.info("calls are relayed: node=%s through=%s", node, relay)
             relays[node] = relay
-            self.on_loss(node)
+        # Also at the end: a relay drops what it gets while its own link is broken.
+        self.on_loss(node)
 
     def _is_fresh(self, moment: int) -> bool:
         return self._number - moment < FRESH_CHECKS
@@ -244,7 +245,7 @@ class Lanes:
         link = self._links.setdefault(node, Link())
         if relay is None:
             link.probes[probe.lane] = probe.number
-        if probe.is_broken and not self._is_fresh(link.complained_at):
+        if probe.is_broken != self._is_fresh(link.complained_at):
             self.on_loss(node)
         link.complained_at = self._number if probe.is_broken else 0
         probes = _by_lane(lambda lane: link.probes.get(lane, 0))

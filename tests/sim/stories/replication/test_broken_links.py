@@ -88,6 +88,16 @@ def test_a_mended_link_is_used_again_and_then_left_alone():
     assert not relayed
 
 
+@pytest.mark.parametrize("link", [(N2, N1), (N1, N2)], ids=["the call", "the reply"])
+def test_what_a_relay_has_dropped_is_sent_again_once_the_link_works(link):
+    script = led_by_n1()
+    script.cut(*link)
+    script.run(5.0)
+    script.mend()
+    script.network.sift = lambda source, target, message: None if type(message) is Relayed else message
+    assert script.put(N2, "k", "1", idempotency_key="a").status == 200
+
+
 def test_a_write_without_an_identity_is_not_sent_again():
     script = led_by_n1()
     before = script.replica(N1).machine.revision
