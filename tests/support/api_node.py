@@ -384,6 +384,8 @@ class StubCluster:
 
     me = NodeId("n1")
 
+    loses_data = False
+
     def __init__(self, shard_map: ShardMap) -> None:
         self.shard_map = shard_map
         self.leaders: dict[ShardId, NodeId | None] = dict.fromkeys(shard_map.shards, NodeId("n1"))
