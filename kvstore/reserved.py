@@ -19,6 +19,9 @@ REDIS: Final = b"_redis/"
 
 ETCD_KEYS: Final = ETCD + b"{etcd}/"
 """Precedes each key of etcd's clients. The hash tag keeps them all in one shard."""
+GATEWAY_TOKENS: Final = GATEWAY + b"tokens/"
+GATEWAY_TOKEN_ID_CHARS: Final = 16
+"""A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""
 
 
 class Reservation(NamedTuple):

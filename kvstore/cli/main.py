@@ -38,6 +38,7 @@ _COMMANDS = {
     "doctor": ("kvstore.cli.monitoring.doctor:doctor", "Check the cluster and suggest remedies."),
     "top": ("kvstore.cli.monitoring.top:top", "Show the load on nodes and shards, live."),
     "quota": ("kvstore.cli.monitoring.quota:quota", "See which prefixes take the space, and limit them."),
+    "audit": ("kvstore.cli.monitoring.audit:audit", "Show who has administered or deleted, and when."),
     "debug": ("kvstore.cli.monitoring.debug:debug", "Collect status, metrics and stacks into one archive."),
     "bench": ("kvstore.cli.bench.command:bench", "Measure throughput and latency."),
     "auth": ("kvstore.cli.security.access:auth", "Turn authentication on or off."),

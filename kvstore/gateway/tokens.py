@@ -17,9 +17,8 @@ from kvstore.rules.limits.limit import RATE_MAX
 from kvstore.rules.limits.policy import OwnLimit, parse_rate
 from kvstore.rules.patterns import Pattern, canonical
 
-PREFIX: Final = f"{reserved.GATEWAY.decode()}tokens/"
-ID_CHARS: Final = 16
-"""A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""
+PREFIX: Final = reserved.GATEWAY_TOKENS.decode()
+ID_CHARS: Final = reserved.GATEWAY_TOKEN_ID_CHARS
 SECRET_CHARS_MIN: Final = 11
 SAFE_SECRET_CHARS: Final = 16
 """A shorter secret could be recovered from its hash by brute force, so its import gets a warning."""

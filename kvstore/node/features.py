@@ -16,7 +16,14 @@ from typing import Final, NamedTuple
 from kvstore import __version__
 from kvstore.core.raft import messages as raft
 from kvstore.core.wal import record as wal
-from kvstore.core.wire import boot_messages, link_messages, peer, scrub_messages, snapshot_messages
+from kvstore.core.wire import (
+    audit_messages,
+    boot_messages,
+    link_messages,
+    peer,
+    scrub_messages,
+    snapshot_messages,
+)
 from kvstore.errors import Unsupported
 from kvstore.reserved import RESERVED
 from kvstore.store import commands, queries
@@ -181,6 +188,8 @@ LEVELS: Final = (
     Level(
         release="0.5.0",
         messages=(
+            audit_messages.AuditRequest,
+            audit_messages.AuditReply,
             link_messages.LaneProbe,
             link_messages.LaneReport,
             link_messages.Relayed,

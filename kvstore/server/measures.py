@@ -12,7 +12,18 @@ from kvstore.service.diagnosis import checks, load
 
 _NAMES: Final = frozenset((*checks.METRICS, *load.METRICS))
 _OBSERVING: Final = frozenset(
-    ("overview", "activity", "quotas", "console", "console_file", "info", "livez", "readyz", "metrics")
+    (
+        "overview",
+        "activity",
+        "audit",
+        "quotas",
+        "console",
+        "console_file",
+        "info",
+        "livez",
+        "readyz",
+        "metrics",
+    )
 )
 """Routes that only observe the node. They would be all that an idle cluster shows."""
 _WAITING: Final = frozenset(("lock", "campaign"))

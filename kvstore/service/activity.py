@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final, Required, TypedDict
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.wire.peer import ActivityReply
+from kvstore.core.wire.peer import ActivityReply, ActivityRequest
+from kvstore.node.replication.status import ASK_S
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.rules.access.caller import Caller
 from kvstore.service.backend import Backend
@@ -64,7 +65,7 @@ class Activities:
         backend.guard.require_user(context)
         if self._replies is None or backend.runtime.now() >= self._stale_at_s:
             self._stale_at_s = backend.runtime.now() + FRESH_S
-            self._replies = backend.view.activity_of_all()
+            self._replies = backend.view.activity_of_all(ActivityRequest(0), ASK_S)
         replies = await self._replies
         reported = {node: reply for node, reply in replies.items() if reply is not None}
         return ClusterActivity(

@@ -1,17 +1,14 @@
 """Administration of the cluster, its nodes and its shards.
 
-This module authorizes and audits. `node_view.py` gathers the cluster's state, and `cluster_control.py`
+This module authorizes. `node_view.py` gathers the cluster's state, and `cluster_control.py`
 carries out the changes.
 """
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NotFound
-from kvstore.node.meta.audit import audit
 from kvstore.rules.access.caller import joiner_name
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
@@ -52,8 +49,6 @@ class Admin:
         context.caller.use(ADMIN)
         check_fields(change)
         await self._control.resize(change, context.deadline)
-        asked = {"shards": change.shards, "replication": change.replication}
-        audit_change(context, "cluster set", **{name: to for name, to in asked.items() if to is not None})
         return await self._view.cluster()
 
     async def upgrade(self, context: Context) -> UpgradeRow:
@@ -62,11 +57,7 @@ class Admin:
 
     async def reclaim(self, context: Context, *, keeps_history: bool, is_forced: bool = False) -> ReclaimRow:
         context.caller.use(ADMIN)
-        reclaimed = await self._control.reclaim(
-            context.deadline, keeps_history=keeps_history, is_forced=is_forced
-        )
-        audit_change(context, "cluster reclaim", keep_history=keeps_history, force=is_forced)
-        return reclaimed
+        return await self._control.reclaim(context.deadline, keeps_history=keeps_history, is_forced=is_forced)
 
     async def recover(self, context: Context, step: Recover) -> RecoveryRow:
         context.caller.use(ADMIN)
@@ -85,9 +76,7 @@ class Admin:
         if not (node.directory and context.caller.name == joiner_name(node.id)):
             context.caller.use(ADMIN)
         check_fields(node)
-        added = await self._control.add_node(node, context.deadline)
-        audit_change(context, "node add", subject=node.id)
-        return added
+        return await self._control.add_node(node, context.deadline)
 
     async def can_stop(self, context: Context, node: NodeId) -> CanStopRow:
         context.caller.use(ADMIN)
@@ -96,13 +85,11 @@ class Admin:
     async def drain_node(self, context: Context, node: NodeId, *, undo: bool = False) -> MovesRow:
         context.caller.use(ADMIN)
         replica_count = await self._control.drain_node(node, context.deadline, undo=undo)
-        audit_change(context, "node keep" if undo else "node drain", subject=node)
         return MovesRow(0 if undo else replica_count)
 
     async def remove_node(self, context: Context, node: NodeId, *, is_dead: bool = False) -> MovesRow:
         context.caller.use(ADMIN)
         replica_count = await self._control.remove_node(node, context.deadline, is_dead=is_dead)
-        audit_change(context, "node give up" if is_dead else "node remove", subject=node)
         return MovesRow(replica_count)
 
     # ---- shards ----------------------------------------------------------------------------------
@@ -164,9 +151,3 @@ def check_shard(backend: Backend, shard: ShardId) -> None:
 
 def _living(shard_map: ShardMap) -> str:
     return f"shards are {min(shard_map.shards)} to {max(shard_map.shards)}"
-
-
-def audit_change(context: Context, event: str, **facts: Any) -> None:
-    # Take the address from the credentials: with authentication off, the shared `Caller` has none.
-    _, _, address = context.credentials
-    audit(event, context.caller.name, address, **facts)

@@ -17,6 +17,7 @@ from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.calls import Answer, in_doubt
 from kvstore.node.replication.router import Router
+from kvstore.node.telemetry.audit import Act
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
 from kvstore.service.answer_budget import AnswerBudget
@@ -89,6 +90,12 @@ class Backend:
         """Return up to 64 unique bytes that cannot be guessed."""
         self._fresh_count += 1
         return hashlib.blake2b(b"%d" % self._fresh_count, key=self._secret, digest_size=count).digest()
+
+    def begin_act(self, context: Context, action: str) -> Act:
+        """Begin a line of the audit log, with the time at which the request arrived."""
+        # Take the address from the credentials: with authentication off, the shared `Caller` has none.
+        _, _, address = context.credentials
+        return self.access.audit.begin(action, context.caller.name, address, context.started_s)
 
     def route(self, context: Context, shard: ShardId) -> None:
         """Note that `shard` serves the whole request, and refuse it if the caller should go to another node.

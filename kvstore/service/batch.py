@@ -20,8 +20,11 @@ from kvstore.base.runtime.promises import then
 from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
 from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
 from kvstore.node.replication.parts import Part, numbered
+from kvstore.node.telemetry.audit import Act
+from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.answer_budget import AnswerBytes
+from kvstore.service.audit import token_act
 from kvstore.service.backend import Backend
 from kvstore.service.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.context import Context, Done
@@ -40,7 +43,7 @@ from kvstore.service.lease_grants import Attachment, attachments_of
 from kvstore.store import commands
 from kvstore.store.answer_size import fitting_count
 from kvstore.store.kv import queries
-from kvstore.store.kv.ops import Item
+from kvstore.store.kv.ops import Delete, Item
 from kvstore.store.kv.queries import Items
 from kvstore.types import ShardId
 
@@ -87,6 +90,10 @@ class Batches:
             backend.check_routes(context, shards)
         outcomes = run.result.outcomes
         backend.activity.note_all(range(len(ops)), lambda at: () if outcomes[at] else uses_of(ops[at]))
+        written = (at for level in levels for positions in level.writes.values() for at in positions)
+        if tokens := [at for at in written if ops[at].key.startswith(GATEWAY_TOKENS)]:
+            acts = {at: token_act(backend, context, ops[at].key, type(ops[at]) is Delete) for at in tokens}
+            run.done = partial(_on_tokens_written, acts, done)
         run.start()
 
     def try_puts_then(
@@ -119,6 +126,14 @@ class Batches:
         )
         for shard in dict.fromkeys(living):
             router.write_then(shard, command, True, deadline, lambda answer, error: None)
+
+
+def _on_tokens_written(
+    acts: dict[int, Act], done: Done[BatchResult], result: BatchResult | None, error: BaseException | None
+) -> None:
+    for position, act in acts.items():
+        act.end_with(error if result is None else result.outcomes[position])
+    done(result, error)
 
 
 @dataclass(slots=True, eq=False)

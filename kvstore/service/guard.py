@@ -10,7 +10,7 @@ from kvstore.base.config import Limits
 from kvstore.base.encoding.api import INT64_MAX, check_content_type, check_key, too_large
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
-from kvstore.node.meta.audit import NO_CREDENTIALS
+from kvstore.node.meta.refusals import NO_CREDENTIALS
 from kvstore.reserved import ETCD, QUEUES, REDIS, RESERVED, is_queue_key, prefix_end
 from kvstore.rules.access.caller import Caller
 from kvstore.rules.access.grants import PLAIN, printable

@@ -11,14 +11,17 @@ import msgspec
 from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.node.telemetry.audit import Act
+from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.rules.access.caller import UNRESTRICTED
+from kvstore.service.audit import token_act
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE, check_duration, check_revision
 from kvstore.service.key_ops import checked_write, outcome_of
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store import commands
-from kvstore.store.kv.ops import Item, Put
+from kvstore.store.kv.ops import Delete, Item, Put
 from kvstore.store.kv.queries import Get, Wait
 from kvstore.store.ops import KeyOp
 from kvstore.store.results import RevisionResult
@@ -122,6 +125,11 @@ class Keys:
         identity = context.identity
         self._backend.route(context, shard)
         self._note(key, True)
+        if not plain and key.startswith(GATEWAY_TOKENS):
+            _ = context.deadline  # A malformed timeout raises here, and not after the act has begun.
+            done = partial(
+                _on_token_written, token_act(self._backend, context, key, type(op) is Delete), done
+            )
         on_written = partial(_on_written, type(op), done)
         if plain:
             command = commands.encode(identity, (plain,))
@@ -161,6 +169,13 @@ def _on_authorized(
         write()
     else:
         done(None, error)
+
+
+def _on_token_written(
+    act: Act, done: Done[Written], written: Written | None, error: BaseException | None
+) -> None:
+    act.end_with(error if written is None else written.outcome)
+    done(written, error)
 
 
 def _on_written(

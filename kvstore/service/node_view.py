@@ -53,8 +53,9 @@ class Survey(NamedTuple):
 class NodeView:
     def __init__(self, node: Node) -> None:
         self.me = node.me
-        self.activity = node.activity.own
-        self.activity_of_all = node.activity.ask_all
+        self.activity = node.activity
+        self.activity_of_all = node.activity_survey.ask_all
+        self.audit_of_all = node.audit_survey.ask_all
         self.metrics_of_siblings = node.siblings.metrics
         self.followers = node.followers
         self.usage = node.process.usage

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvstore.errors import InvalidArgument, NotApplied, OutcomeUnknown, ShardSealed
+from kvstore.errors import InvalidArgument, KvError, NotApplied, OutcomeUnknown, ShardSealed
 from kvstore.node.txn.coordinator import CommittedTxn, Transactions
 from kvstore.node.txn.plan import TxnPlan
+from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.rules.access.caller import Caller
 from kvstore.service.answer_budget import AnswerBytes
+from kvstore.service.audit import token_act
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.guard import check_revision
@@ -28,7 +30,7 @@ from kvstore.service.key_ops import (
     value_bytes,
 )
 from kvstore.service.lease_grants import attachments_of
-from kvstore.store.kv.ops import Item
+from kvstore.store.kv.ops import Delete, Item
 from kvstore.store.queues.layout import Layout
 from kvstore.store.queues.ops import Append, Complete
 from kvstore.store.results import OK, Result, foreign_result
@@ -80,7 +82,11 @@ class Txns:
                 break
             except ShardSealed as sealed:
                 plan, is_doubtful = self._plan(context.caller, compares, then, otherwise), sealed.is_doubtful
+            except KvError as error:
+                self._audit_tokens(context, key_ops, error)
+                raise
         ops = then if done.succeeded else otherwise
+        self._audit_tokens(context, ops, done)
         self._backend.activity.note_all(compares, lambda compare: ((compare.key, False),))
         self._backend.activity.note_all(ops, _uses_of)
         outcomes = [_outcome_of(op, result) for op, result in zip(ops, done.results, strict=True)]
@@ -93,6 +99,11 @@ class Txns:
             raise refusal
         held.add(byte_count)
         return TxnOutcome(done.succeeded, outcomes, done.revisions, done.clock_ms, done.replayed, held)
+
+    def _audit_tokens(self, context: Context, ops: Sequence[TxnOperation], result: object) -> None:
+        for op in ops:
+            if op.key.startswith(GATEWAY_TOKENS) and type(op) is not Get:
+                token_act(self._backend, context, op.key, type(op) is Delete).end_with(result)
 
     async def _commit(self, context: Context, plan: TxnPlan, is_doubtful: bool) -> CommittedTxn:
         identity, deadline = context.identity, context.deadline

@@ -1,4 +1,4 @@
-"""Users, roles and the authentication mode. All but `own_grants` needs `admin`, and changes are audited."""
+"""Users, roles and the authentication mode. All but `own_grants` needs `admin`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from kvstore.errors import InvalidArgument
-from kvstore.node.meta.audit import RefusalRow
+from kvstore.node.meta.refusals import RefusalRow
 from kvstore.node.replication.parts import read_shards
 from kvstore.rules.access.directory import OFF, ON, Directory
 from kvstore.rules.access.grants import ADMIN
 from kvstore.rules.access.tokens import owner_of
-from kvstore.service.admin import audit_change
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.store.standby.queries import FindStandby
@@ -80,17 +79,14 @@ class Accounts:
         self, context: Context, name: str, roles: Sequence[str], tokens: Mapping[str, str]
     ) -> User:
         directory = await self._change(context, lambda old: old.with_user(name, roles, tokens))
-        audit_change(context, "user set", subject=name, roles=roles, tokens=sorted(tokens))
         return _user(directory, name)
 
     async def remove_user(self, context: Context, name: str) -> None:
         """Remove a user. This also succeeds if there is no such user."""
         await self._change(context, lambda old: old.without_user(name) if name in old.users else old)
-        audit_change(context, "user remove", subject=name)
 
     async def add_tokens(self, context: Context, name: str, tokens: Mapping[str, str]) -> User:
         directory = await self._change(context, lambda old: old.with_token(name, tokens))
-        audit_change(context, "token add", subject=name, tokens=sorted(tokens))
         return _user(directory, name)
 
     async def remove_token(self, context: Context, name: str, token_id: str) -> User:
@@ -98,7 +94,6 @@ class Accounts:
         if owner_of(token_id) != name:
             raise InvalidArgument(f"the ids of {name}'s tokens begin with {name}.", parameter="token")
         directory = await self._access.change(lambda old: old.without_token(name, token_id), context.deadline)
-        audit_change(context, "token remove", subject=name, token=token_id)
         return _user(directory, name)
 
     # ---- roles -----------------------------------------------------------------------------------
@@ -112,13 +107,11 @@ class Accounts:
 
     async def put_role(self, context: Context, name: str, grants: Sequence[str]) -> Role:
         directory = await self._change(context, lambda old: old.with_role(name, grants))
-        audit_change(context, "role set", subject=name, grants=grants)
         return _role(directory, name)
 
     async def remove_role(self, context: Context, name: str) -> None:
         """Remove a role. This also succeeds if there is no such role."""
         await self._change(context, lambda old: old.without_role(name) if name in old.roles else old)
-        audit_change(context, "role remove", subject=name)
 
     # ---- the authentication mode -----------------------------------------------------------------
 
@@ -144,7 +137,6 @@ class Accounts:
             return new.with_own_mode(mode) if is_standby else new.with_mode(mode)
 
         directory = await self._access.change(update, context.deadline)
-        audit_change(context, "auth set", mode=mode)
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
 
     async def _is_standby(self, context: Context) -> bool:

@@ -21,6 +21,7 @@ from kvstore.core.raft.messages import (
     VoteRequest,
 )
 from kvstore.core.wire import peer
+from kvstore.core.wire.audit_messages import AuditLine, AuditReply, AuditRequest
 from kvstore.core.wire.boot_messages import (
     MEMBER,
     PROPOSED,
@@ -137,6 +138,10 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ReclaimRequest(7, ((ShardId(3), 900),)),
     peer.ReclaimReply(7, 1 << 20, 1 << 30, False, ""),
     peer.DeleteAllowance(1 << 20, 1 << 22, False, True),
+    AuditRequest(7, 50, "flush"),
+    AuditReply(
+        7, 60, (AuditLine(1_772_373_900_000, "redis flushdb", "ann", "::1", {"database": "0"}, "ok"),)
+    ),
     peer.ActivityRequest(7),
     peer.ActivityReply(
         7, (peer.HotKey(b"k", 1.5, 0.25),), ((2.0, peer.SlowRequest("http", "put", "200", 130, "ann", b"k")),)

@@ -19,7 +19,7 @@ GROUPS = {
     "Applications": "limit cache experiment gateway",
     "Trying it out": "demo shell bench completion",
     "Running a cluster": "init cluster node shard explain backup mirror",
-    "Finding and repairing faults": "doctor top quota debug wal quarantine aside",
+    "Finding and repairing faults": "doctor top quota audit debug wal quarantine aside",
     "Users and certificates": "auth user role cert",
 }
 
@@ -42,6 +42,7 @@ EXPLAINED_IN = {
     "backup": "../operations/backup.md",
     "mirror": "../operations/standby.md",
     "doctor": "../operations/monitor.md",
+    "audit": "../operations/users.md#the-audit-log",
     "debug": "../operations/troubleshoot.md#collect-the-facts",
     "quarantine": "../operations/repair.md",
     "aside": "../operations/lost_majority.md#copies-that-are-put-aside",

@@ -254,8 +254,19 @@ GROUPS = {
         ("characters of the name of a user or role", "rules.access.tokens:USER_CHARS_MAX", INVALID),
         (
             "kinds of refused requests that `/v1/auth` lists",
-            "node.meta.audit:GROUPS_MAX",
+            "node.meta.refusals:GROUPS_MAX",
             "the others are counted together",
+        ),
+        (
+            "audit lines that a node remembers",
+            "node.telemetry.audit:KEPT_LINES_MAX",
+            "the oldest of the commonest action and user goes",
+        ),
+        ("characters of a fact in `kvctl audit`", "node.telemetry.audit:FACT_CHARS_MAX", "it is cut"),
+        (
+            "audit lines of one caller and action in 10 s",
+            "node.telemetry.audit:BURST_LINES_MAX",
+            "further deletes and failures are counted together",
         ),
     ),
     "Quotas, hot keys and slow requests": (

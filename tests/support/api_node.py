@@ -413,7 +413,12 @@ class StubCluster:
     def standby(self) -> None:
         return None
 
-    def activity_of_all(self) -> Promise[Any]:
+    def audit_of_all(self, request: Any, wait_s: float) -> Promise[Any]:
+        replies: Promise[Any] = Promise()
+        replies.resolve({self.me: None})
+        return replies
+
+    def activity_of_all(self, request: Any, wait_s: float) -> Promise[Any]:
         replies: Promise[Any] = Promise()
         replies.resolve({self.me: self.activity.report()})
         return replies

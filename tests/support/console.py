@@ -34,6 +34,7 @@ PAGES = {
     "tokens": "billing",
     "activity": "Hot keys",
     "queues": "invoices",
+    "audit": "experiment set",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
 

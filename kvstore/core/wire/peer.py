@@ -15,6 +15,7 @@ from msgspec import Meta
 
 from kvstore.core.placement.vitals import Penalty, Vitals
 from kvstore.core.raft.messages import Message
+from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
 from kvstore.core.wire.boot_messages import BootState, Id16
 from kvstore.core.wire.cache_messages import CacheRequest
 from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Name, Relayed
@@ -613,6 +614,8 @@ PeerMessage = (
     | DeleteAllowance
     | ActivityRequest
     | ActivityReply
+    | AuditRequest
+    | AuditReply
     | FollowerSeen
     | SubscribersChanged
     | SubscribersRequest

@@ -140,10 +140,13 @@ async def limit_peek(limits: RateLimits, exchange: Exchange) -> None:
     body=Reset,
     answers={200: ("The counter is at zero.", ResetDone)},
     errors=(422, 429, *_ERRORS),
+    audit="limit reset",
 )
 async def limit_reset(limits: RateLimits, exchange: Exchange) -> None:
     """Set a subject's counter back to zero."""
-    result = await limits.reset(exchange, _body(exchange, Reset, 'an object with "policy" and "subject"'))
+    body = _body(exchange, Reset, 'an object with "policy" and "subject"')
+    exchange.act.note(policy=(body.policy or body.name or "").encode())  # The subject may be an API key.
+    result = await limits.reset(exchange, body)
     exchange.reply(ResetDone(reset=result.existed, at_ms=result.clock_ms))
 
 

@@ -16,11 +16,12 @@ from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
 from kvstore.node.features import ACCESS_KEY, Features
-from kvstore.node.meta.audit import NO_CREDENTIALS, RefusalLog
 from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
+from kvstore.node.meta.refusals import NO_CREDENTIALS, RefusalLog
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.router import Router
+from kvstore.node.telemetry.audit import AuditLog
 from kvstore.reserved import ETCD, QUEUES, REDIS, reserved_at
 from kvstore.rules.access import directory as directories
 from kvstore.rules.access.caller import UNRESTRICTED, Caller, joiner_name
@@ -56,7 +57,8 @@ class Access:
         self.callers: dict[Credentials, Caller] = {}
         """Cache of the callers that were authenticated against the current copy."""
         self.directory = EMPTY
-        self.refusals = RefusalLog(runtime)
+        self.audit = AuditLog(runtime)
+        self.refusals = RefusalLog(runtime, self.audit)
         self.on_change: list[Callable[[], None]] = []
         self._router = router
         self._runtime = runtime

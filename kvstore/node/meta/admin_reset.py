@@ -18,7 +18,7 @@ from kvstore.errors import KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.meta.access import Access
-from kvstore.node.meta.audit import audit
+from kvstore.node.telemetry.audit import OK
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +53,7 @@ async def add_saved_admin(access: Access, runtime: Runtime, files: Files, data: 
         log.warning("%s is damaged and ignored: run `kvctl auth reset` again", path)
         return
     admin = _decode(body)
+    act = access.audit.begin("admin reset", "", path).note(subject=admin.name, tokens=sorted(admin.tokens))
     while True:
         try:
             await access.change(
@@ -62,6 +63,6 @@ async def add_saved_admin(access: Access, runtime: Runtime, files: Files, data: 
         except KvError as error:
             log.info("the new administrator has not been added yet: %s", error)
         await sleep(runtime, RETRY_S)
-    audit("admin reset", "", path, subject=admin.name, tokens=sorted(admin.tokens))
+    act.end(OK)
     done = warn_on_error(log, f"{path} could not be removed, so the next start applies it again")
     runtime.in_thread(lambda: files.remove(path), done, lane="files")

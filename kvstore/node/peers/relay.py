@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
+from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
 from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Relayed
 from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
 from kvstore.types import NodeId
@@ -25,7 +26,7 @@ CALLS: Final = frozenset(
         *(peer.StatusRequest, peer.StatusReply, peer.ActivityRequest, peer.ActivityReply),
         *(peer.RebuildRequest, peer.RebuildReply, peer.ReclaimRequest, peer.ReclaimReply),
         *(peer.SubscribersChanged, peer.SubscribersRequest, peer.SubscribersReply),
-        *(ScrubRequest, ScrubReply),
+        *(ScrubRequest, ScrubReply, AuditRequest, AuditReply),
     }
 )
 """The messages that may be relayed."""

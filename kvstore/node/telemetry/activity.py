@@ -1,4 +1,4 @@
-"""Samples the keys that this node's clients use, keeps their slow requests, and asks the peers for theirs.
+"""Samples the keys that this node's clients use, and keeps their slow requests.
 
 Keys are in their stored form. A Redis key is its name behind the prefix of its database. No value is kept.
 """
@@ -10,14 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from typing import Final, TypeVar
 
-from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import ActivityReply, ActivityRequest, HotKey, SlowRequest
-from kvstore.node.replication.host import Host
-from kvstore.node.replication.questions import Questions
-from kvstore.node.replication.status import ASK_S
+from kvstore.core.wire.peer import ActivityReply, HotKey, SlowRequest
 from kvstore.reserved import GATEWAY
-from kvstore.types import NodeId
 
 WINDOW_S: Final = 10.0
 """Rates cover the current window and the one before it."""
@@ -118,31 +112,3 @@ def _shown(key: bytes) -> bytes:
     if key.startswith(GATEWAY):
         return key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY), KEY_BYTES_MAX) + 1)]
     return key[:KEY_BYTES_MAX]
-
-
-class ActivityExchange:
-    def __init__(self, host: Host, is_connected: Callable[[NodeId], bool]) -> None:
-        self.own = Activity(host.runtime.now)
-        self._host = host
-        self._is_connected = is_connected
-        self._questions = Questions[ActivityReply]()
-        host.register({ActivityRequest: self._on_request, ActivityReply: self._questions.on_reply})
-
-    def ask_all(self) -> Promise[dict[NodeId, ActivityReply | None]]:
-        """A node that does not answer in time has None. So have all peers below feature level 3."""
-        host = self._host
-        replies: dict[NodeId, ActivityReply | None] = {
-            **dict.fromkeys(host.peers),
-            host.me: self.own.report(),
-        }
-        wanted = (
-            set() if ActivityRequest in host.features.messages else {*filter(self._is_connected, host.peers)}
-        )
-        number, promise = self._questions.collect(wanted, replies)
-        host.runtime.call_later(ASK_S if wanted else 0, promise.resolve, replies)
-        for node in sorted(wanted):
-            host.post(node, Lane.CONTROL, ActivityRequest(number))
-        return promise
-
-    def _on_request(self, node: NodeId, request: ActivityRequest) -> None:
-        self._host.post(node, Lane.APPEND, self.own.report(request.id))

@@ -8,6 +8,7 @@ from typing import Final, Protocol, TypeVar, runtime_checkable
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
+from kvstore.node.telemetry.audit import Act
 from kvstore.ports.etcd.api.header import Headers
 from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import Method
@@ -173,6 +174,10 @@ class EtcdCall:
         if request is None:
             raise Status(CANCELLED, "context canceled")
         return request
+
+    def begin_act(self) -> Act:
+        assert self.method.audit, f"{self.method.name} declares no audit line"
+        return self.service.backend.begin_act(self, self.method.audit)
 
     def header(self, revision: int) -> Message:
         return self.port.headers.at(revision)

@@ -34,9 +34,11 @@ routes = Routes()
     body_limit="batch_bytes_max",
     answers={200: ("All keys are written.", Imported)},
     errors=(413, 501, 503, 504, 507),
+    audit="etcd import",
 )
 async def etcd_import(imports: Callable[[], Imports], exchange: Exchange) -> None:
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
     body = exchange.body(EtcdKeys, 'an object like {"items": [[KEY, VALUE]]}')
     await imports().put(exchange, [(key, value) for key, value in body.items])
+    exchange.act.totals["keys"] = len(body.items)
     exchange.reply(Imported(imported=len(body.items)))

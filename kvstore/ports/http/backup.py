@@ -40,6 +40,7 @@ routes = Routes()
     parameters=(_FORMAT, _PARTIAL, _ID),
     answers={200: ("", Cut)},
     errors=(410, 501, 503, 504),
+    audit="backup",
 )
 async def backup(exchange: Exchange) -> None:
     """Start a backup: choose a revision for each shard, such that no transaction is split."""
@@ -110,10 +111,14 @@ async def backup_release(exchange: Exchange, encoded_shard: str) -> None:
     body_limit="batch_bytes_max",
     answers={200: ("Done.", RestoreProgress)},
     errors=(404, 413, 501, 503, 504, 507),
+    audit="restore",
 )
 async def restore(exchange: Exchange) -> None:
     """Run one step of a restore: begin, leases, keys, etcd, redis, end or abort. MessagePack only."""
     step = bodies.decoded(_RESTORE_DECODER, exchange.request.body, 'an object with a "step", in MessagePack')
+    exchange.act.note(step=step.step)
+    if step.step not in ("begin", "end", "abort"):
+        exchange.act.skip()
     exchange.reply(await exchange.service.restores.run(exchange, step))
 
 

@@ -84,7 +84,7 @@ async def report_follower(exchange: Exchange, encoded_name: str) -> None:
     exchange.reply({})
 
 
-@routes.add("DELETE", "/v1/followers/{name}", errors=(404, 501, 503, 504, 507))
+@routes.add("DELETE", "/v1/followers/{name}", errors=(404, 501, 503, 504, 507), audit="follower remove")
 async def retire_follower(exchange: Exchange, encoded_name: str) -> None:
     """Retire a follower that has stopped for good. Its lag and its pins are dropped."""
     await exchange.service.changes.retire(exchange, api.path_text(encoded_name, "the name"))

@@ -51,15 +51,23 @@ async def overview(exchange: Exchange) -> None:
     body=Resize,
     answers={200: ("The cluster has these numbers.", ClusterRow), 202: ("Under way.", ClusterRow)},
     errors=_ERRORS,
+    audit="cluster set",
 )
 async def cluster_set(exchange: Exchange) -> None:
     """Change the number of shards or the replication. The change continues in the background."""
     change = exchange.body(Resize, 'an object with "shards", a number or "auto", or with "replication"')
+    exchange.act.note(shards=change.shards, replication=change.replication)
     row = await exchange.service.admin.resize(exchange, change)
     exchange.reply(row, 202 if row.resizing else 200)
 
 
-@routes.add("POST", "/v1/cluster/upgrade", answers={200: ("Upgraded.", UpgradeRow)}, errors=(409, 503, 504))
+@routes.add(
+    "POST",
+    "/v1/cluster/upgrade",
+    answers={200: ("Upgraded.", UpgradeRow)},
+    errors=(409, 503, 504),
+    audit="cluster upgrade",
+)
 async def upgrade(exchange: Exchange) -> None:
     """Enable the new features of the release that all nodes run. Earlier releases cannot run afterwards."""
     exchange.reply(await exchange.service.admin.upgrade(exchange))
@@ -74,21 +82,31 @@ async def upgrade(exchange: Exchange) -> None:
     ),
     answers={200: ("What each node has freed by the end of the request's time.", ReclaimRow)},
     errors=(501, 503),
+    audit="cluster reclaim",
 )
 async def reclaim(exchange: Exchange) -> None:
     """Free disk space now: delete the history of all keys, and have every node rewrite its files."""
     keeps_history = api.flag_of(exchange.query, "keep_history")
     is_forced = api.flag_of(exchange.query, "force")
+    exchange.act.note(keep_history=keeps_history, force=is_forced)
     exchange.reply(
         await exchange.service.admin.reclaim(exchange, keeps_history=keeps_history, is_forced=is_forced)
     )
 
 
-@routes.add("POST", "/v1/cluster/recover", body=Recover, answers={200: ("", RecoveryRow)}, errors=_ERRORS)
+@routes.add(
+    "POST",
+    "/v1/cluster/recover",
+    body=Recover,
+    answers={200: ("", RecoveryRow)},
+    errors=_ERRORS,
+    audit="cluster recover",
+)
 async def recover(exchange: Exchange) -> None:
     """Run one step of recovering shards that have lost their majority for good: plan, take, settle or
     open."""
     step = exchange.body(Recover, 'an object with "step" and "dead", a list of nodes')
+    exchange.act.note(step=step.step, dead=step.dead)
     exchange.reply(await exchange.service.admin.recover(exchange, step))
 
 
@@ -105,10 +123,12 @@ async def nodes(exchange: Exchange) -> None:
     body=NewNode,
     answers={201: ("The node is announced, or admitted.", AddedNodeRow)},
     errors=_ERRORS,
+    audit="node add",
 )
 async def node_add(exchange: Exchange) -> None:
     """Announce a node, and get the command that starts it. The node then joins through this route too."""
     node = exchange.body(NewNode, 'an object with "id", of letters, digits, ".", "_" or "-"')
+    exchange.act.note(subject=node.id)
     exchange.reply(await exchange.service.admin.add_node(exchange, node), 201)
 
 
@@ -118,10 +138,13 @@ async def node_add(exchange: Exchange) -> None:
     parameters=(Parameter("dead", "boolean", "The node is lost for good: replace its replicas."),),
     answers=_DRAINING,
     errors=(404, *_ERRORS),
+    audit="node remove",
 )
 async def node_remove(exchange: Exchange, encoded_node: str) -> None:
     """Move all replicas off a node, then remove it. Its id can never be used again."""
     is_dead, node = api.flag_of(exchange.query, "dead"), NodeId(api.path_text(encoded_node, "the node"))
+    if is_dead:
+        exchange.act.action = "node give up"
     left = await exchange.service.admin.remove_node(exchange, node, is_dead=is_dead)
     exchange.reply(left, 202 if left.moves else 200)
 
@@ -132,10 +155,13 @@ async def node_remove(exchange: Exchange, encoded_node: str) -> None:
     parameters=(Parameter("undo", "boolean", "Cancel a drain or an unfinished removal of the node."),),
     answers=_DRAINING,
     errors=(404, *_ERRORS),
+    audit="node drain",
 )
 async def node_drain(exchange: Exchange, encoded_node: str) -> None:
     """Move all replicas off a node."""
     undo, node = api.flag_of(exchange.query, "undo"), NodeId(api.path_text(encoded_node, "the node"))
+    if undo:
+        exchange.act.action = "node keep"
     left = await exchange.service.admin.drain_node(exchange, node, undo=undo)
     exchange.reply(left, 202 if left.moves else 200)
 

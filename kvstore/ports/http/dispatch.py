@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 from multidict import istr
 
@@ -37,6 +38,8 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, PUBLIC, Route
 from kvstore.rules.access.caller import UNRESTRICTED
+from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.tokens import token_in
 from kvstore.service.service import Service
 
 _SUBJECTS: Final = (
@@ -242,7 +245,7 @@ class Api:
         if query_text:
             exchange.query = api.parse_query(query_text, *self._parameters[route.name])
             exchange.wants_redirect = api.flag_of(exchange.query, "redirect")
-        work = route.handler(exchange, *arguments)
+        work = _audited(route, exchange, arguments) if route.audit else route.handler(exchange, *arguments)
         if work is not None:
             exchange.answer_by(work)
 
@@ -265,6 +268,16 @@ class Api:
         if self._document is None:
             self._document = openapi.document(self.routes, __version__)
         exchange.respond(Response(200, JSON + exchange.head(), self._document))
+
+
+async def _audited(route: Route, exchange: Exchange, arguments: tuple[str, ...]) -> None:
+    with exchange.service.backend.begin_act(exchange, route.audit) as act:
+        exchange.act, act.is_itemized = act, route.grant == ADMIN
+        # A token may have been pasted in place of a name.
+        if arguments and token_in(f"Bearer {arguments[0]}") is None:
+            act.note(subject=unquote_to_bytes(arguments[0].encode("utf-8", "surrogateescape")))
+        if (work := route.handler(exchange, *arguments)) is not None:
+            await work
 
 
 def _subject_of(path: str) -> str:

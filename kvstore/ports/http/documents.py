@@ -57,6 +57,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
     @write(
         "PUT",
         name=f"{name}_put",
+        audit=f"{one} set",
         headers=("If-Match", "If-None-Match", *IDENTITY),
         body=schema,
         answers=stored,
@@ -74,6 +75,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
     @write(
         "DELETE",
         name=f"{name}_delete",
+        audit=f"{one} remove",
         headers=("If-Match", *IDENTITY),
         answers={200: ("It is absent.", Deleted)},
         errors=_WRITE_ERRORS,

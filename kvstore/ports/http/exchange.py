@@ -16,6 +16,7 @@ from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, drop_frames
 from kvstore.node.meta.access import Credentials
 from kvstore.node.telemetry.activity import SLOW_S
+from kvstore.node.telemetry.audit import Act
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.rules.access.caller import Caller
 from kvstore.rules.access.tokens import claimed_user
@@ -79,6 +80,7 @@ class Exchange:
     """Implements `service.context.Context`. Headers are parsed when a property is read, not before."""
 
     __slots__ = (
+        "act",
         "caller",
         "id",
         "port",
@@ -92,6 +94,8 @@ class Exchange:
     )
 
     caller: Caller
+    act: Act
+    """Set only if the route declares `audit`."""
 
     def __init__(self, port: Port, request: Request, request_id: bytes, started_s: float) -> None:
         self.port = port

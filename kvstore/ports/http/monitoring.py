@@ -9,10 +9,12 @@ from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import named_bytes
 from kvstore.base.http.messages import Response
 from kvstore.base.runtime.metrics import CONTENT_TYPE
+from kvstore.node.telemetry.audit import KEPT_LINES_MAX
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
 from kvstore.service import cluster_state
 from kvstore.service.activity import ClusterActivity
+from kvstore.service.audit import RecentAudit, recent_lines
 from kvstore.service.monitoring import Diagnostics, Health, Info
 
 
@@ -103,6 +105,23 @@ def info(exchange: Exchange) -> None:
 async def activity(exchange: Exchange) -> None:
     """Show the cluster's hot keys and slow requests, of the keys that the caller may read."""
     exchange.reply(await exchange.service.activities.current(exchange))
+
+
+@routes.add(
+    "GET",
+    "/v1/audit",
+    parameters=(
+        Parameter("limit", "integer", "The number of lines; 100 by default."),
+        Parameter("match", "bytes", "Only the lines that contain this text, in upper or lower case."),
+    ),
+    answers={200: ("", RecentAudit)},
+    errors=(),
+)
+async def audit(exchange: Exchange) -> None:
+    """Show the newest audit lines of all nodes: who did which administrative or bulk-destructive act."""
+    limit = api.integer_of(exchange.query, "limit", 1, KEPT_LINES_MAX) or 100
+    match = exchange.query.get("match", b"").decode(errors="backslashreplace")
+    exchange.reply(await recent_lines(exchange.service.backend, exchange, limit, match))
 
 
 @routes.add("GET", "/v1/debug", answers={200: ("", Diagnostics)}, errors=())

@@ -213,7 +213,12 @@ async def queue_dead(exchange: Exchange, name: str) -> None:
 
 
 @routes.add(
-    "POST", "/v1/queues/{name}/retry", parameters=(_ID,), answers={200: ("Their number.", Retried)}, **_WRITE
+    "POST",
+    "/v1/queues/{name}/retry",
+    parameters=(_ID,),
+    answers={200: ("Their number.", Retried)},
+    **_WRITE,
+    audit="queue retry",
 )
 async def queue_retry(exchange: Exchange, name: str) -> None:
     """Put dead letters back into their queue, with their ids and a new count of deliveries."""
@@ -227,11 +232,13 @@ async def queue_retry(exchange: Exchange, name: str) -> None:
     parameters=(_ID,),
     answers={200: ("Their number.", QueueDeleted)},
     **_WRITE,
+    audit="queue discard",
 )
 async def queue_discard(exchange: Exchange, name: str) -> None:
     """Delete dead letters."""
     queue = _queue(exchange, name)
-    _reply(exchange, queue, QueueDeleted(deleted=await queue.clear_dead(_dead_id(exchange), puts_back=False)))
+    count = exchange.act.totals["deleted"] = await queue.clear_dead(_dead_id(exchange), puts_back=False)
+    _reply(exchange, queue, QueueDeleted(deleted=count))
 
 
 @routes.add("GET", "/v1/queues/{name}", answers={200: ("The counts.", QueueCounts)}, **_WAITS)
@@ -240,11 +247,18 @@ async def queue_info(exchange: Exchange, name: str) -> None:
     exchange.reply(_shown(await _queue(exchange, name).counts()))
 
 
-@routes.add("DELETE", "/v1/queues/{name}", answers={200: ("The number of items.", QueueDeleted)}, **_WRITE)
+@routes.add(
+    "DELETE",
+    "/v1/queues/{name}",
+    answers={200: ("The number of items.", QueueDeleted)},
+    **_WRITE,
+    audit="queue delete",
+)
 async def queue_delete(exchange: Exchange, name: str) -> None:
     """Delete all items of a queue, also those that are held or dead."""
     queue = _queue(exchange, name)
-    _reply(exchange, queue, QueueDeleted(deleted=await queue.delete()))
+    count = exchange.act.totals["deleted"] = await queue.delete()
+    _reply(exchange, queue, QueueDeleted(deleted=count))
 
 
 @routes.add(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+import msgspec
+
 from kvstore.base.encoding import api
 from kvstore.errors import InvalidArgument
 from kvstore.node.quotas.record import Quota
@@ -31,19 +33,31 @@ async def quotas(exchange: Exchange) -> None:
 
 
 @routes.add(
-    "PUT", "/v1/quotas/{name}", body=Quota, answers={200: ("", QuotaRow)}, errors=(413, 501, 503, 504)
+    "PUT",
+    "/v1/quotas/{name}",
+    body=Quota,
+    answers={200: ("", QuotaRow)},
+    errors=(413, 501, 503, 504),
+    audit="quota set",
 )
 async def quota_put(exchange: Exchange, encoded_name: str) -> None:
     """Create or replace a quota."""
     quota = exchange.body(
         Quota, '"prefix", "etcd", "redis", "queue" or "queue_prefix", and "max_bytes" or "max_keys"'
     )
+    exchange.act.note(**msgspec.to_builtins(quota))
     exchange.reply(
         await exchange.service.quotas.put(exchange, api.path_text(encoded_name, "the name"), quota)
     )
 
 
-@routes.add("DELETE", "/v1/quotas/{name}", answers={200: ("", RemovedQuota)}, errors=(404, 501, 503, 504))
+@routes.add(
+    "DELETE",
+    "/v1/quotas/{name}",
+    answers={200: ("", RemovedQuota)},
+    errors=(404, 501, 503, 504),
+    audit="quota remove",
+)
 async def quota_delete(exchange: Exchange, encoded_name: str) -> None:
     """Remove a quota. Its keys stay."""
     name = api.path_text(encoded_name, "the name")

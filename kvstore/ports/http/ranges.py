@@ -89,16 +89,19 @@ async def scan(exchange: Exchange) -> None:
     headers=IDENTITY,
     answers={200: ("The number of deleted keys.", RangeDeleted)},
     errors=(422, 429, 503, 504),
+    audit="delete range",
 )
 async def range_delete(exchange: Exchange) -> None:
     """Delete all keys of a range."""
     query = exchange.query
+    exchange.act.note(prefix=query.get("prefix"), start=query.get("start"), end=query.get("end"))
     if not any(name in query for name in ("prefix", "start", "end")):
         raise InvalidArgument("name the keys to delete: prefix, or start and end; prefix= means all keys")
     confirm: int | Literal["*"] | None = "*" if query.get("confirm") == b"*" else None
     if confirm is None and (text := api.text_of(query, "confirm")) is not None:
         confirm = api.integer(text, "query parameter 'confirm' (the count of keys, or *)", 0, api.INT64_MAX)
     done = await exchange.service.ranges.delete(exchange, _range_of(query), confirm)
+    exchange.act.note(replayed=done.replayed or None).totals["deleted"] = done.deleted
     exchange.reply(RangeDeleted(deleted=done.deleted), head=REPLAYED if done.replayed else b"")
 
 

@@ -57,11 +57,13 @@ async def shard(exchange: Exchange, encoded_shard: str) -> None:
     body=Transfer,
     answers={200: ("The node leads the shard.", Transferred), 202: ("Under way.", Transferred)},
     errors=(404, 503, 504),
+    audit="shard transfer",
 )
 async def transfer(exchange: Exchange, encoded_shard: str) -> None:
     """Make another replica the leader of the shard."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Transfer, 'an object with "to", the node that shall lead')
+    exchange.act.note(to=body.to)
     row = await exchange.service.admin.transfer(exchange, shard_id, body.to)
     exchange.reply(row, 200 if row.leader == row.to else 202)
 
@@ -72,11 +74,13 @@ async def transfer(exchange: Exchange, encoded_shard: str) -> None:
     body=Rebuild,
     answers={200: ("The new replica votes.", RebuildRow), 202: ("Under way.", RebuildRow)},
     errors=(404, 429, 503, 504),
+    audit="shard rebuild",
 )
 async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
     """Replace a damaged or lost replica by a new copy on the same node."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Rebuild, 'an object with "node", whose replica is lost')
+    exchange.act.note(node=body.node)
     row = await exchange.service.admin.rebuild(exchange, shard_id, body.node)
     exchange.reply(row, 202 if row.role == "learner" else 200)
 
@@ -87,11 +91,13 @@ async def rebuild(exchange: Exchange, encoded_shard: str) -> None:
     body=MoveReplica,
     answers={200: ("The replica is on that node already.", MoveRow), 202: ("Under way.", MoveRow)},
     errors=(404, 501, 503, 504),
+    audit="shard move",
 )
 async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
     """Move a replica to another node. The move continues in the background."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(MoveReplica, 'an object with "from" and "to", two nodes')
+    exchange.act.note(node=body.source, to=body.to)
     row = await exchange.service.admin.move(exchange, shard_id, body.source, body.to)
     exchange.reply(row, 200 if row.is_done else 202)
 
@@ -102,11 +108,14 @@ async def shard_move(exchange: Exchange, encoded_shard: str) -> None:
     body=Verify,
     answers={200: ("The state of each voter.", VerifyRow), 202: ("Under way.", VerifyRow)},
     errors=(404, 501, 503, 504),
+    audit="shard verify",
 )
 async def shard_verify(exchange: Exchange, encoded_shard: str) -> None:
     """Read the shard's replicas completely, verify their checksums, and compare them at one log index."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Verify, 'an empty object, or one with the "run" of an earlier answer')
+    if body.run is not None:
+        exchange.act.skip()
     row = await exchange.service.admin.verify(exchange, shard_id, body.run)
     exchange.reply(row, 202 if row.replicas is None else 200)
 

@@ -25,14 +25,17 @@ routes = Routes()
     body_limit="batch_bytes_max",
     answers={200: ("", MirrorProgress)},
     errors=(409, 413, 501, 503, 504, 507),
+    audit="mirror claim",
 )
 async def mirror(exchange: Exchange) -> None:
     """Run one step of feeding this cluster as a standby: claim or feed. MessagePack only."""
     step = bodies.decoded(_DECODER, exchange.request.body, 'an object with a "step", in MessagePack')
     standbys = exchange.service.standbys
     if isinstance(step, MirrorClaim):
+        exchange.act.note(source=step.source, mirror=step.mirror)
         exchange.reply(await standbys.claim(exchange, step))
     else:
+        exchange.act.skip()
         exchange.reply(await standbys.feed(exchange, step))
 
 
@@ -42,6 +45,7 @@ async def mirror(exchange: Exchange) -> None:
     parameters=(Parameter("after", "string", "The `after` of the previous answer."),),
     answers={200: ("", Promotion)},
     errors=(409, 501, 503, 504),
+    audit="cluster promote",
 )
 async def promote(exchange: Exchange) -> None:
     """Make a standby writable at its last whole cut. Repeat the request until the answer says `done`."""

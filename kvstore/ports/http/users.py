@@ -1,4 +1,7 @@
-"""The routes of users, roles and the authentication mode."""
+"""The routes of users, roles and the authentication mode.
+
+An audit line gets the ids of tokens only after a success, because a refused id may be the token itself.
+"""
 
 from __future__ import annotations
 
@@ -75,11 +78,14 @@ async def auth(exchange: Exchange) -> None:
     exchange.reply(await exchange.service.accounts.auth(exchange))
 
 
-@routes.add("PUT", "/v1/auth", body=SetAuth, answers={200: ("", Auth)}, errors=(409, 415, *_ERRORS))
+@routes.add(
+    "PUT", "/v1/auth", body=SetAuth, answers={200: ("", Auth)}, errors=(409, 415, *_ERRORS), audit="auth set"
+)
 async def auth_put(exchange: Exchange) -> None:
     """Set the authentication mode: on, off, or observe, which only reports what `on` would refuse."""
     body = exchange.body(SetAuth, 'an object with "mode": "off", "observe" or "on"')
     first_admin = None if body.admin is None else (body.admin.name, body.admin.tokens)
+    exchange.act.note(mode=body.mode)
     exchange.reply(await exchange.service.accounts.set_mode(exchange, body.mode, first_admin))
 
 
@@ -101,20 +107,36 @@ async def user(exchange: Exchange, name: str) -> None:
     exchange.reply(await exchange.service.accounts.user(exchange, api.path_text(name, "the user")))
 
 
-@routes.add("PUT", _USER, body=SetUser, answers={200: ("", User)}, errors=(404, 409, 413, 415, *_ERRORS))
+@routes.add(
+    "PUT",
+    _USER,
+    body=SetUser,
+    answers={200: ("", User)},
+    errors=(404, 409, 413, 415, *_ERRORS),
+    audit="user set",
+)
 async def user_put(exchange: Exchange, name: str) -> None:
     """Create a user, or replace its roles. All nodes enforce the change within a second."""
     name = api.path_text(name, "the user")
     body = exchange.body(SetUser, 'an object with "roles", a list of names, and maybe "tokens"')
     exchange.reply(await exchange.service.accounts.put_user(exchange, name, body.roles, body.tokens))
+    exchange.act.note(roles=body.roles, tokens=sorted(body.tokens))
 
 
-@routes.add("POST", _USER, body=AddTokens, answers={200: ("", User)}, errors=(404, 413, 415, *_ERRORS))
+@routes.add(
+    "POST",
+    _USER,
+    body=AddTokens,
+    answers={200: ("", User)},
+    errors=(404, 413, 415, *_ERRORS),
+    audit="token add",
+)
 async def user_tokens(exchange: Exchange, name: str) -> None:
     """Add tokens to a user. The client generates the tokens, and sends only their SHA-256."""
     name = api.path_text(name, "the user")
     body = exchange.body(AddTokens, 'an object with "tokens", SHA-256 by id')
     exchange.reply(await exchange.service.accounts.add_tokens(exchange, name, body.tokens))
+    exchange.act.note(tokens=sorted(body.tokens))
 
 
 @routes.add(
@@ -123,6 +145,7 @@ async def user_tokens(exchange: Exchange, name: str) -> None:
     parameters=(Parameter("token", "string", "Remove only the token with this id."),),
     answers={200: ("", AccessGone)},
     errors=(404, 409, *_ERRORS),
+    audit="user remove",
 )
 async def user_delete(exchange: Exchange, name: str) -> None:
     """Remove a user, or one of its tokens. The last administrator cannot be removed."""
@@ -131,7 +154,9 @@ async def user_delete(exchange: Exchange, name: str) -> None:
         await exchange.service.accounts.remove_user(exchange, name)
         exchange.reply(AccessGone(user=name, deleted=True))
     else:
+        exchange.act.action = "token remove"
         exchange.reply(await exchange.service.accounts.remove_token(exchange, name, token_id))
+        exchange.act.note(token=token_id)
 
 
 @routes.add("GET", "/v1/roles", answers={200: ("", Roles)}, errors=_ERRORS)
@@ -146,15 +171,18 @@ async def role(exchange: Exchange, name: str) -> None:
     exchange.reply(await exchange.service.accounts.role(exchange, api.path_text(name, "the role")))
 
 
-@routes.add("PUT", _ROLE, body=SetRole, answers={200: ("", Role)}, errors=(409, 413, 415, *_ERRORS))
+@routes.add(
+    "PUT", _ROLE, body=SetRole, answers={200: ("", Role)}, errors=(409, 413, 415, *_ERRORS), audit="role set"
+)
 async def role_put(exchange: Exchange, name: str) -> None:
     """Create a role, or replace its grants."""
     name = api.path_text(name, "the role")
     body = exchange.body(SetRole, 'an object with "grants", a list like ["read app/", "write app/"]')
+    exchange.act.note(grants=body.grants)
     exchange.reply(await exchange.service.accounts.put_role(exchange, name, body.grants))
 
 
-@routes.add("DELETE", _ROLE, answers={200: ("", AccessGone)}, errors=(409, *_ERRORS))
+@routes.add("DELETE", _ROLE, answers={200: ("", AccessGone)}, errors=(409, *_ERRORS), audit="role remove")
 async def role_delete(exchange: Exchange, name: str) -> None:
     """Remove a role that no user has."""
     name = api.path_text(name, "the role")

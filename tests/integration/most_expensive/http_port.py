@@ -283,7 +283,7 @@ REPORTS = (
 )
 
 
-@CASES.add(*REPORTS.split(), "shard", "console_file", "upgrade", "transfer")
+@CASES.add(*REPORTS.split(), "audit", "shard", "console_file", "upgrade", "transfer")
 def reports(http):
     http.keys()
     for name in (*REPORTS.split(), "upgrade"):

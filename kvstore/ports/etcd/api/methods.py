@@ -34,10 +34,18 @@ class Method(NamedTuple):
     streams_responses: bool
     is_open_ended: bool
     """True if a call may last for as long as the client likes, as a watch or a lock request does."""
+    audit: str
+    """For an administrative or bulk-destructive method, the action in the lines of `EtcdCall.begin_act`."""
 
 
 def _method(
-    full_name: str, *paths: str, messages: str = "", takes: str = "", streams: str = "", waits: bool = False
+    full_name: str,
+    *paths: str,
+    messages: str = "",
+    takes: str = "",
+    streams: str = "",
+    waits: bool = False,
+    audit: str = "",
 ) -> Method:
     """Declare a method. `messages` is the prefix of its message names, if that is not its own name, and
     `takes` that of its request alone."""
@@ -47,7 +55,15 @@ def _method(
     json_paths = tuple(f"/v3/{path}" for path in paths)
     is_stream = bool(streams)
     return Method(
-        name, f"/{full_name}", json_paths, request, response, streams == "both", is_stream, is_stream or waits
+        name,
+        f"/{full_name}",
+        json_paths,
+        request,
+        response,
+        streams == "both",
+        is_stream,
+        is_stream or waits,
+        audit,
     )
 
 
@@ -57,9 +73,9 @@ METHODS: Final = {
         _method("etcdserverpb.KV/Range", "kv/range"),
         _method("etcdserverpb.KV/RangeStream", takes="Range", streams="responses"),
         _method("etcdserverpb.KV/Put", "kv/put"),
-        _method("etcdserverpb.KV/DeleteRange", "kv/deleterange"),
-        _method("etcdserverpb.KV/Txn", "kv/txn"),
-        _method("etcdserverpb.KV/Compact", "kv/compaction", messages="Compaction"),
+        _method("etcdserverpb.KV/DeleteRange", "kv/deleterange", audit="etcd delete range"),
+        _method("etcdserverpb.KV/Txn", "kv/txn", audit="etcd delete range"),
+        _method("etcdserverpb.KV/Compact", "kv/compaction", messages="Compaction", audit="etcd compact"),
         _method("etcdserverpb.Watch/Watch", "watch", streams="both"),
         _method("etcdserverpb.Lease/LeaseGrant", "lease/grant"),
         _method("etcdserverpb.Lease/LeaseRevoke", "lease/revoke", "kv/lease/revoke"),
@@ -69,7 +85,7 @@ METHODS: Final = {
         _method("etcdserverpb.Cluster/MemberList", "cluster/member/list"),
         _method("etcdserverpb.Maintenance/Status", "maintenance/status"),
         _method("etcdserverpb.Maintenance/Alarm", "maintenance/alarm"),
-        _method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment"),
+        _method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment", audit="etcd defragment"),
         _method("etcdserverpb.Auth/Authenticate", "auth/authenticate"),
         _method("etcdserverpb.Auth/AuthStatus", "auth/status"),
         _method("v3lockpb.Lock/Lock", "lock/lock", waits=True),

@@ -59,5 +59,6 @@ async def alarm(call: EtcdCall, request: Message) -> Message:
 
 @handlers.add("Defragment")
 def defragment(call: EtcdCall, request: Message) -> None:
-    call.service.cluster.defragment(call)
+    with call.begin_act():
+        call.service.cluster.defragment(call)
     call.reply(pb.DefragmentResponse())

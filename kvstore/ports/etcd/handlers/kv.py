@@ -18,6 +18,7 @@ from kvstore.ports.etcd.service.keys import STEP_OPS, Got
 from kvstore.ports.etcd.service.range_cursor import RangeCursor
 from kvstore.ports.etcd.service.ranges import Found
 from kvstore.ports.etcd.service.reading import Reading
+from kvstore.reserved import prefix_end
 from kvstore.store.etcd import selection, tree
 from kvstore.store.etcd.ops import TreeResult
 from kvstore.store.etcd.tree import DeleteResponse, PutResponse, TxnResponse
@@ -132,7 +133,9 @@ async def txn(call: EtcdCall, request: Message) -> Message:
 @handlers.add("Compact")
 async def compact(call: EtcdCall, request: Message) -> Message:
     """Ignores `physical`: old versions are unreadable as soon as this answers, which is all it asks for."""
-    return pb.CompactionResponse(header=call.header(await call.service.keys.compact(call, request.revision)))
+    with call.begin_act().note(revision=request.revision):
+        revision = await call.service.keys.compact(call, request.revision)
+    return pb.CompactionResponse(header=call.header(revision))
 
 
 def _reading(call: EtcdCall) -> Reading:
@@ -148,13 +151,36 @@ async def _run(
     result: TreeResult | None = None,
 ) -> Message:
     call.key = b"" if isinstance(root, tree.Txn) else root.key
-    ran = await call.service.keys.run(
-        call, root, is_serializable=is_serializable, reading=reading, result=result
-    )
+    try:
+        ran = await call.service.keys.run(
+            call, root, is_serializable=is_serializable, reading=reading, result=result
+        )
+    except Exception as error:
+        for each in tree.walk(root):
+            _audit(call, each, error)
+        raise
+    _audit(call, root, ran.response)
     answer = await _fill(call, call.response(ran.revision), ran.response, reading)
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:
         await call.port.held.admit(call.answer_bytes, reading.sleep)
     return answer
+
+
+def _audit(call: EtcdCall, request: tree.Tree, response: object) -> None:
+    """Writes a line for each delete of a range that has run. `response` may be an error."""
+    if type(request) is tree.Txn and isinstance(response, TxnResponse):
+        branch = request.success if response.succeeded else request.failure
+        for each, answer in zip(branch, response.responses, strict=True):
+            _audit(call, each, answer)
+    elif type(request) is tree.Delete and request.range_end not in (b"", request.key + b"\0"):
+        act = call.begin_act()
+        if request.range_end == prefix_end(request.key):
+            act.note(prefix=request.key)
+        else:
+            act.note(start=request.key, end=request.range_end)
+        if isinstance(response, DeleteResponse):
+            act.totals["deleted"] = response.deleted
+        act.end_with(response)
 
 
 # ---- ranges of any size --------------------------------------------------------------------------

@@ -5,6 +5,7 @@
 
 import { activity } from "./activity.js";
 import { get, node, token } from "./api.js";
+import { audit } from "./audit.js";
 import { unescaped } from "./bytes.js";
 import { caches } from "./caches.js";
 import { h, patch } from "./dom.js";
@@ -28,7 +29,7 @@ import { tokens } from "./tokens.js";
 const PAGES = new Map(
   Object.entries({
     ...{ overview, keys, key, redis, redisKey, leases, lease, locks },
-    ...{ policies, caches, experiments, tokens, activity, queues },
+    ...{ policies, caches, experiments, tokens, activity, queues, audit },
   }),
 );
 const MENU = {
@@ -42,6 +43,7 @@ const MENU = {
   tokens: "Gateway tokens",
   activity: "Activity",
   queues: "Queues",
+  audit: "Audit",
 };
 const LISTED_IN = { key: "keys", redis: "keys", redisKey: "keys", lease: "leases" };
 const THEME = "kvstore.theme";

@@ -95,6 +95,7 @@ class Database:
         self.is_atomic = False
         """True while a MULTI or a script is running."""
         self.is_in_script = False
+        self.is_flushed_by_script = False
         self.is_woken = False
         """True while a command that was blocked runs again."""
         self.has_run_script = False

@@ -28,6 +28,7 @@ FLAGS: Final = {
     "blocking": "may return `Blocked`",
     "pubsub": "needs the grant for messages",
     "admin": "needs the grant `admin`",
+    "audited": "is administrative or destroys in bulk, so it writes a line of the audit log",
     "noscript": "is refused in a script",
     "no_multi": "is refused in a MULTI",
     "no_auth": "runs before AUTH",

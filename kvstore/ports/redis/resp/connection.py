@@ -23,12 +23,14 @@ from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Parser, ProtocolError
 from kvstore.ports.redis.engine.table import Command, lookup
+from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.transactions import Transaction
 from kvstore.ports.redis.service.checks import is_admitted
+from kvstore.ports.redis.service.error_replies import outcome_of
 from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.types import ShardId
@@ -65,7 +67,7 @@ _RUN_WHILE_HELD: Final = frozenset(
 _ALLOWED_WHILE_SUBSCRIBED: Final = _RUN_WHILE_HELD | {"quit", "reset"}
 _HELD_FULL_BYTES: Final = 4 << 20
 """With this much output held back, no further command starts."""
-_RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced"})
+_RUN_ALONE_FLAGS: Final = frozenset({"blocking", "sliced", "audited"})
 _INTERRUPTED_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n", b"-TRYAGAIN", b"-ERR outcome unknown")
 """The reply to a blocking command that was cut short starts with one of these: a null if it found no element,
 or an error if no shard leader answered."""
@@ -484,7 +486,8 @@ class Connection:
             await self.pipeline.finish()
         if self.is_open:
             began_s = self.port.now()
-            reply = await HANDLERS[command.name](self, words[command.name_words :])
+            work = HANDLERS[command.name](self, words[command.name_words :])
+            reply = await (audited(self, command, work) if "audited" in command.flags else work)
             if command.name not in _TIMED_BY_PIPELINE:
                 self.port.command_seconds[command.name] += self.port.now() - began_s
             if not isinstance(reply, Answered):
@@ -500,7 +503,10 @@ class Connection:
             self._regulate_input()
         # Database 16 (the HTTP API's keys) cannot store messages, so PUBLISH always uses database 0.
         database = 0 if command.name in PUBLISHING else self.database
+        act = begin_act(self, command) if "audited" in command.flags else None
         replies = await pipeline.run(database, [words])
+        if act is not None:
+            act.end(outcome_of(b"".join(replies)))
         pipeline.blocked_in = None
         for reply in replies:
             if self.is_ending and reply.startswith(_INTERRUPTED_REPLIES) and _would_wait(command, words):

@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.telemetry.activity import SLOW_S
+from kvstore.node.telemetry.audit import OK
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
+from kvstore.ports.redis.resp.audit import begin_act
 from kvstore.ports.redis.service.wire import (
     COMMANDS_MAX,
+    FLUSHED,
     NATIVE_DB,
     CommandOrMulti,
     Multi,
@@ -32,6 +35,7 @@ SAMPLED_MAX: Final = 8
 SCRIPT_WORDS_MAX: Final = 32
 """A script may PUBLISH to a channel named by any of its keys or arguments. So before it runs, this node
 counts its subscribers for each of them, up to this many."""
+_RUNNING_SCRIPTS: Final = frozenset({"eval", "evalsha", "exec"})
 _EXEC: Final = [b"exec"]
 
 
@@ -164,7 +168,7 @@ class CommandQueue:
     def _record(
         self, context: CommandContext, database: int, commands: list[CommandOrMulti], replies: list[bytes]
     ) -> None:
-        """Enter the answered commands into the metrics, the sample of keys and the slow log."""
+        """Enter the answered commands into the metrics, the sample of keys, and the slow and audit logs."""
         port, count = self._port, len(replies)
         activity, seconds = port.backend.activity, port.now() - context.started_s
         activity.note_all(
@@ -173,10 +177,14 @@ class CommandQueue:
         if self.blocked_in is not None:
             return
         port.durations.observe(seconds)
+        has_scripts = False
         for command in commands[:count]:
             words = command if isinstance(command, list) else _EXEC
             name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
             port.command_seconds[name] += seconds / count
+            has_scripts |= name in _RUNNING_SCRIPTS
+        if has_scripts:
+            self._audit_scripts(context, replies)
         if seconds >= SLOW_S and replies:
             # Log only OK, OOM or ERR, because a script could put user data into an error code.
             error = next((reply for reply in replies if reply[:1] == b"-"), None)
@@ -184,6 +192,12 @@ class CommandQueue:
             name, key = _name_and_key(database, commands[:count])
             activity.note_slow("redis", name, status, seconds, context.caller.name, key)
             port.slow_log.note(self._connection, context.caller.name, commands[:count], seconds)
+
+    def _audit_scripts(self, context: CommandContext, replies: list[bytes]) -> None:
+        for at, reply in enumerate(replies):
+            if reply.startswith(FLUSHED):
+                replies[at] = reply.removeprefix(FLUSHED)
+                begin_act(self._connection, COMMANDS[b"flushdb"], context).note(script=True).end(OK)
 
     def _write(self, replies: list[bytes]) -> None:
         waiting, write = self._replies, self._connection.write

@@ -23,7 +23,7 @@ from kvstore.ports.redis.engine.replies import (
 )
 from kvstore.ports.redis.engine.table import COMMANDS, NO_KEYS, Arguments, Command, quoted
 from kvstore.ports.redis.resp import slow_log
-from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
+from kvstore.ports.redis.resp.handlers import handles
 from kvstore.ports.redis.service import event_setting
 from kvstore.ports.redis.service.wire import NATIVE_DB
 
@@ -63,14 +63,13 @@ _GROUPS: Final = {
 
 
 @handles("flushall")
-async def flush_all(connection: Connection, arguments: Arguments) -> Reply | Answered:
+async def flush_all(connection: Connection, arguments: Arguments) -> Reply:
     for database in range(NATIVE_DB):
         for reply in await connection.pipeline.run(database, [[b"flushall", *arguments]]):
             if reply == encode(OK, connection.protocol):
                 continue
             if not database:
-                connection.write(reply)
-                return ANSWERED
+                raise CommandError(reply[1:-2])
             raise CommandError(b"ERR only databases 0 to %d were flushed: %b" % (database - 1, reply[1:-2]))
     return OK
 

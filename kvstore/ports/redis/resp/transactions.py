@@ -18,15 +18,17 @@ from kvstore.ports.redis.engine.replies import (
 )
 from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
 from kvstore.ports.redis.engine.table import Arguments, Command, lookup
+from kvstore.ports.redis.resp.audit import begin_act
 from kvstore.ports.redis.resp.client_commands import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.resp.info import with_key_count
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING
 from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.error_replies import ABORTED, outcome_of
 from kvstore.ports.redis.service.wire import NATIVE_DB, Multi, Watch
 
 if TYPE_CHECKING:
-    from kvstore.ports.redis.resp.connection import Connection
+    from kvstore.ports.redis.resp.connection import CommandContext, Connection
 
 _QUEUED: Final = b"+QUEUED\r\n"
 _DISCARDED: Final = "EXECABORT Transaction discarded because of"
@@ -42,6 +44,8 @@ class Transaction:
         self.commands: list[list[bytes] | bytes] = []
         self.local_indexes: list[int] = []
         """The indexes in `commands` of the local commands, which the connection answers itself."""
+        self.audited: dict[int, Command] = {}
+        """The commands that write an audit line, by their index in `commands`."""
         self._first_write_index: int | None = None
         self.has_errors = False
         self.watches: dict[tuple[int, bytes], int] = {}
@@ -75,6 +79,8 @@ class Transaction:
             self.local_indexes.append(len(self.commands))
         if self._first_write_index is None and "write" in command.flags:
             self._first_write_index = len(self.commands)
+        if "audited" in command.flags:
+            self.audited[len(self.commands)] = command
         self.commands.append(words)
         self._connection.pipeline.add_reply(_QUEUED)
 
@@ -157,17 +163,37 @@ async def execute(connection: Connection, arguments: Arguments) -> Reply | Answe
             return NULL_ARRAY
         if any(database != connection.database for database, _ in transaction.watches):
             raise CommandError(f"{_DISCARDED}: a watched key is in another database")
-        infos = await transaction.answer_local() if transaction.local_indexes else None
+        audited = transaction.audited
+        infos = await transaction.answer_local() if transaction.local_indexes or audited else None
         block = Multi(transaction.commands, [Watch(key, at) for (_, key), at in transaction.watches.items()])
         connection.authorize(block.distinct)
-        if infos:
-            for reply in await connection.pipeline.run(connection.database, [block]):
-                connection.write(await _with_infos(connection, reply, infos))
+        if infos or audited:
+            context = connection.new_context()
+            replies = await connection.pipeline.run(connection.database, [block])
+            await _audit(connection, context, audited, b"".join(replies))
+            for reply in replies:
+                connection.write(await _with_infos(connection, reply, infos) if infos else reply)
         else:
             connection.pipeline.add(block, transaction.byte_count)
         return ANSWERED
     finally:
         transaction.clear()
+
+
+async def _audit(
+    connection: Connection, context: CommandContext, commands: dict[int, Command], reply: bytes
+) -> None:
+    """Writes the audit lines of the commands at these indexes of a MULTI. `reply` is that of EXEC."""
+    if reply.startswith(ABORTED):
+        return
+    at, own = reply.find(b"\n") + 1, reply
+    for index in range(max(commands, default=-1) + 1):
+        if reply.startswith(b"*"):
+            start, at = at, await _end_of(connection, reply, at)
+            own = reply[start:at]
+        if index in commands:
+            begin_act(connection, commands[index], context).end(outcome_of(own))
+            await connection.pause()
 
 
 async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, bytes]) -> bytes:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.errors import DiskFull, NotApplied, OutcomeUnknown, ReadOnly
+from kvstore.node.telemetry.audit import OK, UNKNOWN
 from kvstore.ports.redis.engine.database import READ_ONLY
 from kvstore.ports.redis.engine.replies import Error, encode
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+ABORTED: Final = (b"*-1\r\n", b"_\r\n")
+"""The reply of EXEC, in either protocol, if a watched key has changed."""
 
 
 def error_reply(text: str) -> bytes:
@@ -25,3 +28,12 @@ def reply_for(error: BaseException) -> bytes:
         return error_reply(f"ERR outcome unknown: {error}")
     code = "TRYAGAIN" if isinstance(error, NotApplied) and error.retryable else "ERR"
     return error_reply(f"{code} {error}")
+
+
+def outcome_of(reply: bytes) -> str:
+    """Returns the outcome for the audit line of a command. An empty reply stands for none."""
+    if not reply or reply.startswith(b"-ERR outcome unknown"):
+        return UNKNOWN
+    if reply.startswith(b"-ERR only databases"):
+        return "partial"
+    return "failed" if reply.startswith(b"-") else OK

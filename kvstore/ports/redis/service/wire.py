@@ -20,6 +20,10 @@ from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
 ATTACHING_LEVEL: Final = 3
+FLUSHED: Final = b"|flushed\r\n"
+FLUSHED_LEVEL: Final = 4
+"""From this feature level on, `FLUSHED` precedes the reply to a command in which a script has run FLUSHDB.
+The client's node removes it, and writes the audit line, because only that node knows the user."""
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
 

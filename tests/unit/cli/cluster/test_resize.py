@@ -35,7 +35,7 @@ def test_both_numbers_change_and_the_change_is_audited(run: Run, caplog: pytest.
     shards = json.loads(run("shard", "ls", "-o", "json").stdout)["shards"]
     assert [each["id"] for each in shards] == [*range(4, 12)]
     assert all(len(each["replicas"]) >= 3 for each in shards)
-    assert '{"audit":"cluster set","user":null,"from":"127.0.0.1","shards":8,"replication":3}' in caplog.text
+    assert '{"audit":"cluster set","user":null,"from":"127.0.0.1","shards":8,"replication":3,' in caplog.text
     assert (
         "shard 1 was split into 6 and 7; shards are 4 to 11"
         in run("shard", "transfer", "1", "--to", "n1").stderr

@@ -160,6 +160,7 @@ ROWS: dict[str, Row] = {
     "lease_revoke": plain("/v1/leases/x", ANY_USER),
     "lease_keepalive": plain("/v1/leases/x/keepalive", ANY_USER),
     "routes": plain("/v1/routes", ANY_USER),
+    "audit": plain("/v1/audit", "admin"),
     "activity": plain("/v1/activity", ANY_USER),
     "own_grants": plain("/v1/auth/self", ANY_USER),
     "info": plain("/v1/info", ANY_USER),

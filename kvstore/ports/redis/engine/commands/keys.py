@@ -213,12 +213,13 @@ def randomkey(database: Database, arguments: Arguments) -> Work[Reply]:
     return layout.name_of(found[database.records.random(len(found))]) if found else None
 
 
-@command("flushdb", -1, "write sliced", NO_KEYS)
-@command("flushall", -1, "write sliced admin noscript no_multi", NO_KEYS)
+@command("flushdb", -1, "write sliced audited", NO_KEYS)
+@command("flushall", -1, "write sliced audited admin noscript no_multi", NO_KEYS)
 def flush(database: Database, arguments: Arguments) -> Work[Outcome]:
     """Empties this database. For FLUSHALL, the caller runs this once in each database."""
     if len(arguments) > 1 or (arguments and arguments[0].lower() not in (b"sync", b"async")):
         raise CommandError(SYNTAX_ERROR)
+    database.is_flushed_by_script |= database.is_in_script
     count = byte_count = 0
     for rows in Walk.of_keys(database).pages():
         for key, value, _ in rows:

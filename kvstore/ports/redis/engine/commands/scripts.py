@@ -88,7 +88,7 @@ def script_exists(database: Database, arguments: Arguments) -> Work[Reply]:
     return found
 
 
-@command("script|flush", -2, "write admin noscript", NO_KEYS)
+@command("script|flush", -2, "write admin audited noscript", NO_KEYS)
 def script_flush(database: Database, arguments: Arguments) -> Work[Reply]:
     if not database.keeps_scripts:
         raise CommandError("ERR SCRIPT FLUSH inside MULTI works only in database 0, which keeps the scripts")

@@ -24,7 +24,16 @@ from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.error_replies import OOM, error_reply
 from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.scripts import Scripts
-from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, NotRun, Pipeline, Replies
+from kvstore.ports.redis.service.wire import (
+    FLUSHED,
+    FLUSHED_LEVEL,
+    NATIVE_DB,
+    CommandOrMulti,
+    Multi,
+    NotRun,
+    Pipeline,
+    Replies,
+)
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
 from kvstore.store.quotas.use import gains_of
@@ -317,6 +326,10 @@ class Executor:
         elif self._quotas is not None and overlay.mark() > mark:
             is_move = self._database_number != NATIVE_DB and _only_moves(command)
             reply = self._over_quota(self._quotas, mark, is_move) or reply
+        if database.is_flushed_by_script:
+            database.is_flushed_by_script = False
+            if overlay.mark() > mark and self._limits.feature_level >= FLUSHED_LEVEL:
+                reply = FLUSHED + reply
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
 

@@ -17,15 +17,18 @@ from kvstore.errors import Denied, KvError, OutcomeUnknown, TooLarge, Unavailabl
 from kvstore.ports.redis.engine import native
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import Arguments, lookup
-from kvstore.ports.redis.service.error_replies import error_reply, reply_for
+from kvstore.ports.redis.service.error_replies import ABORTED, error_reply, outcome_of, reply_for
 from kvstore.ports.redis.service.origin.native_scans import NativeScans
 from kvstore.ports.redis.service.origin.sender import EndWait, Sender
 from kvstore.ports.redis.service.wire import COMMANDS_MAX, CommandOrMulti, Multi, Pipeline
+from kvstore.reserved import GATEWAY_TOKENS
+from kvstore.service.audit import token_act
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.types import ShardId
 
 _BY_KEY: Final = {"mget": b"get", "del": b"del", "unlink": b"del", "exists": b"exists", "touch": b"exists"}
+_DELETES: Final = ("del", "unlink", "getdel")
 _CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
 
 
@@ -92,10 +95,27 @@ class NativeSender:
         for at in range(0, len(parts), self._parts_max):
             some = parts[at : at + self._parts_max]
             await self._run_parts(context, pipeline, some)
+            for part in some:
+                for key in part.keys:
+                    if key.startswith(GATEWAY_TOKENS):
+                        self._audit_tokens(context, part)
+                        break
             byte_count += sum(len(part.reply) for part in some)
             if byte_count > bytes_max or any(part.reply.startswith(b"-") for part in some):
                 break
         return [_joined(plan, bytes_max) for plan in plans]
+
+    def _audit_tokens(self, context: Context, part: _Part) -> None:
+        command = part.command
+        if isinstance(command, Multi) and part.reply.startswith(ABORTED):
+            return
+        for words in command.commands if isinstance(command, Multi) else [command]:
+            if isinstance(words, list):
+                spec = lookup(words)
+                for at, key in enumerate(spec.keys(words)):
+                    if key.startswith(GATEWAY_TOKENS) and native.writes_key(spec, at):
+                        is_delete = spec.name in _DELETES or (spec.name.startswith("rename") and at == 0)
+                        token_act(self._backend, context, key, is_delete).end(outcome_of(part.reply))
 
     async def _scan(self, context: Context, words: Arguments, protocol: int) -> bytes:
         try:

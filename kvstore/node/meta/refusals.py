@@ -1,4 +1,4 @@
-"""The audit log, and the counts of refused requests that `GET /v1/auth` shows.
+"""Counts refused requests, for the audit log and for `GET /v1/auth`.
 
 Refusals with the same user, address and kind of grant form one group, so that a program that tries a million
 keys does not flood the log. A group's first refusal is logged at once, and later ones as a count every
@@ -7,27 +7,19 @@ keys does not flood the log. A group's first refusal is logged at once, and late
 
 from __future__ import annotations
 
-import logging
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from kvstore.base.runtime.protocols import Runtime
+from kvstore.errors import Denied
+from kvstore.node.telemetry.audit import QUIET_S, Act, AuditLog
 from kvstore.rules.access.caller import Caller
 
-log = logging.getLogger("kvstore.audit")
-
-QUIET_S: Final = 10.0
 GROUPS_MAX: Final = 1_000
 """The maximum number of groups. Refusals that would need a further group are counted together."""
 NO_CREDENTIALS: Final = "a name"
 """Reported in place of the missing grant for an unauthenticated request. Scripts read this value."""
-
-
-def audit(event: str, user: str, address: str, **facts: Any) -> None:
-    """Write one line of JSON to the audit log."""
-    line = {"audit": event, "user": user or None, "from": address, **facts}
-    log.info("%s", msgspec.json.encode(line).decode())
 
 
 class RefusalGroup(msgspec.Struct):
@@ -40,6 +32,8 @@ class RefusalGroup(msgspec.Struct):
     count: int = 0
     logged: int = 0
     """How many of the refusals have been logged."""
+    since_ms: int = 0
+    """The Unix time of the first refusal that has not been logged."""
     is_quiet: bool = False
     """A line was logged less than `QUIET_S` ago, so further refusals are only counted."""
 
@@ -54,7 +48,8 @@ class RefusalRow(msgspec.Struct, frozen=True):
 
 
 class RefusalLog:
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, audit: AuditLog) -> None:
+        self._audit = audit
         self._runtime = runtime
         self._groups: dict[tuple[str, str, str], RefusalGroup] = {}
         self._is_observed = False
@@ -70,17 +65,17 @@ class RefusalLog:
             key = ("", "", "")
         group = self._groups.setdefault(key, RefusalGroup(key[0], key[1], grant))
         group.grant = grant
+        if group.count == group.logged:
+            group.since_ms = max(0, int(self._runtime.wall_s() * 1000))
         group.count += 1
         if not group.is_quiet:
             self._log(group)
 
     def _log(self, group: RefusalGroup) -> None:
-        audit(
-            "would refuse" if self._is_observed else "refused",
-            group.user,
-            group.address,
-            missing=group.grant,
-            count=group.count - group.logged,
+        action, outcome = ("would refuse", "allowed") if self._is_observed else ("refused", Denied.code)
+        facts = {"missing": group.grant, "count": group.count - group.logged}
+        self._audit.write(
+            Act(self._audit, group.since_ms, action, group.user, group.address, facts, outcome=outcome)
         )
         group.logged, group.is_quiet = group.count, True
         self._runtime.call_later(QUIET_S, self._end_quiet, group)

@@ -1,0 +1,200 @@
+"""The audit log: one line of JSON for each administrative or bulk-destructive act.
+
+A line is written when its act ends, but has the time at which the act began. So a restore to that time gives
+the keys as they were before the act. The newest lines are also kept in memory, for `kvctl audit`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Self
+
+import msgspec
+
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.core.wire.audit_messages import AuditLine, AuditReply, AuditRequest
+from kvstore.errors import ConfirmRequired, NotApplied, OutcomeUnknown, WrongRoute
+from kvstore.reserved import GATEWAY, GATEWAY_TOKEN_ID_CHARS
+from kvstore.rules.access.grants import printable
+
+log = logging.getLogger("kvstore.audit")
+
+OK: Final = "ok"
+UNKNOWN: Final = OutcomeUnknown.code
+QUIET_S: Final = 10.0
+"""Repeats are counted for this long, and then written as one line."""
+BURST_LINES_MAX: Final = 100
+"""A caller's further acts of one kind within `QUIET_S` count as repeats, even if their facts differ."""
+BURSTS_MAX: Final = 1_000
+KEPT_LINES_MAX: Final = 1_000
+FACT_CHARS_MAX: Final = 256
+"""A longer fact is cut in memory, and whole in the log."""
+
+
+@dataclass(slots=True, eq=False)
+class Act:
+    """An act that has begun. Call `end` or `skip`, or use it in a `with`. Only the first of these counts."""
+
+    audit: AuditLog
+    time_ms: int
+    action: str
+    user: str
+    address: str
+    facts: dict[str, Any] = field(default_factory=dict)
+    totals: Counter[str] = field(default_factory=Counter)
+    """Numbers that a summary of repeats adds up, such as `deleted`."""
+    outcome: str = UNKNOWN
+    is_itemized: bool = False
+    """If the act succeeds, `BURST_LINES_MAX` does not apply to it."""
+
+    def note(self, **facts: Any) -> Self:
+        """Add to the line what the act is about, but never a value or a secret. Bytes are taken for a key."""
+        for name, fact in facts.items():
+            if fact is not None:
+                self.facts[name] = _shown(fact) if isinstance(fact, bytes) else fact
+        return self
+
+    def end(self, outcome: str) -> None:
+        if self in self.audit.running:
+            self.skip()
+            self.outcome = outcome
+            self.audit.add(self)
+
+    def end_with(self, result: object) -> None:
+        """Any result but an exception is a success."""
+        if isinstance(result, WrongRoute | ConfirmRequired):
+            self.skip()  # The client repeats the request, at another node or confirmed.
+        elif isinstance(result, BaseException):
+            self.end(result.code if isinstance(result, NotApplied) else UNKNOWN)
+        else:
+            self.end(OK)
+
+    def skip(self) -> None:
+        """Write no line."""
+        self.audit.running.pop(self, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        # The garbage collector closes abandoned coroutines, at times that a simulation cannot repeat.
+        if not isinstance(error, GeneratorExit):
+            self.end_with(error)
+
+
+@dataclass(slots=True)
+class _Burst:
+    """What one user has done from one address within `QUIET_S`."""
+
+    ends_s: float
+    line_counts: Counter[str] = field(default_factory=Counter)
+    last: object = None
+    repeats: dict[tuple[str, str, bool], Act] = field(default_factory=dict)
+
+
+class AuditLog:
+    def __init__(self, runtime: Runtime) -> None:
+        self.running: dict[Act, None] = {}
+        self._runtime = runtime
+        self._started_s = runtime.now()
+        self._bursts: dict[tuple[str, str], _Burst] = {}
+        self._kept: dict[tuple[str, str], deque[tuple[int, AuditLine]]] = {}
+        """The newest lines with their numbers, by action and user."""
+        self._written_count = 0
+
+    def begin(self, action: str, user: str, address: str, since_s: float | None = None) -> Act:
+        """Call this before the act can take effect, or give the `Runtime.now` of such a moment."""
+        wall_s = self._runtime.wall_s() - (0 if since_s is None else self._runtime.now() - since_s)
+        act = Act(self, max(0, int(wall_s * 1000)), action, user, address)
+        self.running[act] = None
+        return act
+
+    def add(self, act: Act) -> None:
+        """Write the line of an act that has ended, or count it as a repeat."""
+        burst, content = self._burst_of(act), (act.action, act.facts, act.outcome)
+        is_same = content == burst.last
+        has_room = burst.line_counts[act.action] < BURST_LINES_MAX or (act.is_itemized and act.outcome == OK)
+        if has_room and not is_same:
+            self._write_repeats(burst)
+            burst.last = content
+            burst.line_counts[act.action] += 1
+            self.write(act)
+            return
+        if not burst.repeats:
+            self._runtime.call_later(max(0, burst.ends_s - self._runtime.now()), self._write_repeats, burst)
+        act.totals["count"] = 1
+        summary = burst.repeats.setdefault((act.action, act.outcome, is_same), act)
+        if summary is not act:
+            summary.time_ms = min(summary.time_ms, act.time_ms)
+            summary.totals.update(act.totals)
+            summary.facts = {
+                name: fact for name, fact in summary.facts.items() if act.facts.get(name) == fact
+            }
+
+    def write(self, act: Act) -> None:
+        """Write a line at once. The caller summarises its own repeats."""
+        line = {"audit": act.action, "user": act.user or None, "from": act.address, **act.facts, **act.totals}
+        line |= {"time": time_text(act.time_ms), "outcome": act.outcome}
+        log.info("%s", msgspec.json.encode(line).decode())
+        self._written_count += 1
+        self._kept.setdefault((act.action, act.user), deque()).append((self._written_count, _line_of(act)))
+        if self._written_count > KEPT_LINES_MAX:
+            # A busy program displaces its own lines, and not the rare ones.
+            commonest = max(self._kept, key=lambda kind: len(self._kept[kind]))
+            self._kept[commonest].popleft()
+            if not self._kept[commonest]:
+                del self._kept[commonest]
+
+    def report(self, request: AuditRequest) -> AuditReply:
+        """The lines are in the order of time, and include the repeats that are still being counted."""
+        lines = [line for _, line in sorted(each for kept in self._kept.values() for each in kept)]
+        lines += (_line_of(act) for burst in self._bursts.values() for act in burst.repeats.values())
+        found = sorted((line for line in lines if _has(line, request.match)), key=lambda line: line.time_ms)
+        uptime_s = int(self._runtime.now() - self._started_s)
+        return AuditReply(request.id, uptime_s, tuple(found[-request.limit :]))
+
+    def close(self) -> None:
+        """Write the lines that are due, because the node stops."""
+        for act in list(self.running):
+            act.end(UNKNOWN)
+        for burst in self._bursts.values():
+            self._write_repeats(burst)
+
+    def _burst_of(self, act: Act) -> _Burst:
+        bursts, now_s = self._bursts, self._runtime.now()
+        while bursts and (bursts[oldest := next(iter(bursts))].ends_s <= now_s or len(bursts) > BURSTS_MAX):
+            self._write_repeats(bursts.pop(oldest))
+        return bursts.setdefault((act.user, act.address), _Burst(now_s + QUIET_S))
+
+    def _write_repeats(self, burst: _Burst) -> None:
+        for summary in burst.repeats.values():
+            self.write(summary)
+        burst.repeats.clear()
+
+
+def time_text(time_ms: int) -> str:
+    time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _shown(key: bytes) -> str:
+    """The names of the gateway's keys are hashes of its clients' tokens, so only a token's id is kept."""
+    if key.startswith(GATEWAY):
+        key = key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY)) + 1) + GATEWAY_TOKEN_ID_CHARS]
+    return printable(key[: 4 * FACT_CHARS_MAX])
+
+
+def _line_of(act: Act) -> AuditLine:
+    facts = {}
+    for name, fact in {**act.facts, **act.totals}.items():
+        text = fact if isinstance(fact, str) else msgspec.json.encode(fact).decode()
+        facts[name] = text if len(text) <= FACT_CHARS_MAX else f"{text[:FACT_CHARS_MAX]}..."
+    return AuditLine(act.time_ms, act.action, act.user, act.address, facts, act.outcome)
+
+
+def _has(line: AuditLine, text: str) -> bool:
+    facts = (f"{name}={fact}" for name, fact in line.facts.items())
+    return text.lower() in " ".join((line.user, line.address, line.action, *facts, line.outcome)).lower()

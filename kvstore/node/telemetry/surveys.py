@@ -1,0 +1,41 @@
+"""Asks every node for a report from its memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic
+
+from msgspec.structs import replace
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Lane
+from kvstore.node.replication.questions import Questions, Reply
+from kvstore.types import NodeId
+
+if TYPE_CHECKING:
+    from kvstore.node.replication.host import Host
+
+
+class Survey(Generic[Reply]):
+    def __init__(self, host: Host, request: type, reply: type[Reply], report: Callable[[Any], Any]) -> None:
+        """`report` makes this node's reply to a request."""
+        self._host = host
+        self._report = report
+        self._questions = Questions[Reply]()
+        host.register({request: self._on_request, reply: self._questions.on_reply})
+
+    def ask_all(self, request: Any, wait_s: float) -> Promise[dict[NodeId, Reply | None]]:
+        """A node that does not answer in time has None. So have all peers while the cluster's feature level
+        lacks the request. The request's `id` is replaced."""
+        host = self._host
+        replies = {**dict.fromkeys(host.peers), host.me: self._report(request)}
+        is_known = type(request) not in host.features.messages
+        wanted = sorted(filter(host.frames.reaches, host.peers)) if is_known else []
+        number, promise = self._questions.collect(wanted, replies)
+        host.runtime.call_later(wait_s if wanted else 0, promise.resolve, replies)
+        for node in wanted:
+            host.post(node, Lane.CONTROL, replace(request, id=number))
+        return promise
+
+    def _on_request(self, node: NodeId, request: Any) -> None:
+        self._host.post(node, Lane.APPEND, self._report(request))

@@ -1,0 +1,36 @@
+"""The audit lines of the commands that have the flag `audited`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, TypeVar
+
+from kvstore.node.telemetry.audit import UNKNOWN, Act
+from kvstore.ports.redis.engine.replies import CommandError
+from kvstore.ports.redis.engine.table import Command
+from kvstore.ports.redis.service.error_replies import outcome_of
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import CommandContext, Connection
+
+T = TypeVar("T")
+
+
+def begin_act(connection: Connection, command: Command, context: CommandContext | None = None) -> Act:
+    """The line has no arguments of the command, because a mistaken one may be a password."""
+    action = f"redis {command.name.replace('|', ' ')}"
+    act = connection.port.backend.begin_act(context or connection.new_context(), action)
+    return act.note(database=connection.database if command.name == "flushdb" else None)
+
+
+async def audited(connection: Connection, command: Command, work: Awaitable[T]) -> T:
+    """Awaits the handler of a command that the connection answers itself."""
+    with begin_act(connection, command) as act:
+        try:
+            reply = await work
+        except CommandError as error:
+            act.end(outcome_of(b"-" + error.reply.text))
+            raise
+        if "write" in command.flags and not connection.is_open:
+            act.end(UNKNOWN)
+        return reply

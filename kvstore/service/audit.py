@@ -1,0 +1,57 @@
+"""Shows the recent audit lines of all nodes, and audits the writes of the gateway's tokens."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from kvstore.core.wire.audit_messages import AuditRequest
+from kvstore.node.telemetry.audit import Act, time_text
+from kvstore.reserved import GATEWAY_TOKEN_ID_CHARS, GATEWAY_TOKENS
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+
+ASK_S: Final = 2.0
+
+
+class AuditRow(msgspec.Struct, frozen=True):
+    """`time` is just before the act, by the clock of `node`. `outcome` is `ok` or the code of an error."""
+
+    time: str
+    node: str
+    user: str | None
+    address: str = msgspec.field(name="from")
+    action: str
+    facts: dict[str, str]
+    outcome: str
+
+
+class RecentAudit(msgspec.Struct, frozen=True):
+    """The newest line is last. The nodes in `missing` have not reported, and the others remember only their
+    last `uptime_s`."""
+
+    lines: list[AuditRow]
+    missing: list[str]
+    uptime_s: dict[str, int]
+
+
+async def recent_lines(backend: Backend, context: Context, limit: int, match: str) -> RecentAudit:
+    context.caller.use(ADMIN)
+    replies = await backend.view.audit_of_all(AuditRequest(0, limit, match), ASK_S)
+    reported = {node: reply for node, reply in sorted(replies.items()) if reply is not None}
+    lines = [(node, line) for node, reply in reported.items() for line in reply.lines]
+    rows = [
+        AuditRow(time_text(it.time_ms), node, it.user or None, it.address, it.action, it.facts, it.outcome)
+        for node, it in sorted(lines, key=lambda each: each[1].time_ms)[-limit:]
+    ]
+    missing = replies.keys() - reported.keys()
+    return RecentAudit(rows, sorted(missing), {node: reply.uptime_s for node, reply in reported.items()})
+
+
+def token_act(backend: Backend, context: Context, key: bytes, is_delete: bool) -> Act:
+    """Begin the act for a write below `GATEWAY_TOKENS`. Tokens are ordinary keys, which have no route."""
+    act = backend.begin_act(context, "gateway token remove" if is_delete else "gateway token set")
+    act.is_itemized = True
+    return act.note(subject=key.removeprefix(GATEWAY_TOKENS)[:GATEWAY_TOKEN_ID_CHARS])

@@ -1,0 +1,136 @@
+"""The audit lines of all ports and all nodes."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+import pytest
+
+from kvstore.backup.archive import moments
+from kvstore.node.features import SUPPORTED
+from kvstore.node.telemetry import audit
+from kvstore.ports.redis.resp.port import RedisPort
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.redis_calls import PortClient
+
+JSON = {"Content-Type": "application/json"}
+
+
+def _started(level: int = SUPPORTED) -> Script:
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.lead(N1)
+    return script
+
+
+def _redis(script: Script) -> PortClient:
+    process = script.process(N2)
+    return PortClient(RedisPort(process.api.service.backend, process.redis.service), lambda: script.run(0.5))
+
+
+def _recent(script: Script, query: str = "") -> dict:
+    return json.loads(script.ask(N1, "GET", f"/v1/audit{query}").body)
+
+
+def _lines(script: Script, query: str = "") -> list[tuple]:
+    return [(it["action"], it["facts"], it["outcome"]) for it in _recent(script, query)["lines"]]
+
+
+def test_any_node_shows_the_lines_of_all_and_names_one_that_is_down() -> None:
+    script = _started()
+    script.put(N1, "u/1", "secret")
+    script.ask(N2, "DELETE", "/v1/kv?prefix=u/")
+    script.ask(N2, "DELETE", "/v1/kv?prefix=u/&confirm=1")
+    script.run(1.0)
+    script.ask(N1, "DELETE", "/v1/quotas/none")
+    script.kill(N3)
+    deleted = ("delete range", {"prefix": "u/", "deleted": "1"}, "ok")
+    assert _lines(script) == [deleted, ("quota remove", {"subject": "none"}, "not-found")]
+    assert _lines(script, "?match=PREFIX%3Du/&limit=1") == [deleted]
+    assert _recent(script)["missing"] == [N3]
+
+
+def test_below_level_4_a_node_shows_only_its_own() -> None:
+    script = _started(level=3)
+    script.ask(N1, "DELETE", "/v1/queues/q")
+    assert (len(_lines(script)), _recent(script)["missing"]) == (1, [N2, N3])
+
+
+def test_the_time_precedes_a_slow_act_whose_outcome_is_unknown() -> None:
+    script = _started()
+    script.part(N1)
+    sent_ms = script.process(N1).api.service.backend.runtime.wall_s() * 1000
+    script.ask(N1, "DELETE", "/v1/queues/q", headers={"KV-Timeout": "300ms"})
+    [line] = _recent(script)["lines"]
+    assert (moments.parse(line["time"], 0), line["outcome"]) == (
+        pytest.approx(sent_ms, abs=20),
+        audit.UNKNOWN,
+    )
+
+
+@pytest.mark.parametrize(
+    ("commands", "last", "lines"),
+    [
+        (["FLUSHDB"], "+OK", [("redis flushdb", {"database": "3"}, "ok")]),
+        (["FLUSHALL"], "+OK", [("redis flushall", {}, "ok")]),
+        (["FLUSHALL secret"], "-ERR syntax error", [("redis flushall", {}, "failed")]),
+        (["SCRIPT FLUSH", "DEL k"], 1, [("redis script flush", {}, "ok")]),
+        (["MULTI", "GET k", "FLUSHDB", "EXEC"], [b"v", "+OK"], [("redis flushdb", {"database": "3"}, "ok")]),
+        (
+            ["MULTI", "FLUSHDB x", "EXEC"],
+            ["-ERR syntax error"],
+            [("redis flushdb", {"database": "3"}, "failed")],
+        ),
+        (["WATCH k", "DEL k", "MULTI", "FLUSHDB", "EXEC"], None, []),
+        (
+            ["EVAL return(redis.call(ARGV[1])) 0 flushdb"],
+            "+OK",
+            [("redis flushdb", {"database": "3", "script": "true"}, "ok")],
+        ),
+    ],
+)
+def test_a_flush_has_one_line_however_it_is_sent(commands: list[str], last: object, lines: list) -> None:
+    script = _started()
+    assert _redis(script).send("SELECT 3", "SET k v", *commands)[-1] == last
+    assert _lines(script) == lines
+
+
+def test_a_flush_whose_client_leaves_has_a_line() -> None:
+    script = _started()
+    connection = _redis(script).connection
+    connection.receive(b"FLUSHDB\r\n")
+    connection.on_lost()
+    assert _lines(script) == [("redis flushdb", {"database": "0"}, audit.UNKNOWN)]
+
+
+def test_every_way_to_write_a_gateway_token_shows_only_its_id() -> None:
+    script, key = _started(), "_gateway/tokens/" + "a" * 64
+    put, delete = {"op": "put", "key": key, "value": "secret"}, {"op": "delete", "key": key}
+    script.put(N2, key, "secret")
+    script.ask(N2, "POST", "/v1/batch", json.dumps({"ops": [delete]}).encode(), JSON)
+    script.ask(N2, "POST", "/v1/txn", json.dumps({"then": [put], "else": [delete]}).encode(), JSON)
+    _redis(script).send("SELECT 16", f"GET {key}", f"DEL {key}")
+    script.put(N2, "_gateway/answers/a", "v")
+    expected = [(f"gateway token {verb}", {"subject": "a" * 16}, "ok") for verb in ("set", "remove")]
+    assert _lines(script) == expected * 2
+
+
+def test_repeats_share_a_line_and_displace_no_rare_one(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(audit, "BURST_LINES_MAX", 3)
+    monkeypatch.setattr(audit, "KEPT_LINES_MAX", 3)
+    script = _started()
+    caplog.set_level(logging.INFO, "kvstore.audit")
+    script.ask(N1, "DELETE", "/v1/queues/q")
+    for prefix in "aaaabcde":
+        script.ask(N1, "DELETE", f"/v1/kv?prefix={prefix}&confirm=*")
+    assert _lines(script)[-1][1] == {"deleted": "0", "count": "2"}
+    script.run(audit.QUIET_S)
+    logged = [json.loads(each.getMessage()) for each in caplog.records if each.name == "kvstore.audit"]
+    counts = [(line.get("prefix"), line.get("count")) for line in logged[1:]]
+    assert counts == [("a", None), ("a", 3), ("b", None), ("c", None), (None, 2)]
+    assert [line[0] for line in _lines(script)] == ["queue delete", "delete range", "delete range"]
