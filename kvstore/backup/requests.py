@@ -6,7 +6,8 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any
+from itertools import starmap
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -25,6 +26,9 @@ IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
 TTL_MS_MIN = 1000
 """The shortest time to live that a restored key gets."""
+KEEPALIVE_S = 30.0
+"""Interval between the requests that keep the backup's revisions from being compacted. After each request, a
+shard keeps its revision for four such intervals."""
 FOUNDING_LOOKS = 20
 FOUNDING_PAUSE_S = 0.25
 
@@ -100,15 +104,38 @@ def leases_at(driver: Driver, cluster_id: str, shard: int, mark: int) -> Iterato
 
 
 def redis_records(driver: Driver) -> Iterator[list[Any]]:
-    """Yields the present records of Redis' databases as `[key, value, content type]`. No scan shows them."""
-    backup_id = new_backup_id(driver.call(api_calls.fetch("GET", "/v1/cluster"), None))
+    """Yields the present records of all Redis databases as `[key, value, content type]`."""
+    return (
+        [row.key, row.value, row.content_type] for it in present_records(driver, REDIS) for row in it.rows
+    )
+
+
+class PresentPage(NamedTuple):
+    rows: list[KeyRow]
+    revision: int
+    clock_origin_s: float
+    """The `time.monotonic` at which the clock of the rows' shard was 0."""
+
+
+def present_records(driver: Driver, prefix: bytes, timeout_s: float | None = None) -> Iterator[PresentPage]:
+    """Yields the records of Redis' databases below `prefix`, as of one moment. No scan shows them."""
+    backup_id = new_backup_id(driver.call(api_calls.fetch("GET", "/v1/cluster"), timeout_s))
     target = codec.query("/v1/backup", format=2, id=backup_id)
-    for shard in driver.call(api_calls.fetch("POST", target), None)["shards"]:
-        after: bytes | None = REDIS
-        while after is not None and after.startswith(REDIS):
-            rows, after, _ = driver.call(page(shard["id"], after, shard["revision"], 2), None)
-            keys = (KeyRow(*row) for row in rows)
-            yield from ([row.key, row.value, row.content_type] for row in keys if row.key.startswith(REDIS))
+    shards = driver.call(api_calls.fetch("POST", target), timeout_s)["shards"]
+    cut_s = kept_s = time.monotonic()
+    for index, shard in enumerate(shards):
+        after: bytes | None = prefix
+        while after is not None and after.startswith(prefix):
+            if time.monotonic() > kept_s + KEEPALIVE_S:
+                kept_s = time.monotonic()
+                for it in shards[index:]:
+                    target = codec.query(
+                        f"/v1/backup/{it['id']}/keepalive", revision=it["revision"], id=backup_id
+                    )
+                    driver.call(ApiCall(Kind.REPEATABLE, "PUT", target, codec.content), timeout_s)
+            rows, after, _ = driver.call(page(shard["id"], after, shard["revision"], 2), timeout_s)
+            if found := [row for row in starmap(KeyRow, rows) if row.key.startswith(prefix)]:
+                yield PresentPage(found, shard["revision"], cut_s - shard["clock_ms"] / 1000)
         release(driver, shard["id"], backup_id)
 
 

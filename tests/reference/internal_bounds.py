@@ -31,7 +31,8 @@ cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.options: RATE_MIN
 backup.requests: IN_FLIGHT_MAX TTL_MS_MIN
 backup.full.restoring: CLOCK_RATE_MAX
-backup.full.reverting: NAMED_MAX
+backup.undo.reverting: NAMED_MAX
+core.backup.undo: CHANGES_MAX MEMBERS_MAX TTL_MS_MAX
 cli.cluster.resize: UNAWARE_POLLS_MAX
 cli.cluster.shard: POLL_TIMEOUT_S_MIN
 cli.cluster.shard_count: SHARDS_MAX

@@ -70,3 +70,9 @@ found() {
   ready n1
   cd ..
 }
+
+# Before `start n1`: gives that node the etcd and Redis ports, at their clients' default addresses.
+with_ports() {
+  kvctl init --nodes 1 --host 10.0.0.1
+  sed -i 's/{id: n1, .*zone: a/&, etcd: "127.0.0.1:2379", resp: "127.0.0.1:6379"/' cluster.yaml
+}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from functools import partial
 from itertools import chain, starmap
 from pathlib import Path
@@ -17,11 +18,12 @@ from kvstore.backup import scratch
 from kvstore.backup.archive import moments
 from kvstore.backup.archive.catalog import Catalog, Restorable
 from kvstore.backup.archive.layout import ChangeFile
-from kvstore.backup.clocks import skew_text
+from kvstore.backup.clocks import measure_skew_ms, skew_text
 from kvstore.backup.errors import CheckFailed, checked
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.backup.full import files, holds
-from kvstore.backup.full.sources import OnBlock, no_progress
+from kvstore.backup.full.sources import OnBlock, Source, no_progress
+from kvstore.client.blocking.driver import Driver
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
 from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
@@ -70,6 +72,12 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
                 )
             yield moment
             return
+
+
+def local_time_s(source: Source, driver: Driver, report: OnEvent) -> float:
+    """The Unix time of a backup or moment by this machine's clock, which is compared with the cluster's."""
+    skew_ms = (source.cut.skew_ms if isinstance(source, Moment) else 0) - measure_skew_ms(driver, report)
+    return datetime.fromisoformat(source.manifest.created).timestamp() - skew_ms / 1000
 
 
 def _choose(catalog: Catalog, time_ms: int | None, report: OnEvent) -> tuple[Restorable, int]:

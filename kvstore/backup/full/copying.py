@@ -21,6 +21,7 @@ from kvstore.backup.full import files
 from kvstore.backup.full.files import PartFile, PartWriter
 from kvstore.backup.requests import (
     IN_FLIGHT_MAX,
+    KEEPALIVE_S,
     check_history,
     has_etcd,
     leases_at,
@@ -37,10 +38,6 @@ from kvstore.core.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, Back
 from kvstore.core.backup.pace import Pace
 from kvstore.core.backup.rows import LeaseRow
 from kvstore.errors import Compacted, RevisionInFuture
-
-KEEPALIVE_S = 30.0
-"""Interval between the requests that keep the backup's revisions from being compacted. After each request, a
-shard keeps its revision for four such intervals."""
 
 OpenPart = Callable[[BackupFile], PartWriter]
 

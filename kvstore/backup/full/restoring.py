@@ -27,7 +27,7 @@ from kvstore.backup.requests import (
 )
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
-from kvstore.core.backup.manifest import BackupFile, encode
+from kvstore.core.backup.manifest import BackupFile, ShardFile, encode
 from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, LeaseRow
 from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
@@ -35,6 +35,7 @@ from kvstore.rules.access import directory as directories
 from kvstore.rules.access.directory import EMPTY, Directory
 from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
 from kvstore.store.queues.layout import DUES, HOLDS, hold_in
+from kvstore.store.redis.space import dropped_key
 
 CLOCK_RATE_MAX = 1.1
 """Upper bound on the speed of a shard's replicated clock, relative to this machine's wall clock. Used to
@@ -51,9 +52,18 @@ ROWS_PER_STEP = 1000
 class Restorer:
     """Reads its source once. Raises Corrupt if that is damaged, before the step that opens the store.
 
-    The id of a restore from an archive ends with its moment, so that a later run can name it."""
+    The id of a restore from an archive ends with its moment, so that a later run can name it. With
+    `moment_s`, the Unix time of the backup by this machine's clock, keys keep their original deadlines."""
 
-    def __init__(self, driver: Driver, source: Source, report: OnEvent, is_of_archive: bool = False) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        source: Source,
+        report: OnEvent,
+        is_of_archive: bool = False,
+        moment_s: float | None = None,
+    ) -> None:
+        self._moment_s = moment_s
         self._is_of_archive = is_of_archive
         self._driver = driver
         self._source = source
@@ -127,7 +137,11 @@ class Restorer:
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)
-        backup_id = sha256(encode(manifest)).digest()[:16] + manifest.created.encode() * self._is_of_archive
+        # A restore must not be resumed with other deadlines than it began with.
+        plain, keeping = (sha256(encode(manifest) + each).digest()[:16] for each in (b"", b"deadlines"))
+        backup_id = (
+            plain if self._moment_s is None else keeping
+        ) + manifest.created.encode() * self._is_of_archive
         highest = max(part.revision for part in manifest.shards)
         # Revisions must not go back, and the old cluster may have issued more after the backup. So start at
         # 2**20 times the Unix time in seconds, which no cluster can have reached.
@@ -138,8 +152,13 @@ class Restorer:
         try:
             return self._driver.call(step, None)
         except InvalidArgument as error:
-            other = bytes.fromhex(error.fields.get("restore") or "")[16:]
-            if moment := re.match(rb"[0-9-]{10}T[0-9:.]{12}Z", other):
+            other = bytes.fromhex(error.fields.get("restore") or "")
+            if other.startswith(keeping if self._moment_s is None else plain):
+                way = f"{'with' if self._moment_s is None else 'without'} --keep-deadlines"
+                raise Misuse(
+                    f"this restore was begun {way}", "resume it so, or end it with --abort"
+                ) from error
+            if moment := re.match(rb"[0-9-]{10}T[0-9:.]{12}Z", other[16:]):
                 raise Misuse(
                     "a restore of another moment of an archive is under way, or was interrupted",
                     f"to resume it, give --at {moment[0].decode()} and its archive; or end it with --abort",
@@ -171,8 +190,9 @@ class Restorer:
                     holds += (
                         [row.key, row.value, part.clock_ms] for row in keys if hold_in(row.key, row.value)
                     )
-                    others = [row for row in keys if not _has_deadline_of_queue(row.key)]
-                    for step, rows in _steps(others, part.clock_ms, self._manifest.format, level):
+                    clock_ms = self._clock_of(part)
+                    others = [row for row in keys if self._is_restored(row, clock_ms)]
+                    for step, rows in _steps(others, clock_ms, self._manifest.format, level):
                         if len(sent) == IN_FLIGHT_MAX:
                             sent.popleft().result()
                         sent.append(threads.submit(send, step, rows))
@@ -190,6 +210,18 @@ class Restorer:
         if level < VERSIONS_LEVEL and self._manifest.format >= VERSIONS_FORMAT:
             self._report(Notice(f"below feature level {VERSIONS_LEVEL}, the keys' versions begin again at 1"))
 
+    def _clock_of(self, part: ShardFile) -> int:
+        """The time on the shard's clock from which the times to live count."""
+        age_s = 0 if self._moment_s is None else datetime.now(UTC).timestamp() - self._moment_s
+        return part.clock_ms + max(0, round(age_s * 1000))
+
+    def _is_restored(self, row: KeyRow, clock_ms: int) -> bool:
+        """An expired collection of Redis is restored, and expires at once: only that deletes its members."""
+        has_expired = self._moment_s is not None and row.due_ms is not None and row.due_ms <= clock_ms
+        if has_expired and dropped_key(row.key, row.value or b"") is None:
+            return False
+        return not _has_deadline_of_queue(row.key)
+
     def _holds_same_keys(self, stored: Iterable[Item], level: int) -> bool:
         """Whether `stored`, the cluster's keys, are the backup's keys with the same values and content types.
         Locks, elections and holds are ignored."""
@@ -205,9 +237,11 @@ class Restorer:
 
     def _summary_of_keys(self) -> tuple[int, int]:
         """Reads the rest of the backup, and returns the `_summary` of the keys that a restore writes."""
-        rows = (KeyRow(*row) for part in self._manifest.shards for row in self._rows(part))
+        rows = (
+            (KeyRow(*row), self._clock_of(part)) for part in self._manifest.shards for row in self._rows(part)
+        )
         summary = _summary(
-            [row.key, row.value, row.content_type] for row in rows if not _has_deadline_of_queue(row.key)
+            [row.key, row.value, row.content_type] for row, now in rows if self._is_restored(row, now)
         )
         self._source.finish()
         return summary
@@ -286,7 +320,7 @@ def _slices(rows: list[KeyRow]) -> Iterator[list[KeyRow]]:
 
 
 def _key_row(row: KeyRow, clock_ms: int, level: int) -> list[Any]:
-    """`clock_ms` is the clock of the key's shard at the backup."""
+    """`clock_ms` is the time on the clock of the key's shard from which its time to live counts."""
     ttl_ms = None if row.due_ms is None else max(TTL_MS_MIN, row.due_ms - clock_ms)
     fields = [row.key, row.value, row.content_type, row.lease, ttl_ms]
     return (

@@ -176,9 +176,13 @@ def _checked_time(context: click.Context, option: click.Parameter, text: str | N
 @click.option("--at", "at_ms", callback=_checked_time, metavar="TIME",
               help='The moment of an archive, with a zone or like "10m ago"; default: newest.')  # fmt: skip
 @click.option("--prefix", metavar="PREFIX", help="Set only the keys below PREFIX back, in a live cluster.")
-@click.option("--only-missing", is_flag=True, help="With --prefix: overwrite no key that exists.")
-@click.option("--delete-new", is_flag=True, help="With --prefix: delete the keys that the backup lacks.")
-@click.option("-y", "--yes", is_flag=True, help="With --prefix: do not ask.")
+@click.option("--etcd", "is_etcd", is_flag=True, help="With --prefix: the keys are those of the etcd port.")
+@click.option("--redis", "database", type=click.IntRange(0, 15), metavar="N",
+              help="Set Redis' database N back, or its keys below --prefix, in a live cluster.")  # fmt: skip
+@click.option("--only-missing", is_flag=True, help="In a live cluster: overwrite no key that exists.")
+@click.option("--delete-new", is_flag=True, help="In a live cluster: delete the keys that the backup lacks.")
+@click.option("-y", "--yes", is_flag=True, help="In a live cluster: do not ask.")
+@click.option("--keep-deadlines", is_flag=True, help="Let keys expire when they would have originally.")
 @click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @click.option("--partial", "is_partial", is_flag=True, help="Accept a backup that lacks some shards.")
 @rate_option
@@ -187,9 +191,12 @@ def restore(
     source: Path | str | None,
     at_ms: int | None,
     prefix: str | None,
+    is_etcd: bool,
+    database: int | None,
     only_missing: bool,
     delete_new: bool,
     yes: bool,
+    keep_deadlines: bool,
     abort: bool,
     is_partial: bool,
     rate: float | None,
@@ -198,16 +205,16 @@ def restore(
     Until the restore is complete, the cluster refuses other requests, even after restarts.
 
     If the command is interrupted, run it again to resume, or use --abort. Times to live count from the
-    restore, leases get their full TTL, and locks are free, except those of etcd's clients. Users and roles
-    are added to the cluster's own.
+    restore, unless you give --keep-deadlines. Leases get their full TTL, and locks are free, except those of
+    etcd's clients. Users and roles are added to the cluster's own.
 
     DIRECTORY may also be a file with a backup stream, or - for stdin. A pipe is verified while it is
     restored, and the cluster opens only if all of it was intact. From the directory of `kvctl backup follow`,
     it restores the last cut at or before --at, and says which.
 
-    With --prefix the cluster stays open, and keeps its other keys. The command shows what it would change,
-    and asks. It leaves alone a key that changes after that, and then exits with 4. It does not cover the
-    keys of the etcd and Redis ports.
+    With --prefix or --redis the cluster stays open, and keeps its other keys. The command shows what it would
+    change, and asks. It leaves alone a key that changes after that, and then exits with 4. Keys always keep
+    their deadlines here. `kvctl audit` shows the time for --at.
 
     \b
     Examples:
@@ -215,30 +222,37 @@ def restore(
       gpg --decrypt monday.gpg | kvctl backup restore -
       kvctl backup restore /backups/archive --at 2026-03-01T14:05:00+01:00
       kvctl backup restore /backups/archive --at "10m ago" --prefix user/
+      kvctl backup restore /backups/archive --at "10m ago" --redis 0
+      kvctl backup restore /backups/archive --at "10m ago" --etcd --prefix /config/
       kvctl backup restore --abort
     """
     if abort == (source is not None):
         raise click.UsageError("give either DIRECTORY or --abort")
-    if prefix is None and (only_missing or delete_new):
-        raise click.UsageError("--only-missing and --delete-new need --prefix")
+    if is_etcd and (prefix is None or database is not None):
+        raise click.UsageError("--etcd needs --prefix, and excludes --redis")
+    is_live = prefix is not None or database is not None
+    if not is_live and (only_missing or delete_new):
+        raise click.UsageError("--only-missing and --delete-new need --prefix or --redis")
     if source is None:
-        if at_ms is not None or prefix is not None:
-            raise click.UsageError("--abort empties the whole store, and takes neither --at nor --prefix")
-        warn_unused("with --abort", "rate", "is_partial", "yes")
+        if at_ms is not None or is_live:
+            raise click.UsageError(
+                "--abort empties the whole store, and takes neither --at nor --prefix nor --redis"
+            )
+        warn_unused("with --abort", "rate", "is_partial", "yes", "keep_deadlines")
         with _driver(settings) as driver:
             driver.call(restore_step("abort"), ABORT_S)
-    elif prefix is None:
+    elif not is_live:
         warn_unused("without --prefix", "yes")
         with _restorable(_path_of(source), at_ms, is_partial) as found:
-            _restore_all(settings, found, _path_of(source), rate)
+            _restore_all(settings, found, _path_of(source), rate, keep_deadlines)
     else:
-        from kvstore.backup.full import reverting
+        from kvstore.backup.undo import reverting
         from kvstore.cli.backup.prefix import check, revert
         from kvstore.cli.keys.kv import key_of
 
-        choices = reverting.Choices(key_of(prefix), only_missing, delete_new, rate)
-        check(choices, yes)
-        with _restorable(_path_of(source), at_ms, is_partial, choices.prefix) as found:
+        choices = reverting.Choices(key_of(prefix or ""), only_missing, delete_new, rate, is_etcd, database)
+        check(choices, prefix is not None, yes)
+        with _restorable(_path_of(source), at_ms, is_partial, choices.stored_prefix) as found:
             _warn_if_partial(found.manifest)
             with _resumable():
                 revert(settings, found, choices, yes, settings.timeout(REQUEST_S))
@@ -279,11 +293,16 @@ def _is_archive(path: Path) -> bool:
     return layout.is_archive(path)
 
 
-def _restore_all(settings: Settings, found: sources.Source, path: Path | None, rate: float | None) -> None:
+def _restore_all(
+    settings: Settings, found: sources.Source, path: Path | None, rate: float | None, keep_deadlines: bool
+) -> None:
+    from kvstore.backup.archive.folding import local_time_s
+
     is_of_archive = path is not None and layout.is_archive(path)
     with _driver(settings) as driver, Progress("restored", is_quiet=settings.is_quiet) as progress:
+        moment_s = local_time_s(found, driver, progress.report) if keep_deadlines else None
         try:
-            Restorer(driver, found, progress.report, is_of_archive).run(
+            Restorer(driver, found, progress.report, is_of_archive, moment_s).run(
                 _stored(settings), rate, sources.keys_again(found, path)
             )
         except Corrupt as error:

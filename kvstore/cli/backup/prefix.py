@@ -1,4 +1,4 @@
-"""`kvctl backup restore --prefix`: shows what would change, asks, and tells the outcome."""
+"""`kvctl backup restore` into a live cluster: shows what would change, asks, and tells the outcome."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from typing import Final
 
 import click
 
-from kvstore.backup.archive.folding import Moment
-from kvstore.backup.clocks import measure_skew_ms
-from kvstore.backup.full.reverting import PROTECTED, WRITES, Choices, Tally, compared
+from kvstore.backup.archive.folding import local_time_s
 from kvstore.backup.full.sources import Source
+from kvstore.backup.undo.http_keys import PROTECTED
+from kvstore.backup.undo.reverting import WRITES, Choices, Tally, compared
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.progress import Progress, show
-from kvstore.reserved import RESERVED
+from kvstore.client import codec
+from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.undo import UNDO_LEVEL
+from kvstore.reserved import ETCD, REDIS, RESERVED
 
 KINDS: Final = {
     "create": "missing now, to be created",
@@ -34,23 +37,26 @@ KINDS: Final = {
     "too_large": "not restored: above this cluster's limits",
     "over_quota": "not restored: a quota is full",
 }
+_OF_PORTS: Final = "give --etcd or --redis N, and the prefix as that port's clients see it"
 _DONE: Final = {"create": "created", "overwrite": "overwritten", "delete": "deleted"}
 
 
-def check(choices: Choices, is_confirmed: bool) -> None:
+def check(choices: Choices, has_prefix: bool, is_confirmed: bool) -> None:
     if choices.only_missing and choices.delete_new:
         raise click.UsageError("--only-missing and --delete-new exclude each other")
-    if not choices.prefix and (is_confirmed or not sys.stdin.isatty()):
+    if has_prefix and not choices.prefix and (is_confirmed or not sys.stdin.isatty()):
         raise Failure(
-            "an empty --prefix means ALL keys of the store, and may come from an unset variable",
+            f"an empty --prefix means ALL keys {_where(choices)}, and may come from an unset variable",
             exit_codes.USAGE,
             "name a prefix. To set all keys back, run it in a terminal without --yes",
         )
-    for prefix in filter(choices.prefix.startswith, PROTECTED):
+    for prefix in filter(choices.prefix.startswith, PROTECTED if choices.space == "http" else ()):
         raise Failure(
             f"--prefix cannot write keys below {prefix.decode()}: they {RESERVED[prefix].purpose}",
             exit_codes.USAGE,
-            "restore without --prefix into a spare cluster, and copy them from there",
+            _OF_PORTS
+            if prefix in (ETCD, REDIS)
+            else "restore without --prefix into a spare cluster, and copy them from there",
         )
 
 
@@ -68,25 +74,29 @@ def revert(
             output.warn(
                 f"the backup is of another cluster: {manifest.cluster} with the id {manifest.cluster_id}"
             )
-        skew_ms = source.cut.skew_ms if isinstance(source, Moment) else 0
-        choices = choices._replace(skew_ms=skew_ms - measure_skew_ms(client._driver, show))
-        reverter = stack.enter_context(compared(client, source, choices, timeout_s))
-        planned, done = reverter.planned, reverter.done
-        where = f"that begin with {output.printable(choices.prefix)!r}" if choices.prefix else "of the store"
-        if not planned.counts:
+        is_upgraded = cluster.get("feature_level", 0) >= UNDO_LEVEL
+        if choices.space != "http" and not is_upgraded:
+            problem = f"--etcd and --redis need feature level {UNDO_LEVEL}; nothing was changed"
             raise Failure(
-                f"the HTTP API has no keys {where}, neither now nor at {manifest.created}. --prefix does not "
-                "cover the keys of the etcd and Redis ports, although backups have them",
-                exit_codes.NOT_FOUND,
-                "check the prefix and the moment. For keys of those ports, restore without --prefix into a "
-                "spare cluster, and copy them from there",
+                problem, exit_codes.CHECK_FAILED, "upgrade the nodes, and run `kvctl cluster upgrade`"
             )
+        moment_s = local_time_s(source, client._driver, show)
+        reverter = stack.enter_context(compared(client, source, moment_s, choices, timeout_s))
+        planned, done, where = reverter.planned, reverter.done, _where(choices)
+        if not planned.counts:
+            raise _nothing_found(choices, manifest.created)
         if not (settings.is_quiet and is_confirmed):
             output.say(
                 "\n".join([f"The keys {where}, compared with {manifest.created}:", *_lines(planned, KINDS)])
             )
+        write_count = sum(planned.counts[kind] for kind in WRITES)
         if not is_confirmed:
-            _confirm(sum(planned.counts[kind] for kind in WRITES))
+            _confirm(write_count)
+        if write_count and is_upgraded:
+            target = codec.query(
+                "/v1/undo", space=choices.space, prefix=choices.prefix, moment=manifest.created
+            )
+            client._driver.call(ApiCall(Kind.REPEATABLE, "POST", target, codec.content), timeout_s)
         with Progress("restored", is_quiet=settings.is_quiet) as progress:
             reverter.write(progress.report)
     if not settings.is_quiet or done.counts.keys() - WRITES:
@@ -109,6 +119,26 @@ def revert(
         raise Failure(
             problem, exit_codes.CHECK_FAILED, "make room or raise it (`kvctl quota ls`), and run it again"
         )
+
+
+def _where(choices: Choices) -> str:
+    """Completes "the keys ..."."""
+    below = f"that begin with {output.printable(choices.prefix)!r}" if choices.prefix else ""
+    if choices.space == "http":
+        return below or "of the store"
+    owner = "the etcd port" if choices.is_etcd else f"Redis' database {choices.database}"
+    return f"of {owner} {below}".rstrip()
+
+
+def _nothing_found(choices: Choices, moment: str) -> Failure:
+    problem, step = (
+        f"no keys {_where(choices)}, neither now nor at {moment}",
+        "check the prefix and the moment",
+    )
+    if choices.space != "http":
+        return Failure(f"there are {problem}", exit_codes.NOT_FOUND, f"{step}; a prefix is no pattern")
+    step += f". For the keys of the etcd and Redis ports, {_OF_PORTS}"
+    return Failure(f"the HTTP API has {problem}", exit_codes.NOT_FOUND, step)
 
 
 def _confirm(count: int) -> None:

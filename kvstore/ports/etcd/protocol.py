@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar
 
 from kvstore.node.node import Node
+from kvstore.ports.etcd import undo_routes
 from kvstore.ports.etcd.import_route import routes
 from kvstore.ports.etcd.probe_paths import PROBE_PATHS
 from kvstore.ports.http.routes import bound
@@ -28,6 +29,7 @@ class EtcdProtocol:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.routes = [*bound(routes, lambda: self.service.imports).values()]
+        self.routes += bound(undo_routes.routes, lambda: self.service.undo).values()
 
     @cached_property
     def service(self) -> Etcd:

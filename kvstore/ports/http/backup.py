@@ -13,6 +13,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.shards import parse_shard
+from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backup import PIN_MS, BackupPage, Cut
 from kvstore.service.restore import RestoreProgress
 from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
@@ -120,6 +121,24 @@ async def restore(exchange: Exchange) -> None:
     if step.step not in ("begin", "end", "abort"):
         exchange.act.skip()
     exchange.reply(await exchange.service.restores.run(exchange, step))
+
+
+@routes.add(
+    "POST",
+    "/v1/undo",
+    parameters=(
+        Parameter("space", "bytes", "Whose keys: http, etcd, or redis with the database's number."),
+        Parameter("prefix", "bytes", "What the keys begin with."),
+        Parameter("moment", "bytes", "The time that they are set back to."),
+    ),
+    errors=(),
+    audit="undo",
+)
+def undo(exchange: Exchange) -> None:
+    """Note in the audit log that the caller begins to restore keys into the live cluster."""
+    exchange.caller.use(ADMIN)
+    exchange.act.note(**{name: exchange.query.get(name) for name in ("space", "prefix", "moment")})
+    exchange.reply({})
 
 
 def _format(query: api.Query) -> int:

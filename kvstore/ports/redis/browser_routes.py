@@ -67,7 +67,7 @@ async def redis_keys(browser: Callable[[], Browser], exchange: Exchange, databas
     """List the keys of a Redis database, with their types and sizes."""
     query = exchange.query
     found, cursor = await browser().keys(
-        exchange, _number_of(database), query.get("match", b"*"), query.get("cursor", b"")
+        exchange, database_in_path(database), query.get("match", b"*"), query.get("cursor", b"")
     )
     exchange.reply({"items": [_key_of(exchange, each) for each in found], "next": _text_of(cursor)})
 
@@ -86,7 +86,7 @@ async def redis_value(browser: Callable[[], Browser], exchange: Exchange, databa
     if "key" not in query:
         raise InvalidArgument("query parameter 'key' is missing", parameter="key")
     summary, members, cursor = await browser().read(
-        exchange, _number_of(database), query["key"], query.get("cursor", b"")
+        exchange, database_in_path(database), query["key"], query.get("cursor", b"")
     )
     rows = [
         {
@@ -98,7 +98,7 @@ async def redis_value(browser: Callable[[], Browser], exchange: Exchange, databa
     exchange.reply(_key_of(exchange, summary) | {"members": rows, "next": _text_of(cursor)})
 
 
-def _number_of(database: str) -> int:
+def database_in_path(database: str) -> int:
     return api.integer(database, "the database", 0, REDIS_DATABASES - 1)
 
 

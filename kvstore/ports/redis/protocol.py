@@ -14,6 +14,7 @@ from kvstore.errors import Fatal
 from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.node import Node
 from kvstore.ports.http.routes import bound
+from kvstore.ports.redis import undo_route
 from kvstore.ports.redis.browser_routes import routes
 from kvstore.reserved import REDIS, prefix_end
 from kvstore.service.backend import Backend
@@ -48,6 +49,7 @@ class RedisProtocol:
         self._host: Host | None = None
         self._started_s = backend.runtime.now()
         self.routes = [*bound(routes, lambda: self.browser).values()]
+        self.routes += bound(undo_route.routes, lambda: self.service.undo).values()
         backend.router.on_unlogged(peer.ForwardRedis, lambda *request: self.service.on_forwarded(*request))
 
     @cached_property

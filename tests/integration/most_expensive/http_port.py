@@ -14,6 +14,7 @@ import msgspec
 import redis
 
 from kvstore.base.config.settings import MIB
+from kvstore.core.backup.undo import CHANGES_MAX, MEMBERS_MAX
 from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
 from kvstore.rules.access import directory
 from kvstore.rules.experiments import document
@@ -288,6 +289,7 @@ def reports(http):
     http.keys()
     for name in (*REPORTS.split(), "upgrade"):
         http(name)
+    http("audit", limit=1000)
     http("console_file", "main.js")
     http("transfer", 0, body={"to": http("shard", 0)["replicas"][0]["node"]})
 
@@ -417,6 +419,20 @@ def imports(http):
     http("restore", body=step | {"step": "end"})
     for values in ([VALUE] * IN_A_BODY, [b""] * words):
         http("etcd_import", body={"items": [[b"%d" % number, value] for number, value in enumerate(values)]})
+
+
+@CASES.add("undo", "etcd_undo", "etcd_lease", "redis_undo")
+def undos(http):
+    http("undo", prefix="u" * 1024)
+    http("etcd_lease", "{etcd}" + "1" * 16)
+    large = [{"key": b"undo/%d" % number, "value": b"\0" + VALUE} for number in range(IN_A_BODY)]
+    http("etcd_undo", body={"changes": large})
+    http("redis_undo", 14, body={"changes": large})
+    members = [[b"m%d" % number, b""] for number in range(MEMBERS_MAX)]
+    count = min(CHANGES_MAX, http.nodes.size.words // MEMBERS_MAX + 1)
+    http("redis_undo", 14, body={"changes": [{"key": b"k", "stage": b"s", "members": members}] * count})
+    with closing(redis.Redis.from_url(url_of(http.nodes.cluster, http.nodes.asked, 14))) as client:
+        client.flushdb()
 
 
 @CASES.add("redis_keys", "redis_value")

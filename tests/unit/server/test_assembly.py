@@ -14,6 +14,8 @@ OF_PROTOCOLS = ("kvstore.ports.etcd.", "kvstore.ports.redis.", "lupa", "h2", "hp
 DECLARATIONS = {
     "kvstore.ports.etcd.protocol",
     "kvstore.ports.etcd.import_route",
+    "kvstore.ports.etcd.undo_routes",
+    "kvstore.ports.redis.undo_route",
     "kvstore.ports.etcd.probe_paths",
     "kvstore.ports.redis.protocol",
     "kvstore.ports.redis.browser_routes",

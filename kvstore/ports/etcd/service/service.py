@@ -10,6 +10,7 @@ from kvstore.ports.etcd.service.leases import EtcdLeases
 from kvstore.ports.etcd.service.logins import Logins
 from kvstore.ports.etcd.service.queues import Queues
 from kvstore.ports.etcd.service.space import Space
+from kvstore.ports.etcd.service.undo import Undo
 from kvstore.ports.etcd.service.watches import Watches
 from kvstore.service.backend import Backend
 
@@ -24,5 +25,6 @@ class Etcd:
         self.queues = Queues(backend, self.space, self.keys, self.leases, self.watches)
         self.leader_probe = LeaderProbe(backend, self.space)
         self.imports = Imports(backend, self.space)
+        self.undo = Undo(backend, self.keys, self.leases)
         self.cluster = Cluster(backend, self.space)
         self.logins = Logins(backend)

@@ -28,7 +28,7 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
     mark = database.records.mark()
     database.reply_bytes, expired_count = 0, len(database.expired)
     try:
-        command = lookup(words)
+        command = lookup(words, True)
         if command.handler is None:
             raise CommandError(f"ERR '{command.name}' belongs to the connection, and is not allowed here")
         if command.level:

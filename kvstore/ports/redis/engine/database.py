@@ -79,6 +79,11 @@ class Collection(Struct):
         return layout.ORDER + self.id
 
 
+def is_value(value: bytes) -> bool:
+    """Whether this can be the record of a key: a string, or the header of a collection."""
+    return value.startswith(_STRING) or (len(value) >= _HEADER.size and value[0] <= max(Kind))
+
+
 def size_of(record: Record | None) -> int:
     """Returns the number of members in the record of a collection's key, or 0 if there is no record."""
     return 0 if record is None else int(_HEADER.unpack_from(record[0])[2])

@@ -20,7 +20,7 @@ from kvstore.ports.redis.engine.table import Arguments, Command
 
 SETTING: Final = b"notify-keyspace-events"
 _EVENTS_OF_CLASS: Final = {
-    "g": "del expire persist rename_from rename_to copy_to",
+    "g": "del expire persist rename_from rename_to copy_to restore",
     "$": "set setrange append incrby incrbyfloat setbit pfadd",
     "l": "lpush rpush lpop rpop linsert lset lrem ltrim sortstore",
     "s": "sadd srem spop sinterstore sunionstore sdiffstore",

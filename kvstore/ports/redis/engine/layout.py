@@ -61,6 +61,11 @@ def dropped_key(value: bytes) -> bytes | None:
     return None if value[0] == Kind.STRING else DROPPED + value[1 : 1 + ID_BYTES]
 
 
+def without_id(record: bytes) -> bytes:
+    """Takes the id out of a collection's header, or out of the key of one of its members."""
+    return record[:1] + record[1 + ID_BYTES :]
+
+
 def end_of(prefix: bytes) -> bytes:
     """Returns the smallest key that is greater than every key with this prefix."""
     stem = prefix.rstrip(b"\xff")

@@ -67,6 +67,8 @@ class Command(Struct, frozen=True):
 
 
 COMMANDS: Final[dict[bytes, Command]] = {}
+INTERNAL: Final[dict[bytes, Command]] = {}
+"""The commands that only nodes send. To clients and scripts they are unknown."""
 _CONTAINERS: Final[set[bytes]] = set()
 
 
@@ -101,7 +103,7 @@ def declare(
     )
 
 
-def lookup(words: Arguments) -> Command:
+def lookup(words: Arguments, may_be_internal: bool = False) -> Command:
     """Finds the command that `words` call. Raises `CommandError` if it is unknown, or the arity is wrong."""
     name = words[0].lower()
     found = COMMANDS.get(name)
@@ -114,7 +116,9 @@ def lookup(words: Arguments) -> Command:
         elif found is None:
             raise wrong_arity(name.decode())
     elif found is None or found.name_words > 1:
-        raise _unknown(words)
+        if not (may_be_internal and name in INTERNAL):
+            raise _unknown(words)
+        found = INTERNAL[name]
     if len(words) != found.arity and not 0 < -found.arity <= len(words):
         raise wrong_arity(found.name)
     return found

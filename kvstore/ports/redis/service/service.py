@@ -17,6 +17,7 @@ from kvstore.ports.redis.service.origin.script_store import ScriptStore
 from kvstore.ports.redis.service.origin.sender import EndWait, Sender
 from kvstore.ports.redis.service.routing import Routing
 from kvstore.ports.redis.service.scripts import Interpreter, Scripts
+from kvstore.ports.redis.service.undo import Undo
 from kvstore.ports.redis.service.wire import NATIVE_DB, Pipeline
 from kvstore.reserved import REDIS
 from kvstore.rules.access.caller import UNRESTRICTED
@@ -37,6 +38,7 @@ class Redis:
         self.on_forwarded = routing.on_forwarded
         sender = Sender(backend, routing)
         self._script_store = ScriptStore(backend, sender)
+        self.undo = Undo(backend, sender)
         self._native = NativeSender(backend, sender)
 
     def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:

@@ -8,7 +8,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from kvstore.backup import clocks
-from kvstore.backup.full import copying, reverting
+from kvstore.backup.full import copying
+from kvstore.backup.undo import reverting
 from kvstore.client import Client
 from tests.support.live_cluster import problem
 
@@ -157,11 +158,8 @@ def test_an_empty_prefix_is_never_confirmed_in_advance(run, kv, backup):
     assert "repeat with --yes" not in revert(run, backup, prefix="").stderr
 
 
-def test_a_prefix_without_keys_says_that_the_ports_are_not_covered(run, backup):
-    assert (
-        "does not cover the keys of the etcd and Redis ports"
-        in revert(run, backup, prefix="/registry/").stderr
-    )
+def test_a_prefix_without_keys_names_the_options_for_the_ports(run, backup):
+    assert "give --etcd or --redis N" in revert(run, backup, prefix="/registry/").stderr
 
 
 @pytest.mark.parametrize(("creator_days", "restorer_days"), [(-1, 0), (0, 1), (1, -1)])

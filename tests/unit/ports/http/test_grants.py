@@ -142,6 +142,10 @@ ROWS: dict[str, Row] = {
     "metrics": Row("/metrics", "metrics", "limit"),
     "txn": Row("/v1/txn", "write app/", "write apq/", {"then": [OP]}),
     "etcd_import": Row("/v1/etcd/import", "etcd-write a", "etcd-write b", {"items": [["YQ==", ""]]}),
+    "undo": plain("/v1/undo", "admin"),
+    "etcd_undo": Row("/v1/etcd/undo", "admin", "etcd-write a", {"changes": []}),
+    "etcd_lease": plain("/v1/etcd/leases/%7Betcd%7D0000000000000001", "admin"),
+    "redis_undo": Row("/v1/redis/3/undo", "admin", "redis 3", {"changes": []}),
     "redis_keys": Row("/v1/redis/3/keys", "redis 3", "redis 4"),
     "redis_value": Row("/v1/redis/3/value?key=a", "redis 3", "read"),
     # The operations of these routes are authorized one by one; see the tests below.

@@ -14,6 +14,7 @@ from kvstore.ports.redis.engine.commands import (
     sorting,
     streams,
     strings,
+    undo,
 )
 
 __all__ = [
@@ -30,4 +31,5 @@ __all__ = [
     "sorting",
     "streams",
     "strings",
+    "undo",
 ]

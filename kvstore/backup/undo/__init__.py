@@ -1,0 +1,1 @@
+"""Sets keys of a live cluster back to those of a backup."""

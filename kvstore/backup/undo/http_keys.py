@@ -1,0 +1,93 @@
+"""The HTTP API's keys, as a `Space`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.backup.requests import TTL_MS_MIN
+from kvstore.backup.undo.space import Found, OnSent, Saved, Write
+from kvstore.client import op
+from kvstore.client.blocking.client import Client
+from kvstore.client.item import Item
+from kvstore.client.op import Operation
+from kvstore.core.backup.undo import Outcome
+from kvstore.errors import Conflict, KeyNotFound, LeaseNotFound, QuotaExceeded, TooLarge
+from kvstore.reserved import RESERVED
+
+PROTECTED: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
+
+
+@dataclass
+class HttpKeys:
+    client: Client
+    prefix: bytes
+    timeout_s: float
+    on_reserved: Callable[[bytes], None]
+
+    def keys_in(self, records: Iterator[Saved]) -> Iterator[Saved]:
+        for record in records:
+            if record.key.startswith(PROTECTED):
+                self.on_reserved(record.key)
+            else:
+                yield record
+
+    def digest_of(self, key: Saved) -> bytes:
+        return digest(key)
+
+    def scan(self) -> Iterator[Found]:
+        for item in self.client.scan(prefix=self.prefix, with_ttl=True, timeout=self.timeout_s):
+            if not item.key.startswith(PROTECTED):
+                yield Found(item.key, digest(item), item.revision, item.ttl_s)
+
+    def is_alive(self, lease: str) -> bool:
+        try:
+            self.client.lease_info(lease, timeout=self.timeout_s)
+        except LeaseNotFound:
+            return False
+        return True
+
+    def write(self, writes: list[Write], on_sent: OnSent) -> list[Outcome]:
+        operations = list(map(_operation, writes))
+        with self.client.batch(check=False, timeout=self.timeout_s) as batch:
+            for operation in operations:
+                batch.add(operation)
+        on_sent(sum(each.bytes_count for each in operations))
+        return [_outcome_of(each.pending.error) for each in operations]
+
+
+def digest(item: Saved | Item) -> bytes:
+    return sha256(msgspec.msgpack.encode([item.value, item.content_type, item.lease])).digest()
+
+
+def _operation(write: Write) -> Operation[Any]:
+    if write.value is None:
+        return op.delete(write.key, if_revision=write.revision)
+    return op.put(
+        write.key,
+        write.value,
+        ttl=None if write.ttl_s is None else max(write.ttl_s, TTL_MS_MIN / 1000),
+        lease=write.lease,
+        content_type=write.content_type,
+        if_revision=write.revision,
+        if_absent=write.revision is None,
+    )
+
+
+def _outcome_of(error: BaseException | None) -> Outcome:
+    match error:
+        case None:
+            return "written"
+        case Conflict() | KeyNotFound():
+            return "raced"
+        case LeaseNotFound():
+            return "lease_ended"
+        case TooLarge():
+            return "too_large"
+        case QuotaExceeded():
+            return "over_quota"
+    raise error

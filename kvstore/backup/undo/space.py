@@ -1,0 +1,81 @@
+"""What `reverting.py` needs of a port's keys. They are named as that port's clients see them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from kvstore.client import api_calls, codec
+from kvstore.client.blocking.client import Client
+from kvstore.client.plan import ApiCall, Kind
+from kvstore.core.backup.undo import EtcdChange, Outcome, RedisChange, Undone
+from kvstore.errors import TooLarge
+
+
+class Saved(NamedTuple):
+    key: bytes
+    value: bytes
+    content_type: str | None
+    lease: str | None
+    deadline_s: float | None
+    """Unix time."""
+
+
+class Found(NamedTuple):
+    """A key of the live cluster."""
+
+    key: bytes
+    digest: bytes
+    revision: int
+    ttl_s: float | None
+
+
+class Write(NamedTuple):
+    key: bytes
+    revision: int | None
+    """That of `Found`, or None if the key must be absent."""
+    value: bytes | None
+    """None deletes the key."""
+    content_type: str | None
+    lease: str | None
+    ttl_s: float | None
+
+
+OnSent = Callable[[int], None]
+"""Gets the bytes of each request, and may sleep."""
+
+
+class Space(Protocol):
+    def keys_in(self, records: Iterator[Saved]) -> Iterator[Saved]:
+        """Reads all `records`, which have their stored keys, and yields the keys that are wanted."""
+
+    def digest_of(self, key: Saved) -> bytes:
+        """It equals that of `Found` if all but the deadlines are the same."""
+
+    def scan(self) -> Iterator[Found]: ...
+
+    def is_alive(self, lease: str) -> bool: ...
+
+    def write(self, writes: list[Write], on_sent: OnSent) -> list[Outcome]: ...
+
+
+def send_changes(
+    client: Client, route: str, changes: Sequence[EtcdChange | RedisChange], timeout_s: float, on_sent: OnSent
+) -> list[Outcome]:
+    """A repeated request does no harm: it reports the keys that its first attempt wrote as `raced`."""
+    if not changes:
+        return []
+    body = msgspec.msgpack.encode({"changes": changes})
+    headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
+    call = ApiCall(Kind.REPEATABLE, "POST", route, codec.content, body, headers, is_long=True)
+    try:
+        answer = client._driver.call(call, timeout_s)
+    except TooLarge:
+        if not (half := len(changes) // 2):
+            return ["too_large"]
+        halves = changes[:half], changes[half:]
+        return [it for each in halves for it in send_changes(client, route, each, timeout_s, on_sent)]
+    on_sent(len(body))
+    return msgspec.convert(answer, Undone).outcomes

@@ -1,0 +1,55 @@
+"""Sets keys of a Redis database back, for `kvctl backup restore --redis`. This works without the port."""
+
+from __future__ import annotations
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.backup.undo import UNDO_LEVEL, Outcome, RedisChange
+from kvstore.errors import DiskFull, InvalidArgument, OutcomeUnknown, ReadOnly
+from kvstore.ports.redis.engine import layout
+from kvstore.ports.redis.engine.commands.undo import NAME, RACED
+from kvstore.ports.redis.engine.database import is_value
+from kvstore.ports.redis.service.error_replies import ABORTED
+from kvstore.ports.redis.service.origin.sender import Sender
+from kvstore.ports.redis.service.wire import CommandOrMulti, Multi, Pipeline, Watch, pack
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+
+
+class Undo:
+    def __init__(self, backend: Backend, sender: Sender) -> None:
+        self._guard = backend.guard
+        self._sender = sender
+
+    async def run(self, context: Context, database: int, changes: list[RedisChange]) -> list[Outcome]:
+        """Each change is atomic. Some may have been written before an error."""
+        context.caller.use(ADMIN)
+        self._guard.check_level(UNDO_LEVEL, "a restore into a live Redis database")
+        commands = list(map(_command_of, changes))
+        outcomes: list[Outcome] = []
+        while rest := commands[len(outcomes) :]:
+            replies: Promise[list[bytes]] = Promise()
+            self._sender.run(Pipeline(database, 2, rest), context.deadline, replies.resolve)
+            outcomes += map(_outcome_of, await replies)
+        return outcomes
+
+
+def _command_of(change: RedisChange) -> CommandOrMulti:
+    has_members = all(key.startswith((layout.MEMBERS, layout.ORDER)) for key, _ in change.members)
+    if not has_members or not (change.value is None or is_value(change.value)):
+        raise InvalidArgument("expected the records of a Redis key, as a backup has them")
+    return Multi([[NAME, pack(change)]], [Watch(change.key, change.revision)] if change.revision else [])
+
+
+def _outcome_of(reply: bytes) -> Outcome:
+    own = reply.removeprefix(b"*1\r\n")
+    if own.startswith(b"+"):
+        return "written"
+    if own.startswith((*ABORTED, b"-" + RACED, b"-WRONGTYPE")):
+        return "raced"
+    if own.startswith(b"-OOM quota"):
+        return "over_quota"
+    code, _, detail = own[1:-2].decode(errors="replace").partition(" ")
+    if code == "ERR" and "_bytes_max" in detail:
+        return "too_large"
+    raise {"OOM": DiskFull, "READONLY": ReadOnly}.get(code, OutcomeUnknown)(detail)

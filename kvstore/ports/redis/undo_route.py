@@ -1,0 +1,35 @@
+"""The route with which `kvctl backup restore --redis` sets keys back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from kvstore.core.backup.undo import RedisChanges, Undone
+from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.routes import Routes
+from kvstore.ports.redis.browser_routes import database_in_path
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.service.undo import Undo
+
+routes = Routes()
+
+
+@routes.add(
+    "POST",
+    "/v1/redis/{database}/undo",
+    body=RedisChanges,
+    body_limit="batch_bytes_max",
+    answers={200: ("What became of each change.", Undone)},
+    errors=(409, 413, 501, 503, 504, 507),
+    audit="redis undo",
+)
+async def redis_undo(undo: Callable[[], Undo], exchange: Exchange, database: str) -> None:
+    """Replace keys of a Redis database by a backup's, each unless it has changed. In JSON, bytes are
+    base64."""
+    changes = exchange.body(RedisChanges, 'an object with "changes"').changes
+    outcomes = await undo().run(exchange, database_in_path(database), changes)
+    of_keys = (outcome for it, outcome in zip(changes, outcomes, strict=True) if it.value or not it.stage)
+    exchange.act.totals.update(of_keys)
+    exchange.reply(Undone(outcomes))
