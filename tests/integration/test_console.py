@@ -376,6 +376,12 @@ def test_queues_show_their_counts_and_their_names_as_text(page, api):
     expect(cells).to_have_text([f"é{MARKUP}", "2", re.compile(r"\d s"), "1", "1"])
 
 
+def test_the_audit_page_shows_a_deleted_prefix_as_text(page, api):
+    api("DELETE", "/v1/kv?confirm=*&prefix=" + quote(f"audited{MARKUP}", safe=""))
+    page.goto("#/audit?match=audited")
+    shows(page, f"delete range prefix=audited{MARKUP} deleted=0")
+
+
 def test_a_standby_has_a_banner_until_it_is_promoted(page, api):
     info = api("GET", "/v1/info") | {"standby": msgspec.to_builtins(StandbyRow(MARKUP, 1, 1.5))}
     page.route("**/v1/info", lambda route: route.fulfill(json=info))

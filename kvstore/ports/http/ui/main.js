@@ -72,7 +72,7 @@ function show() {
       "a",
       { href: address(each), "aria-current": each === section && "page" },
       title,
-      h("kbd", { "aria-hidden": "true" }, (at + 1) % 10),
+      at < 10 && h("kbd", { "aria-hidden": "true" }, (at + 1) % 10),
     );
   patch(nav, Object.entries(MENU).map(link));
   main.replaceChildren();

@@ -1,4 +1,4 @@
-"""Planted bugs by which a copy differs from its source. Random seeds find them all."""
+"""Planted bugs by which a copy differs from its source."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from kvstore.backup.full import restoring
+from kvstore.node.telemetry.audit import Act, AuditLog
 from kvstore.ports.redis.service.execution.executor import NotRun, Stopped
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.rules.access.directory import Directory
@@ -93,4 +94,21 @@ def stream_thins_transactions() -> Iterator[None]:
 )
 def standby_waits_for_a_flush() -> Iterator[None]:
     with patch.object(Overlay, "hide_keys", side_effect=Stopped(NotRun.FLUSHING)):
+        yield
+
+
+@planted(
+    0,
+    "an audit line has the time at which its act ended, so a restore to it undoes nothing",
+    shown_by="tests/sim/stories/service/test_audit.py::test_the_time_precedes_a_slow_act",
+    sign="not the time of the request",
+)
+def audit_time_follows_the_act() -> Iterator[None]:
+    add = AuditLog.add
+
+    def add_late(self: AuditLog, act: Act) -> None:
+        act.time_ms = int(self._runtime.wall_s() * 1000)
+        add(self, act)
+
+    with patch.object(AuditLog, "add", add_late):
         yield

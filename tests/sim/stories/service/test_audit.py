@@ -59,16 +59,14 @@ def test_below_level_4_a_node_shows_only_its_own() -> None:
     assert (len(_lines(script)), _recent(script)["missing"]) == (1, [N2, N3])
 
 
-def test_the_time_precedes_a_slow_act_whose_outcome_is_unknown() -> None:
+def test_the_time_precedes_a_slow_act() -> None:
     script = _started()
     script.part(N1)
     sent_ms = script.process(N1).api.service.backend.runtime.wall_s() * 1000
     script.ask(N1, "DELETE", "/v1/queues/q", headers={"KV-Timeout": "300ms"})
     [line] = _recent(script)["lines"]
-    assert (moments.parse(line["time"], 0), line["outcome"]) == (
-        pytest.approx(sent_ms, abs=20),
-        audit.UNKNOWN,
-    )
+    assert abs(moments.parse(line["time"], 0) - sent_ms) < 20, "it is not the time of the request"
+    assert line["outcome"] == audit.UNKNOWN
 
 
 @pytest.mark.parametrize(
