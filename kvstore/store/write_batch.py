@@ -336,12 +336,16 @@ class WriteBatch:
         for key, record in self.scan(keys.change_part(revision, 1), keys.change(revision + 1)):
             yield key, (self.engine.get(key) or b"") if record is _WRITTEN_AHEAD else record
 
-    def skip_to(self, revision: int) -> None:
-        """Advances the revision to at least `revision`, and marks all earlier revisions as compacted."""
+    def advance_to(self, revision: int) -> None:
+        """Advances the revision to at least `revision`. The change log has no record for those skipped."""
         self.close_changes()
         self.revision = max(self.revision, revision)
-        self.compacted = self.revision
         self._first_revision = self.revision + 1
+
+    def skip_to(self, revision: int) -> None:
+        """Like `advance_to`, and marks all earlier revisions as compacted."""
+        self.advance_to(revision)
+        self.compacted = self.revision
 
     def finish_entry(self, index: int, term: int) -> Steps[None]:
         """Adds the entry's writes to the state hash and begins the next entry."""

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.store import MemoryEngines, commands, ops
+from kvstore.store.etcd.ops import EtcdAdvance
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
 from kvstore.store.queues import ops as queues
@@ -69,11 +70,12 @@ TIMELINE_OPS: dict[str, commands.Op] = {
     "timeline-begin": BeginTimeline(7),
     "timeline-again": BeginTimeline(8),
 }
+ADVANCE_OPS: dict[str, commands.Op] = {"etcd-advance": EtcdAdvance(500), "etcd-advanced": EtcdAdvance(500)}
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS, QUEUE_OPS)
+    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS, QUEUE_OPS, ADVANCE_OPS)
     return {name: line for sample in samples for name, line in applied(sample).items()}
 
 

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
     items: list[Annotated[list[bytes], msgspec.Meta(min_length=2, max_length=2)]]
     """Each is a key, as etcd's clients see it, and its value."""
+    deletes: list[bytes] = []
+    """Keys to delete after the puts."""
+    source_revision: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The puts and all later writes get revisions above this one."""
 
 
 class Imported(TypedDict):
@@ -39,6 +43,11 @@ routes = Routes()
 async def etcd_import(imports: Callable[[], Imports], exchange: Exchange) -> None:
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
     body = exchange.body(EtcdKeys, 'an object like {"items": [[KEY, VALUE]]}')
-    await imports().put(exchange, [(key, value) for key, value in body.items])
+    pairs = [(key, value) for key, value in body.items]
+    await imports().write(exchange, pairs, body.deletes, body.source_revision)
     exchange.act.totals["keys"] = len(body.items)
+    if body.deletes:
+        exchange.act.totals["deleted"] = len(body.deletes)
+    if body.source_revision:
+        exchange.act.note(source_revision=body.source_revision)
     exchange.reply(Imported(imported=len(body.items)))

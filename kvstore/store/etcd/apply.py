@@ -8,7 +8,15 @@ import msgspec
 
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.evaluation import Evaluation
-from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import (
+    EtcdAdvance,
+    EtcdCompact,
+    EtcdLargeShrink,
+    EtcdLargeTxn,
+    EtcdOpen,
+    EtcdShrink,
+    EtcdTxn,
+)
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import (
@@ -16,7 +24,6 @@ from kvstore.store.format.records import (
     CHANGE_DELETE,
     CHANGE_PUT,
     NO_ATTRIBUTES,
-    NO_FLOOR,
     KeySpace,
     key_space_of,
 )
@@ -32,13 +39,27 @@ PART_CHANGES: Final = 500
 
 @applies(EtcdOpen)
 def _apply_open(batch: WriteBatch, op: EtcdOpen) -> Result:
-    space = key_space_of(batch.get(keys.ETCD))
-    floor = NO_FLOOR if space is None else space.floor
-    batch.writes[keys.ETCD] = KeySpace(op.history_revisions, op.history_ms, floor).pack()
+    space = key_space_of(batch.get(keys.ETCD)) or KeySpace(0, 0)
+    batch.writes[keys.ETCD] = KeySpace(op.history_revisions, op.history_ms, space.floor, space.gap).pack()
     if not batch.revision:
-        # The change log has a change for every revision.
-        batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
+        _log_blank(batch)
     return [OK, batch.revision]
+
+
+@applies(EtcdAdvance)
+def _apply_advance(batch: WriteBatch, op: EtcdAdvance) -> Result:
+    if batch.revision <= op.source_revision:
+        space = key_space_of(batch.get(keys.ETCD)) or KeySpace(0, 0)
+        gap = batch.revision, op.source_revision + 1
+        batch.writes[keys.ETCD] = msgspec.structs.replace(space, gap=gap).pack()
+        batch.advance_to(op.source_revision)
+        _log_blank(batch)
+    return [OK, batch.revision]
+
+
+def _log_blank(batch: WriteBatch) -> None:
+    """Takes a revision. The change log must reach the newest one."""
+    batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
 
 
 @applies(EtcdLargeShrink)

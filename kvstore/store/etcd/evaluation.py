@@ -17,7 +17,7 @@ from kvstore.store.etcd import selection, tree
 from kvstore.store.etcd.space import PREFIX, KeyValue, lease_id, row_of, stored_range
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import NO_ATTRIBUTES, NO_FLOOR, Attributes, key_space_of
+from kvstore.store.format.records import NO_ATTRIBUTES, NO_FLOOR, Attributes, KeySpace, key_space_of
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
 from kvstore.store.results import (
@@ -186,9 +186,12 @@ class Evaluation:
         tablet = self._tablet
         if revision > tablet.revision:
             raise Refusal(IN_FUTURE, tablet.revision)
-        floor = floor_of(tablet.get(keys.ETCD), tablet.compacted)
+        space = key_space_of(tablet.get(keys.ETCD))
+        floor = floor_of(space, tablet.compacted)
         if revision < floor:
             raise Refusal(COMPACTED, floor)
+        if space and space.gap and space.gap[0] < revision < space.gap[1]:
+            raise Refusal(COMPACTED, space.gap[1])
 
     def _lease(self, number: int) -> bytes:
         """Returns the `Attributes.lease` of a key that has this lease."""
@@ -328,8 +331,6 @@ class Evaluation:
             raise Refusal(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
 
 
-def floor_of(record: bytes | None, compacted: int) -> int:
-    """The oldest revision that etcd's clients may read. `record` is `keys.ETCD`, and `compacted` the oldest
-    revision that the shard still has."""
-    space = key_space_of(record)
+def floor_of(space: KeySpace | None, compacted: int) -> int:
+    """The oldest revision that etcd's clients may read. `compacted` is the oldest that the shard has."""
     return max(NO_FLOOR if space is None else space.floor, compacted or NO_FLOOR)

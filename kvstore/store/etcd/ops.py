@@ -24,6 +24,7 @@ ETCD_RENEW_GENERATION: Final = 37
 ETCD_REVOKE_GENERATION: Final = 38
 ETCD_LARGE_TXN: Final = 53
 ETCD_LARGE_SHRINK: Final = 54
+ETCD_ADVANCE: Final = 55
 
 
 class EtcdOpen(BaseOp[RevisionResult], frozen=True, tag=ETCD_OPEN):
@@ -98,6 +99,14 @@ class EtcdCompact(BaseOp[RevisionResult], frozen=True, tag=ETCD_COMPACT):
 
     SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK)
     revision: Int64
+
+
+class EtcdAdvance(BaseOp[RevisionResult], frozen=True, tag=ETCD_ADVANCE):
+    """Takes the shard above the revision of an etcd whose keys are imported. The history stays, so watches
+    and followers go on."""
+
+    SPEC = Spec(level=4)
+    source_revision: Count
 
 
 class RenewedResult(RevisionResult):

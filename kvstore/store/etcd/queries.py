@@ -118,6 +118,12 @@ class State(Fields):
     """The oldest revision that may be read or watched; negative if none has been compacted."""
     history_limits: list[int] | None
     """The fields of the latest `EtcdOpen`, or None if there was none."""
+    gap: list[int] | None = None
+    """`KeySpace.gap`. An answer ends before it if there is none, as earlier releases expect."""
+
+    def floor_for_watch(self, start: int) -> int:
+        """A watch that starts inside the gap comes from another etcd, and has missed changes there."""
+        return max(self.floor, self.gap[1]) if self.gap and start > self.gap[0] + 1 else self.floor
 
 
 @since_level(2)
@@ -125,10 +131,10 @@ class EtcdState(Query[State], frozen=True, tag="etcd_state"):
     READS_KEYS = True
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
-        record = engine.get(keys.ETCD)
-        space = key_space_of(record)
+        space = key_space_of(engine.get(keys.ETCD))
         limits = None if space is None else [space.history_revisions, space.history_ms]
-        return State(meta.revision, floor_of(record, meta.compacted), limits).as_list()
+        answer = [meta.revision, floor_of(space, meta.compacted), limits]
+        return [*answer, list(space.gap)] if space and space.gap else answer
 
 
 class _Applied:

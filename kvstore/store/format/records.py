@@ -232,9 +232,12 @@ class KeySpace(msgspec.Struct, frozen=True, array_like=True):
     history_ms: int
     floor: int = NO_FLOOR
     """The revision of the latest Compact. Reads below it are refused even if the shard still has them."""
+    gap: tuple[int, int] | None = None
+    """The revisions before and after the latest `EtcdAdvance`. Those between them were another etcd's."""
 
     def pack(self) -> bytes:
-        return _encode(self)
+        """Without a gap, these are the bytes that replicas of earlier releases write."""
+        return _encode(self if self.gap else msgspec.structs.astuple(self)[:-1])
 
 
 _decode_key_space = msgspec.msgpack.Decoder(KeySpace).decode

@@ -104,9 +104,10 @@ class _Holds(NamedTuple):
         last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
         before = last + 1 if following is record else following.first_revision
         if last > through:
-            if not _is_beyond(before, since_ms, now, limits):
+            since = _aged_from(before, etcd)
+            if not _is_beyond(since, since_ms, now, limits):
                 return False
-            if etcd and before > etcd.floor and not _is_beyond(before, since_ms, now, etcd):
+            if etcd and before > etcd.floor and not _is_beyond(since, since_ms, now, etcd):
                 return False
             if self.followers and _holds_back(self.followers.values(), before, now.clock_ms):
                 return False
@@ -225,6 +226,11 @@ def _records(scan: Scan, start: bytes) -> Iterator[_Record]:
             yield _Record(key, revision, records.unpack_change_head(record))
         else:
             return
+
+
+def _aged_from(revision: int, etcd: KeySpace | None) -> int:
+    """The revisions that an import has skipped do not age the history before them."""
+    return max(revision, etcd.gap[1]) if etcd and etcd.gap else revision
 
 
 def _is_beyond(revision: int, since_ms: int, now: WriteBatch | Meta, limits: StoreLimits | KeySpace) -> bool:

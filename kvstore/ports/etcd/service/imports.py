@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.base.encoding.api import too_large
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.ports.etcd.service.checks import require_write
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.standby import REVISIONS_PER_S
 from kvstore.store import commands
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdTxn
-from kvstore.store.etcd.space import PREFIX
+from kvstore.store.etcd.ops import EtcdAdvance, EtcdLargeShrink, EtcdTxn
+from kvstore.store.etcd.space import PREFIX, TO_THE_END
 from kvstore.store.results import require_ok
 
 
@@ -22,9 +23,34 @@ class Imports:
         self._backend = backend
         self._space = space
 
-    async def put(self, context: Context, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Puts the values under their keys, in this order and each at a revision of its own. If one is
-        refused, none is written."""
+    async def write(
+        self,
+        context: Context,
+        puts: Sequence[tuple[bytes, bytes]],
+        deletes: Sequence[bytes],
+        source_revision: int,
+    ) -> None:
+        """Puts keys in order, each at a revision of its own above `source_revision`, and then deletes others.
+        If a key is refused, none is written."""
+        self._check_keys(context, [*puts, *((key, b"") for key in deletes)])
+        ops: list[commands.Op] = []
+        if source_revision:
+            self._check_revision(context, source_revision)
+            ops.append(EtcdAdvance(source_revision))
+        ops += (EtcdTxn(tree.Put(key, value)) for key, value in puts)
+        if deletes:
+            # One op, whose limits bound the bytes that it moves into the history.
+            self._backend.guard.check_level(EtcdLargeShrink.SPEC.level, "deleting keys")
+            ops.append(EtcdLargeShrink(tree.Txn([], [tree.Delete(key) for key in deletes], [])))
+        if not ops:
+            return
+        await self._space.open(context.deadline)
+        command = commands.encode(None, ops)
+        answer = await self._backend.router.write(self._space.shard, command, False, context.deadline, PREFIX)
+        for result in answer.result.results:
+            require_ok(result)
+
+    def _check_keys(self, context: Context, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         backend, guard = self._backend, self._backend.guard
         guard.require_user(context)
         guard.check_count("the import", "batch_ops_max", len(pairs), "keys")
@@ -37,10 +63,16 @@ class Imports:
             if (size := len(key) + len(value)) > bytes_max:
                 raise too_large("the key with its value", "etcd.request_bytes_max", bytes_max, size)
             require_write(context.caller, key)
-        if not pairs:
-            return
-        await self._space.open(context.deadline)
-        command = commands.encode(None, [EtcdTxn(tree.Put(key, value)) for key, value in pairs])
-        answer = await backend.router.write(self._space.shard, command, False, context.deadline, PREFIX)
-        for result in answer.result.results:
-            require_ok(result)
+
+    def _check_revision(self, context: Context, revision: int) -> None:
+        require_write(context.caller, b"\x00", TO_THE_END)
+        self._backend.guard.check_level(EtcdAdvance.SPEC.level, "raising the revision")
+        # A restore, a recovery and a promotion go on from here, and must be above all earlier revisions.
+        allowed = int(self._backend.runtime.wall_s()) * REVISIONS_PER_S
+        if revision >= allowed:
+            raise TooLarge(
+                f"the source's revision is {revision}, but must be below {allowed}, the Unix time times 2^20",
+                limit="source_revision",
+                max=allowed - 1,
+                size=revision,
+            )

@@ -120,8 +120,9 @@ class WatchStream:
         self._check(wanted)
         watch = Watch(self, wanted._replace(watch_id=wanted.watch_id or self._take_id()), state.floor)
         self.sink.created(watch.id, state.revision)
-        if wanted.start_revision and wanted.start_revision < state.floor:
-            self.sink.compacted(watch.id, state.floor)
+        floor = state.floor_for_watch(wanted.start_revision)
+        if wanted.start_revision and wanted.start_revision < floor:
+            self.sink.compacted(watch.id, floor)
         elif self._is_open:
             self._watches[watch.id] = watch
             watch.begin(self._backend, max(1, wanted.start_revision or state.revision + 1), state.revision)

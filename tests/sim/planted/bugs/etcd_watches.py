@@ -74,3 +74,14 @@ def etcd_watch_drops_what_is_backed_up() -> Iterator[None]:
 def etcd_lease_expires_key_by_key() -> Iterator[None]:
     with patch.object(expiry, "ETCD_TAG", b"{other}"):
         yield
+
+
+@planted(
+    0,
+    "the revisions that an import skips push the earlier ones out of the history",
+    shown_by=f"{TESTS}::test_watches_go_on_across_the_revisions_that_an_import_skips",
+    sign="cut off",
+)
+def etcd_import_ages_history() -> Iterator[None]:
+    with patch("kvstore.store.kv.compaction._aged_from", lambda revision, _: revision):
+        yield

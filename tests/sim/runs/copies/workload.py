@@ -298,6 +298,13 @@ def etcd_write(user: User) -> None:
         user.etcd("Compact", revision=answer["header"]["revision"])
 
 
+@causes("etcd", "EtcdAdvance")
+def etcd_import(user: User) -> None:
+    answer = user.etcd("Put", key=user.name("k", 8).encode(), value=user.value().encode())
+    revision = int(answer["header"]["revision"]) + user.rng.choice((0, 3, 5_000_000))
+    user.http("POST", "/v1/etcd/import", {"items": [], "source_revision": revision})
+
+
 @causes("etcd", "EtcdLargeTxn")
 def etcd_transact(user: User) -> None:
     value = TRIPLET + user.value().encode()

@@ -11,6 +11,7 @@ from kvstore.node.replication.status import ASK_S
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store.etcd import apply, pages
+from kvstore.store.etcd.ops import EtcdAdvance
 from tests.sim.stages.script import Script
 from tests.sim.stages.split_stages import hosted
 from tests.sim.world.slices import slices
@@ -63,6 +64,27 @@ def test_events_and_the_answers_to_progress_requests_come_at_once_on_every_node(
     cluster.run(AT_ONCE_S)
     answers = [[(each.watch_id, each.header.revision) for each in stream.read()] for stream in streams]
     assert answers == [[(-1, revision)]] * 4, "no progress"
+    cluster.check()
+
+
+def test_watches_go_on_across_the_revisions_that_an_import_skips() -> None:
+    cluster = Cluster()
+    name = cluster.outsider
+    streams = [cluster.watch(each, key=b"a") for each in cluster.names]
+    streams[0].is_backed_up = True
+    before = [cluster.call(name, "Put", key=b"a").header.revision for _ in range(3)]
+    space = cluster.process(name).etcd.service.space
+    space.write(EtcdAdvance(5_000_000), space._backend.runtime.now() + 5)
+    cluster.run(1.0)
+    resumed = [cluster.watch(name, key=b"a", start_revision=at) for at in (before[-1] + 1, 5_000_001)]
+    behind = LocalCall(cluster.ports[name], "Watch")
+    behind.write(create_request={"key": b"a", "start_revision": 5_000_000})
+    cluster.call(name, "Put", key=b"a")
+    streams[0].drain()
+    cluster.run(1.0)
+    assert [revisions_of(each) for each in streams] == [[*before, 5_000_002]] * 4, "cut off"
+    assert [revisions_of(each) for each in resumed] == [[5_000_002]] * 2
+    assert behind.messages[-1].compact_revision == 5_000_001
     cluster.check()
 
 

@@ -61,6 +61,10 @@ def test_they_are_read_with_their_grant_and_never_written(node):
     for user in ("root", "ann"):
         for method, target in (("PUT", PATH), ("DELETE", PATH), ("DELETE", "/v1/kv?prefix=_etcd/&confirm=*")):
             assert node.ask(method, target, **as_user(user)).content["reserved"] == "_etcd/"
+    for more in ({"deletes": [b"app/1"]}, {"source_revision": 99}):
+        assert (
+            node.ask_msgpack("POST", "/v1/etcd/import", {"items": []} | more, **as_user("bob")).status == 403
+        )
     body = {"items": [[b"b", b""]]}
     assert node.ask_msgpack("POST", "/v1/etcd/import", body).status == 401
     assert node.ask_msgpack("POST", "/v1/etcd/import", body, **as_user("bob")).status == 403

@@ -8,7 +8,7 @@ from kvstore.errors import Compacted, InvalidArgument
 from kvstore.ports.etcd.handlers import kv
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import evaluation, tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn
+from kvstore.store.etcd.ops import EtcdAdvance, EtcdCompact, EtcdLargeTxn, EtcdOpen, EtcdShrink, EtcdTxn
 from kvstore.store.etcd.queries import State
 from kvstore.store.etcd.space import PREFIX, lease_id, lease_number
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Txn
@@ -149,6 +149,22 @@ def test_history_stays_until_the_floor_passes_it(make_tablet):
     tablet.run(EtcdCompact(10))
     assert tablet.machine.compacted == 10
     assert tablet.get(PREFIX + b"a", 10)[1] == 10
+
+
+def test_skipped_revisions_cannot_be_read_and_do_not_age_the_history(make_tablet):
+    tablet = make_tablet(limits=StoreLimits(history_revisions=5))
+    tablet.run(EtcdOpen(10, 1 << 40))
+    rewrite(tablet, 2)
+    put = EtcdTxn(Put(b"a"))
+    results = tablet.run(put, EtcdAdvance(900), EtcdAdvance(900), put, EtcdOpen(9, 1 << 40))
+    assert [each[1] for each in results] == [4, 901, 901, 902, 902]
+    tablet.reopen()
+    rewrite(tablet, 1)
+    assert [row[0] for row in tablet.machine.query(["changes", 1, {}])[0]] == [2, 3, 4, 902, 903]
+    reads = [tablet.machine.query(["etcd", tree.packed(Range(b"a", revision=at))]) for at in (4, 5, 900, 901)]
+    assert [each[0] for each in reads] == [OK, COMPACTED, COMPACTED, OK]
+    rewrite(tablet, 20)
+    assert tablet.machine.compacted == 923 - 9
 
 
 def test_a_compact_takes_no_history_from_http(make_tablet):
