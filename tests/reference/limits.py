@@ -710,18 +710,23 @@ GROUPS = {
         ("a line for `kvctl import`", "cli.keys.export:LINE_BYTES_MAX", "the import fails"),
         (
             "attempts of `kvctl import` at a Redis key that changes",
-            "cli.keys.redis_import.copying:COPIES_MAX",
+            "cli.keys.redis_copy.copying:COPIES_MAX",
             "the key is left out",
         ),
         (
             "one reply of that Redis, such as a stream's groups",
-            "cli.keys.redis_import.connection:REPLIES_BYTES_MAX",
+            "cli.keys.redis_copy.connection:REPLIES_BYTES_MAX",
             "it asks for less, or the key is left out",
         ),
         (
             "keys in its `left_out`",
-            "cli.keys.redis_import.copying:LISTED_MAX",
+            "cli.keys.redis_copy.copying:LISTED_MAX",
             "the rest is named only on stderr",
+        ),
+        (
+            "keys of each kind that its comparison names",
+            "cli.keys.comparison:NAMED_MAX",
+            "the rest is counted",
         ),
         ("a dump of etcd for `kvctl import`", "cli.keys.etcd_dump:BYTES_MAX", "the import fails"),
         (

@@ -27,8 +27,12 @@ class DumpedKey(msgspec.Struct, frozen=True):
     """jq writes large numbers as floats."""
 
 
+class _Header(msgspec.Struct, frozen=True):
+    revision: int = 0
+
+
 class _Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    header: object = None
+    header: _Header | None = None
     kvs: list[DumpedKey] | None = None
     count: int = 0
     more: bool = False
@@ -39,6 +43,8 @@ class Dump(msgspec.Struct, frozen=True):
     """The keys, in the order of their last changes."""
     is_cut_short: bool
     """The last answer says that `--limit` has left keys out."""
+    revision: int
+    """The highest revision that the input names."""
 
 
 def start_of(file: IO[bytes], line_bytes_max: int) -> bytes:
@@ -77,7 +83,9 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
                 'no key has a value: leave out --keys-only, or give one key "value": "" if all are empty'
             )
     found = [each for answer in answers for each in answer.kvs or ()]
-    return Dump(sorted(found, key=lambda each: each.mod_revision), answers[-1].more)
+    found.sort(key=lambda each: each.mod_revision)
+    revisions = [each.header.revision for each in answers if each.header]
+    return Dump(found, answers[-1].more, max([0, *revisions, *(each.mod_revision for each in found[-1:])]))
 
 
 def _answers(text: str) -> Iterator[_Answer]:

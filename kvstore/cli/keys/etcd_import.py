@@ -2,24 +2,72 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING
 
+import click
+
+from kvstore.cli import output
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.cli.keys.comparison import Differences, Pruning
 from kvstore.cli.keys.etcd_dump import Dump, DumpedKey
 from kvstore.cli.progress import Progress
 from kvstore.client import codec
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.plan import ApiCall, Kind
-from kvstore.errors import InvalidArgument, TooLarge
+from kvstore.errors import Denied, InvalidArgument, TooLarge, Unsupported
+from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.grants import printable
+
+if TYPE_CHECKING:
+    from kvstore.client.blocking.client import Client
 
 KEYS_AT_ONCE = 250
 BYTES_AT_ONCE = 1 << 20
 NAMED_MAX = 5
 
 
-def store(dump: Dump, driver: Driver, progress: Progress) -> int:
-    """Stores the keys that have no lease. Reports those that the store refuses, and returns their number."""
-    refused = sum(_send(keys, driver, progress) for keys in _batches(dump))
+def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> None:
+    if pruning.is_wanted and dump.is_cut_short:
+        raise click.UsageError("--prune needs all of etcd's keys, but the input was made with --limit")
+    with closing(settings.driver(timeout_s, is_long=True)) as driver, closing(Differences()) as differences:
+        _pass_revision(dump.revision, driver)
+        with Progress("imported", is_quiet=settings.is_quiet) as progress:
+            refused = _store(dump, driver, progress)
+        wanted = {each.key: None if each.lease else each.value or b"" for each in dump.keys}
+        wanted.update(dict.fromkeys(refused))
+        with settings.client(is_long=True) as client:
+            _compare_readable(client, wanted, differences, pruning, timeout_s)
+        differences.settle(pruning, partial(_delete, driver))
+    leased = sum(bool(each.lease) for each in dump.keys)
+    counts = {"imported": progress.keys, "refused": len(refused), "leased": leased}
+    settings.show_on_request(counts | differences.counts())
+    settings.hint(progress.text())
+    differences.require_none_missed()
+    if refused:
+        raise Failure(f"{len(refused)} key(s) were refused")
+
+
+def _pass_revision(revision: int, driver: Driver) -> None:
+    """An older cluster, and a user with the grant for a prefix, can still import keys."""
+    try:
+        _post(driver, items=[], source_revision=min(revision, (1 << 63) - 1))
+    except TooLarge as error:
+        raise Failure(f"{error.detail}; nothing was imported") from error
+    except (Denied, InvalidArgument, Unsupported) as error:
+        output.warn(
+            f"revisions may stay below the source's {revision:,}, so fences can fall. Raising them needs "
+            f"feature level 4 and `etcd-write` for all keys: {error.detail}"
+        )
+
+
+def _store(dump: Dump, driver: Driver, progress: Progress) -> list[bytes]:
+    """Stores the keys that have no lease. Reports and returns those that the store refuses."""
+    refused = [key for keys in _batches(dump) for key in _send(keys, driver, progress)]
     if leased := [printable(each.key) for each in dump.keys if each.lease]:
         progress.say(
             f"kvctl: left out {len(leased)} key(s) with a lease, which their programs must put again: "
@@ -44,23 +92,59 @@ def _batches(dump: Dump) -> Iterator[list[DumpedKey]]:
         yield batch
 
 
-def _send(keys: list[DumpedKey], driver: Driver, progress: Progress) -> int:
-    """Returns the number of refused keys. The store refuses a batch as a whole, so it is then halved."""
-    body = codec.pack({"items": [(each.key, each.value or b"") for each in keys]})
-    headers = (("Content-Type", codec.MSGPACK),)
+def _send(keys: list[DumpedKey], driver: Driver, progress: Progress) -> list[bytes]:
+    """Returns the refused keys. The store refuses a batch as a whole, so it is then halved."""
     try:
-        driver.call(
-            ApiCall(Kind.REPEATABLE, "POST", "/v1/etcd/import", codec.content, body=body, headers=headers),
-            None,
-        )
+        _post(driver, items=[(each.key, each.value or b"") for each in keys])
     except (InvalidArgument, TooLarge) as error:
         if half := len(keys) // 2:
             return _send(keys[:half], driver, progress) + _send(keys[half:], driver, progress)
         progress.say(f"key {printable(keys[0].key)}: {error.detail}")
-        return 1
+        return [keys[0].key]
     progress.add(len(keys), sum(map(_size, keys)))
-    return 0
+    return []
 
 
 def _size(dumped: DumpedKey) -> int:
     return len(dumped.key) + len(dumped.value or b"")
+
+
+def _compare_readable(
+    client: Client,
+    wanted: dict[bytes, bytes | None],
+    differences: Differences,
+    pruning: Pruning,
+    timeout_s: float,
+) -> None:
+    """Compares all keys, or else the prefix of the wanted ones. A key that is left out has the value None."""
+    for prefix in (b"", os.path.commonprefix(list(wanted)) or b""):
+        try:
+            for item in client.scan(prefix=ETCD_KEYS + prefix, timeout=timeout_s):
+                key = item.key.removeprefix(ETCD_KEYS)
+                if key in wanted:
+                    if wanted.pop(key) not in (None, item.value):
+                        differences.add_missed(key, "its value differs")
+                elif item.lease is None:  # A key with a lease belongs to a program that runs here.
+                    differences.add_surplus(key)
+            break
+        except Denied:
+            if pruning.is_wanted:
+                raise
+    else:
+        output.warn("the stored keys were not compared with the input, which needs the grant `etcd-read`")
+        return
+    for key, value in wanted.items():
+        if value is not None:
+            differences.add_missed(key, "the target lacks it")
+
+
+def _delete(driver: Driver, keys: list[bytes]) -> int:
+    _post(driver, items=[], deletes=keys)
+    return len(keys)
+
+
+def _post(driver: Driver, **fields: object) -> None:
+    body, headers = codec.pack(fields), (("Content-Type", codec.MSGPACK),)
+    driver.call(
+        ApiCall(Kind.REPEATABLE, "POST", "/v1/etcd/import", codec.content, body=body, headers=headers), None
+    )

@@ -1,11 +1,11 @@
-"""`kvctl export` and `import`: keys as JSON lines."""
+"""`kvctl export` and `import`: their options, and keys as JSON lines."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import cached_property, lru_cache
 from io import BytesIO
 from typing import IO, TYPE_CHECKING, Any
@@ -17,11 +17,11 @@ from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys import etcd_dump, etcd_import, item_lines
+from kvstore.cli.keys import etcd_dump, etcd_import, item_lines, left_out
+from kvstore.cli.keys.comparison import Pruning
 from kvstore.cli.keys.item_lines import Line
 from kvstore.cli.keys.kv import key_of
 from kvstore.cli.progress import Progress
-from kvstore.client import codec
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
 from kvstore.client.item import Item
 from kvstore.errors import Compacted, Conflict, InvalidArgument, KvError, LeaseNotFound, TooLarge
@@ -31,7 +31,6 @@ from kvstore.reserved import (
     EXPERIMENTS,
     LIMITS,
     LOCKS,
-    QUEUES,
     RESERVED,
     is_queue_key,
     prefix_end,
@@ -50,11 +49,50 @@ FORMATS_HINT = "check that the input is the output of `kvctl export` or of `etcd
 DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, EXPERIMENTS, LIMITS)}
 """The API route for each reserved key prefix. The keys below these prefixes hold "documents" (caches,
 experiments, rate limit policies), which cannot be written with an ordinary put."""
+_FROM_REDIS = "start a redis-server with it, and run `kvctl import redis://HOST:PORT/0`"
+_UNREADABLE = (
+    (rb"REDIS\d{4}|VALKEY\d{3}", "an RDB file of Redis", _FROM_REDIS),
+    (rb"\*\d+\r\n\$\d+\r\n", "an append-only file of Redis", _FROM_REDIS),
+    (
+        rb"\0{8}.{8}\xed\xda\x0c\xed",
+        "a snapshot of etcd",
+        "run `etcdutl snapshot restore`, start an etcd on the result, and import the output of "
+        "`etcdctl get --prefix '' -w json`",
+    ),
+)
+"""The first bytes of other stores' files, their format, and the way to import their keys."""
+
+_PRUNE = click.option(
+    "--prune", is_flag=True, help="List the keys that only the target has, ask, and delete them."
+)
+_YES = click.option("-y", "--yes", is_flag=True, help="With --prune: do not ask.")
 
 
 @click.command(cls=Command)
 @click.argument("prefix", default="")
-def export(settings: Settings, prefix: str) -> None:
+@click.option("--to", metavar="URL", help="Copy a database of the Redis port into this Redis.")
+@click.option(
+    "--database",
+    type=click.IntRange(0, 15),
+    metavar="N",
+    help="With --to: the database to read; default: the target's number.",
+)
+@click.option(
+    "--from", "from_", metavar="URL", help="With --to: the Redis port to read; default: any node's."
+)
+@click.option("--replace", is_flag=True, help="With --to: accept a target that has keys.")
+@_PRUNE
+@_YES
+def export(
+    settings: Settings,
+    prefix: str,
+    to: str | None,
+    database: int | None,
+    from_: str | None,
+    replace: bool,
+    prune: bool,
+    yes: bool,
+) -> None:
     """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
     are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
     time to live. A key attached to a lease also has lease and lease_ttl_ms. Locks, elections and queues are
@@ -62,12 +100,37 @@ def export(settings: Settings, prefix: str) -> None:
 
     Different shards may be read at different times. The export is complete only if the exit code is 0.
 
+    The keys of the Redis port leave by --to, which works like `import` with a URL, in the other direction.
+
     \b
     Examples:
       kvctl export > all.jsonl
       kvctl export user/ | jq -r .key
       kvctl export user/ | kvctl --endpoints other:7401 import
+      kvctl export --to redis://new-redis:6379/0
     """
+    pruning = _pruning(prune, yes)
+    if to is not None:
+        from kvstore.cli.keys.redis_copy import command
+
+        if prefix:
+            raise click.UsageError("PREFIX does not apply with --to, which copies a whole database")
+        command.export_to(
+            settings, to, from_, database, pruning, settings.timeout(REQUEST_S), may_replace=replace
+        )
+    elif database is not None or from_ is not None or replace or prune:
+        raise click.UsageError("--database, --from, --replace and --prune apply only with --to")
+    else:
+        _export_lines(settings, prefix)
+
+
+def _pruning(prune: bool, yes: bool) -> Pruning:
+    if yes and not prune:
+        raise click.UsageError("--yes applies only with --prune")
+    return Pruning(prune, yes)
+
+
+def _export_lines(settings: Settings, prefix: str) -> None:
     timeout_s = settings.timeout(REQUEST_S)
     with (
         settings.client(is_long=True) as client,
@@ -93,21 +156,10 @@ def export(settings: Settings, prefix: str) -> None:
                 lines, size = [], 0
         click.echo(b"".join(lines), nl=False)
         progress.add(len(lines), size)
-        has_queues = _has_queues(client, key_of(prefix))
+        notes = list(left_out.notes(client, key_of(prefix)))
     settings.hint(progress.text())
-    if has_queues:
-        settings.tell("queues are not exported; `kvctl backup create` saves their items")
-
-
-def _has_queues(client: Client, prefix: bytes) -> bool:
-    """Whether the prefix covers queues, by their keys or, as a namespace does, by their names. False if the
-    user may not list them, or the cluster cannot."""
-    names = b"" if QUEUES.startswith(prefix[: len(QUEUES)]) else prefix
-    try:
-        page = client.fetch("GET", codec.query("/v1/queues", prefix=names))
-    except KvError:
-        return False
-    return bool(page["queues"] or page["next"])
+    for note in notes:
+        settings.tell(note)
 
 
 def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) -> Iterator[Item]:
@@ -152,8 +204,16 @@ class _FileOrUrl(click.File):
     help="With a URL: the database to write to; default: the source's number.",
 )
 @click.option("--to", metavar="URL", help="With a URL: the Redis port to write to; default: any node's.")
+@_PRUNE
+@_YES
 def import_(
-    settings: Settings, file: IO[bytes] | str, from_line: int, database: int | None, to: str | None
+    settings: Settings,
+    file: IO[bytes] | str,
+    from_line: int,
+    database: int | None,
+    to: str | None,
+    prune: bool,
+    yes: bool,
 ) -> None:
     """Import the keys of FILE (default stdin): one JSON object per line, as written by `export` and `ls -o
     jsonl`. Existing keys of the same name are overwritten, and all others are kept. The same holds for rate
@@ -166,12 +226,15 @@ def import_(
     it expires and its keys are deleted.
 
     FILE may also be the output of `etcdctl get --prefix '' -w json`. Its keys are stored for the etcd port,
-    with new revisions. Keys that have a lease are left out.
+    with revisions above the source's. Keys that have a lease are left out.
 
     With a URL, redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], it copies that database of a running
     Redis to the Redis port, with all types and times to live. The password may be in REDISCLI_AUTH instead.
     Keys of the same name are replaced. Keys that cannot be copied are named on stderr, and the exit code is
     1. After an interruption, repeat the command.
+
+    An import from etcd or Redis ends with a comparison. The exit code is 1 if a key is missing or differs.
+    Keys that only the target has are named, and stay unless you give --prune.
 
     \b
     Examples:
@@ -179,21 +242,27 @@ def import_(
       kvctl import redis://old-redis:6379/0 --database 2
       echo '{"key": "user/1", "value": "ann", "ttl_ms": 60000}' | kvctl import
     """
+    pruning = _pruning(prune, yes)
     if isinstance(file, str):
-        from kvstore.cli.keys.redis_import import command
+        from kvstore.cli.keys.redis_copy import command
 
         if from_line > 1:
             raise click.UsageError("--from-line does not apply to a Redis: import it again")
-        command.run(settings, file, to, database, settings.timeout(REQUEST_S))
+        command.import_from(settings, file, to, database, pruning, settings.timeout(REQUEST_S))
         return
     if database is not None or to is not None:
         raise click.UsageError("--database and --to apply only to the URL of a Redis")
     start = etcd_dump.start_of(file, LINE_BYTES_MAX)
+    for pattern, what, way_in in _UNREADABLE:
+        if re.match(pattern, start):
+            raise Failure(f"the input is {what}, which kvctl cannot read", next_step=way_in)
     if etcd_dump.is_dump(start):
         if from_line > 1:
             raise click.UsageError("--from-line does not apply to the output of etcdctl: import it again")
-        _import_dump(settings, start, file)
+        etcd_import.run(settings, _read_dump(start, file), pruning, settings.timeout(REQUEST_S))
         return
+    if prune:
+        raise click.UsageError("--prune applies only to the URL of a Redis and the output of etcdctl")
     timeout_s = settings.timeout(REQUEST_S)
     with (
         settings.client(is_long=True) as client,
@@ -216,21 +285,11 @@ def import_(
         raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE, next_step)
 
 
-def _import_dump(settings: Settings, start: bytes, rest: IO[bytes]) -> None:
+def _read_dump(start: bytes, rest: IO[bytes]) -> etcd_dump.Dump:
     try:
-        dump = etcd_dump.read(start, rest)
+        return etcd_dump.read(start, rest)
     except InvalidArgument as error:
         raise Failure(f"cannot read the output of etcdctl: {error.detail}", exit_codes.FAILURE) from error
-    with (
-        closing(settings.driver(REQUEST_S, is_long=True)) as driver,
-        Progress("imported", is_quiet=settings.is_quiet) as progress,
-    ):
-        refused = etcd_import.store(dump, driver, progress)
-    leased = sum(bool(each.lease) for each in dump.keys)
-    settings.show_on_request({"imported": progress.keys, "refused": refused, "leased": leased})
-    settings.hint(progress.text())
-    if refused:
-        raise Failure(f"{refused} key(s) were refused", exit_codes.FAILURE)
 
 
 class _Writer:

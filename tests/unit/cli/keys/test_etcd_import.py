@@ -6,6 +6,7 @@ from base64 import b64encode
 import pytest
 
 from kvstore.backup.full import files as backup_files
+from kvstore.cli.keys import etcd_import
 from tests.support.live_cluster import LiveCluster
 
 PREFIX = b"_etcd/{etcd}/"
@@ -38,7 +39,8 @@ def test_keys_keep_their_order_and_leased_ones_are_named(run, cluster):
     assert (done.exit_code, json.loads(done.stdout)) == (0, {"imported": 2, "refused": 0, "leased": 1})
     assert "1 key(s) with a lease, which their programs must put again: lock" in done.stderr
     assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
-    assert run("export").stdout == ""
+    exported = run("export")
+    assert (exported.stdout, "the etcd port's keys are not exported" in exported.stderr) == ("", True)
     assert len(run("export", "_etcd/").stdout.splitlines()) == 2
 
 
@@ -118,3 +120,53 @@ def test_another_output_of_etcdctl_is_told_the_right_one(run, cluster):
         assert done.exit_code == 1
         assert "etcdctl get --prefix '' -w json" in done.stderr.splitlines()[-1]
     assert "etcdctl" not in run("import", stdin=b'{"key": "a", "value": "1"}\nblue\n').stderr
+
+
+def test_the_files_of_other_stores_get_one_message(run, cluster):
+    starts = {
+        b"REDIS0010\xfa": "an RDB file",
+        b"*2\r\n$6\r\nSELECT\r\n": "an append-only file",
+        bytes(8) + b"\x04" + bytes(7) + b"\xed\xda\x0c\xed": "a snapshot of etcd",
+    }
+    for start, name in starts.items():
+        done = run("import", stdin=start + b"\xff\n" * 5000)
+        message, _next_step = done.stderr.splitlines()
+        assert (done.exit_code, name in message) == (1, True)
+
+
+def test_revisions_go_on_above_those_of_the_source_up_to_a_bound(run, cluster):
+    def import_at(revision):
+        done = run("import", stdin=json.dumps(answer(KVS[0], header={"revision": revision})).encode())
+        return done.exit_code, cluster.ask("GET", "/v1/kv?prefix=_etcd/")["items"][0]["revision"]
+
+    results = [import_at(each) for each in (5_000_000, 9, 1 << 53, 1 << 70)]
+    assert results == [(0, 5_000_002), (0, 5_000_003), (1, 5_000_003), (1, 5_000_003)]
+
+
+def test_keys_that_the_source_no_longer_has_are_named_and_deleted_on_request(run, cluster):
+    jobs = [dumped(b"job/%03d" % number, b"v", 3) for number in range(etcd_import.KEYS_AT_ONCE + 1)]
+    run("import", stdin=json.dumps(answer(*jobs)).encode())
+    assert run("import", "--prune", "--yes", stdin=json.dumps(answer(more=True)).encode()).exit_code == 2
+    for options, exit_code, named_count in (([], 0, 20), (["--prune"], 2, 251), (["--prune", "-y"], 0, 251)):
+        done = run("import", *options, stdin=TEXT.encode())
+        assert (done.exit_code, done.stderr.count("key job/")) == (exit_code, named_count), done.stderr
+    assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
+
+
+def test_a_key_that_is_missing_or_wrong_at_the_end_fails_the_import(run, cluster, monkeypatch):
+    post = etcd_import._post
+    monkeypatch.setattr(etcd_import, "_post", lambda driver, **_: post(driver, items=[(b"a", b"other")]))
+    done = run("import", "-o", "json", stdin=TEXT.encode())
+    assert (done.exit_code, json.loads(done.stdout)["missed"]) == (1, 2)
+    assert "key a: its value differs" in done.stderr
+
+
+@pytest.mark.parametrize("grants", [["etcd-write a"], ["etcd-write a", "etcd-read a"]])
+def test_the_user_of_a_prefix_can_import_and_is_told_what_was_not_done(run, cluster, monkeypatch, grants):
+    run("role", "set", "mover", *grants)
+    token = run("user", "add", "mover", "--role", "mover").stdout.strip()
+    assert run("auth", "enable").exit_code == 0
+    monkeypatch.setenv("KVCTL_TOKEN", token)
+    done = run("import", stdin=json.dumps(answer(KVS[0])).encode())
+    assert (done.exit_code, "fences can fall" in done.stderr) == (0, True), done.stderr
+    assert ("not compared" in done.stderr) == (len(grants) == 1)

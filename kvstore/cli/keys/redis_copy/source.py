@@ -1,19 +1,31 @@
-"""The Redis that is copied. It gets only reads: a read-only user may not use MULTI, WATCH or scripts."""
+"""The Redis that is imported. It gets only reads: a read-only user may not use MULTI, WATCH or scripts."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
-from kvstore.cli.keys.redis_import.connection import Connection, Error, Unavailable, Words, fields_of
-from kvstore.cli.keys.redis_import.urls import Server
+from kvstore.cli.keys.redis_copy.connection import Connection, Error, Unavailable, Words, fields_of
+from kvstore.cli.keys.redis_copy.urls import Server
 
 KEYS_AT_ONCE = 500
 REPEAT = "repeat the command: it starts over, and doubles nothing"
 _IS_CLUSTER = "the source is a node of a Redis Cluster, which cannot be imported"
+
+
+class Readable(Protocol):
+    """A database on either side of a copy."""
+
+    database: int
+
+    @property
+    def server(self) -> Server: ...
+
+    def exchange(self, commands: Sequence[Words]) -> list[Any]:
+        """Returns the replies, among them the errors that concern only one command. Raises Failure."""
 
 
 class Source:
@@ -40,47 +52,15 @@ class Source:
             raise Failure(_IS_CLUSTER, exit_codes.USAGE)
         if facts.get(b"mode") == b"sentinel":
             raise Failure("the source is a Sentinel: name the Redis that it watches", exit_codes.USAGE)
-        if [int(each) for each in facts.get(b"version", b"").split(b".")[:2] if each.isdigit()] >= [7, 4]:
-            output.warn("deadlines of single fields of a hash (HEXPIRE) are not copied: such fields stay")
         if isinstance(replication, bytes) and b"master_link_status:down" in replication:
             output.warn("the source is a replica without a link to its master: its keys may be old")
         if self.database:
-            self._require([b"SELECT", b"%d" % self.database])
+            _require(self, [b"SELECT", b"%d" % self.database])
 
     def key_count(self) -> int:
-        return int(self._require([b"DBSIZE"]))
-
-    def other_databases(self) -> dict[int, int]:
-        """Returns the number of keys of each other database that has any, as far as the user may see it."""
-        [info] = self.exchange([[b"INFO"]])
-        if isinstance(info, bytes):
-            counts = {int(number): int(keys) for number, keys in re.findall(rb"\ndb(\d+):keys=(\d+)", info)}
-        else:
-            counts = {}
-            for number in range(16):
-                selected, keys = self.exchange([[b"SELECT", b"%d" % number], [b"DBSIZE"]])
-                if selected == b"OK":
-                    counts[number] = keys if isinstance(keys, int) else 0
-            if counts:
-                self._require([b"SELECT", b"%d" % self.database])
-        return {number: keys for number, keys in counts.items() if keys and number != self.database}
-
-    def names(self) -> Iterator[list[bytes]]:
-        """Yields the names of all keys, in pages. A name may come twice."""
-        cursor = None
-        while cursor != b"0":
-            cursor, names = self._require([b"SCAN", cursor or b"0", b"COUNT", b"%d" % KEYS_AT_ONCE])
-            yield names
-
-    def _require(self, words: Words) -> Any:
-        [reply] = self.exchange([words])
-        if isinstance(reply, Error):
-            exit_code = exit_codes.DENIED if reply.code == "NOPERM" else exit_codes.FAILURE
-            raise Failure(f"the source refuses {words[0].decode()}: {reply.text}", exit_code)
-        return reply
+        return int(_require(self, [b"DBSIZE"]))
 
     def exchange(self, commands: Sequence[Words]) -> list[Any]:
-        """Returns the replies, among them the errors that concern only one command."""
         try:
             replies = self._connection.exchange(commands)
         except Unavailable as error:
@@ -96,3 +76,35 @@ class Source:
             if reply.code in ("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN"):
                 raise Failure(f"the source is not ready: {reply.text}", exit_codes.UNAVAILABLE, REPEAT)
         return replies
+
+
+def names_of(side: Readable) -> Iterator[list[bytes]]:
+    """Yields the names of all keys, in pages. A name may come twice."""
+    cursor = None
+    while cursor != b"0":
+        cursor, names = _require(side, [b"SCAN", cursor or b"0", b"COUNT", b"%d" % KEYS_AT_ONCE])
+        yield names
+
+
+def other_databases(side: Readable) -> dict[int, int]:
+    """Returns the number of keys of each other database that has any, as far as the user may see it."""
+    [info] = side.exchange([[b"INFO"]])
+    if isinstance(info, bytes):
+        counts = {int(number): int(keys) for number, keys in re.findall(rb"\ndb(\d+):keys=(\d+)", info)}
+    else:
+        counts = {}
+        for number in range(16):
+            selected, keys = side.exchange([[b"SELECT", b"%d" % number], [b"DBSIZE"]])
+            if selected == b"OK":
+                counts[number] = keys if isinstance(keys, int) else 0
+        if counts:
+            _require(side, [b"SELECT", b"%d" % side.database])
+    return {number: keys for number, keys in counts.items() if keys and number != side.database}
+
+
+def _require(side: Readable, words: Words) -> Any:
+    [reply] = side.exchange([words])
+    if isinstance(reply, Error):
+        exit_code = exit_codes.DENIED if reply.code == "NOPERM" else exit_codes.FAILURE
+        raise Failure(f"{side.server} refuses {words[0].decode()}: {reply.text}", exit_code)
+    return reply

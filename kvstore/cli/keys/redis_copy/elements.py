@@ -6,18 +6,36 @@ element of a stream is a whole command without its key."""
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain, groupby
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from kvstore.cli.keys.redis_import.connection import OVERSIZED, Error, Words, fields_of
-from kvstore.cli.keys.redis_import.source import Source
+from kvstore.cli.keys.redis_copy.connection import OVERSIZED, Error, Words, fields_of
+from kvstore.cli.keys.redis_copy.source import Readable
 
 Element = tuple[bytes, ...]
 
 ELEMENTS_AT_ONCE = 1000
+BYTES_AT_ONCE = 1 << 20
+ABSENT = -2
+"""The reply of PTTL for a key that does not exist."""
+_GUESSED_ELEMENT_BYTES = 256
+_WORD_BYTES = 32
+"""What a word adds to a write, beside its length."""
 _LAST_ID = (1 << 128) - 1
+
+_Item = TypeVar("_Item")
+
+
+class Key(NamedTuple):
+    name: bytes
+    kind: bytes
+
+
+class Content(NamedTuple):
+    elements: list[Element]
+    ttl_ms: int
 
 
 class Kind(NamedTuple):
@@ -47,6 +65,52 @@ class LeftOut(Exception):
     """The key cannot be copied. The argument is the reason."""
 
 
+def sort_by_size(source: Readable, names: list[bytes]) -> tuple[Iterator[list[Key]], list[bytes]]:
+    """Returns the small keys in batches for `read_whole`, and the names of the others."""
+    kinds = source.exchange([[b"TYPE", name] for name in names])
+    keys = [key for key in map(Key, names, kinds) if key.kind in KINDS]
+    lengths = source.exchange([[KINDS[key.kind].length, key.name] for key in keys])
+    small = {}
+    for key, length in zip(keys, lengths, strict=True):
+        is_string = key.kind == b"string"
+        if isinstance(length, int) and length <= (BYTES_AT_ONCE if is_string else ELEMENTS_AT_ONCE):
+            small[key.name] = key, length if is_string else length * _GUESSED_ELEMENT_BYTES
+    return _batches(small.values(), BYTES_AT_ONCE), [name for name in names if name not in small]
+
+
+def read_whole(source: Readable, keys: list[Key]) -> dict[Key, Content]:
+    """Reads the keys in one pipeline. It skips those that are gone, too large, or of another type."""
+    reads: list[Words] = []
+    for name, kind in keys:
+        verb, *arguments = KINDS[kind].whole
+        reads += [verb, name, *arguments], [b"PTTL", name]
+    replies = source.exchange(reads)
+    contents = {}
+    for key, reply, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
+        if isinstance(reply, Error) or isinstance(ttl_ms, Error) or ttl_ms == ABSENT:
+            continue
+        if found := of_reply(key.kind, reply):
+            contents[key] = Content(found, ttl_ms)
+    return contents
+
+
+def pieces(found: Iterable[Element], bytes_max: int = BYTES_AT_ONCE) -> Iterator[list[Element]]:
+    return _batches(((each, sum(map(len, each)) + _WORD_BYTES * len(each)) for each in found), bytes_max)
+
+
+def _batches(sized: Iterable[tuple[_Item, int]], bytes_max: int) -> Iterator[list[_Item]]:
+    """An item that is larger than `bytes_max` is a batch by itself."""
+    batch, batch_bytes = list[_Item](), 0
+    for item, size in sized:
+        if batch and (len(batch) == ELEMENTS_AT_ONCE or batch_bytes + size > bytes_max):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(item)
+        batch_bytes += size
+    if batch:
+        yield batch
+
+
 def of_reply(kind: bytes, reply: Any) -> list[Element]:
     """Scores stay the source's text, which has all their digits."""
     if kind == b"string":
@@ -67,19 +131,24 @@ def writes(kind: bytes, name: bytes, elements: Sequence[Element]) -> list[Words]
 
 def fingerprint(kind: bytes, index: int, element: Element) -> int:
     """Two readings of a key are equal if their sums of this are. The order counts only in a list: that of a
-    scan can differ although the key has not changed. So can the idle time at the end of an XCLAIM."""
-    if kind == b"stream" and element[0] == b"XCLAIM":
+    scan can differ although the key has not changed. So can the idle time at the end of an XCLAIM, the
+    highest deleted id at the end of an XSETID, which Redis 6 lacks, and the way that a score is written."""
+    if kind == b"stream" and element[0] in (b"XCLAIM", b"XSETID"):
         element = element[:-1]
+    elif kind == b"zset":
+        element = b"%r" % (float(element[0]) or 0.0), element[1]
     # The hash of a tuple is almost linear in its items, so a sum would miss a swap. That of bytes is not.
     return hash(b"%d" % hash((index if kind == b"list" else 0, element)))
 
 
-def reader(source: Source, kind: bytes, name: bytes) -> Callable[[], Iterator[Element]]:
-    """Returns a function that yields the elements of a collection or stream of any size, or raises Changed or
-    LeftOut. Every reading of a stream ends where the first did, so that appending to it is no change."""
+def reader(source: Readable, kind: bytes, name: bytes) -> Callable[[], Iterator[Element]]:
+    """Returns a function that yields the elements of a key of any size, or raises Changed or LeftOut.
+    Every reading of a stream ends where the first did, so that appending to it is no change."""
     if kind == b"stream":
         first_facts = cache(lambda: fields_of(ask(source, b"XINFO", b"STREAM", name)))
         return partial(_stream, source, name, first_facts)
+    if kind == b"string":
+        return lambda: iter(of_reply(kind, ask(source, b"GET", name)))
     if kind in (b"hash", b"set"):
         return partial(_scanned, source, kind, name)
     if kind in KINDS:
@@ -87,7 +156,7 @@ def reader(source: Source, kind: bytes, name: bytes) -> Callable[[], Iterator[El
     raise LeftOut(f"its type {kind.decode(errors='replace')!r} belongs to a module")
 
 
-def ask(source: Source, *words: bytes) -> Any:
+def ask(source: Readable, *words: bytes) -> Any:
     return _checked(source.exchange([words])[0])
 
 
@@ -96,20 +165,24 @@ def _checked(reply: Any) -> Any:
         return reply
     if reply.code in ("WRONGTYPE", "NOGROUP") or reply.text == "ERR no such key":
         raise Changed
-    raise LeftOut(reply.text if reply is OVERSIZED else f"the source answers: {reply.text}")
+    raise LeftOut(reply.text if _is_too_large(reply) else f"reading it fails: {reply.text}")
+
+
+def _is_too_large(reply: Any) -> bool:
+    return isinstance(reply, Error) and (reply == OVERSIZED or "reply_bytes_max" in reply.text)
 
 
 class _Pages:
     """Asks for pages of up to `count_max` elements. They start small and shrink if the elements are large,
     because the source builds each reply in its memory."""
 
-    def __init__(self, source: Source, count_max: int = ELEMENTS_AT_ONCE) -> None:
+    def __init__(self, source: Readable, count_max: int = ELEMENTS_AT_ONCE) -> None:
         self._source = source
         self._count_max = count_max
         self._count = min(16, count_max)
 
     def next(self, command: Callable[[Any, int], Words], position: Any) -> Any:
-        while (reply := self._source.exchange([command(position, self._count)])[0]) is OVERSIZED:
+        while _is_too_large(reply := self._source.exchange([command(position, self._count)])[0]):
             if self._count == 1:
                 break
             self._count = self._count_max = max(1, self._count // 4)
@@ -117,7 +190,7 @@ class _Pages:
         return _checked(reply)
 
 
-def _scanned(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
+def _scanned(source: Readable, kind: bytes, name: bytes) -> Iterator[Element]:
     def command(cursor: bytes, count: int) -> Words:
         return [b"HSCAN" if kind == b"hash" else b"SSCAN", name, cursor, b"COUNT", b"%d" % count]
 
@@ -127,7 +200,7 @@ def _scanned(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
         yield from of_reply(kind, page)
 
 
-def _ranked(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
+def _ranked(source: Readable, kind: bytes, name: bytes) -> Iterator[Element]:
     def command(start: int, count: int) -> Words:
         verb, _, _, *options = KINDS[kind].whole
         return [verb, name, b"%d" % start, b"%d" % (start + count - 1), *options]
@@ -141,16 +214,14 @@ def _ranked(source: Source, kind: bytes, name: bytes) -> Iterator[Element]:
 # Streams
 
 
-def _stream(source: Source, name: bytes, first_facts: Callable[[], dict[bytes, Any]]) -> Iterator[Element]:
+def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes, Any]]) -> Iterator[Element]:
     """Redis 6 reports no counts of added and read entries, and no highest deleted id."""
     # The groups are read first, so that none has been delivered an entry beyond `last_id`.
     groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)]
     facts = first_facts()
     length, last_id = facts[b"length"], facts[b"last-generated-id"]
     for group in groups:
-        read_count = group.get(b"entries-read")
-        options = () if read_count is None else (b"ENTRIESREAD", b"%d" % read_count)
-        yield b"XGROUP CREATE", group[b"name"], group[b"last-delivered-id"], b"MKSTREAM", *options
+        yield b"XGROUP CREATE", group[b"name"], group[b"last-delivered-id"], b"MKSTREAM"
         for consumer in ask(source, b"XINFO", b"CONSUMERS", name, group[b"name"]):
             yield b"XGROUP CREATECONSUMER", group[b"name"], fields_of(consumer)[b"name"]
     claiming = [group[b"name"] for group in groups if group[b"pending"]]
@@ -163,10 +234,25 @@ def _stream(source: Source, name: bytes, first_facts: Callable[[], dict[bytes, A
     is_plain = length and not groups and facts[b"last-entry"][0] == last_id
     if not is_plain or added_count != length or deleted_id != b"0-0":
         yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id
+    # This comes last, because Redis 8 lowers a group's count to that of the entries added so far.
+    for group in groups:
+        if (read_count := group.get(b"entries-read")) is not None:
+            yield (
+                b"XGROUP SETID",
+                group[b"name"],
+                group[b"last-delivered-id"],
+                b"ENTRIESREAD",
+                b"%d" % read_count,
+            )
+
+
+def entries_of(source: Readable, name: bytes) -> Iterator[Element]:
+    rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, b"+", b"COUNT", count])
+    return ((id_, *fields) for _, (id_, fields) in rows)
 
 
 def _entries_and_claims(
-    source: Source, name: bytes, groups: list[bytes], length: int, last_id: bytes
+    source: Readable, name: bytes, groups: list[bytes], length: int, last_id: bytes
 ) -> Iterator[Element]:
     """An entry can be pending although it was deleted, but XCLAIM takes only one that exists. So such an
     entry is added, claimed and removed again."""

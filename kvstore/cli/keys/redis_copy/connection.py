@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
-from kvstore.cli.keys.redis_import.urls import Server
+from kvstore.cli.keys.redis_copy.urls import Server
 
 Words = Sequence[bytes]
 

@@ -1,4 +1,4 @@
-"""The database of the Redis port that receives the keys, at whichever node answers."""
+"""A database at whichever of its servers answers: the Redis port, or the Redis that an export fills."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
-from kvstore.cli.keys.redis_import.connection import Connection, Error, Unavailable, Words
-from kvstore.cli.keys.redis_import.source import REPEAT
-from kvstore.cli.keys.redis_import.urls import Server
+from kvstore.cli.keys.redis_copy.connection import Connection, Error, Unavailable, Words, fields_of
+from kvstore.cli.keys.redis_copy.source import REPEAT
+from kvstore.cli.keys.redis_copy.urls import Server
 
 TEMPORARY_PREFIX = b"kvctl-import:"
 TEMPORARY_MS = 600_000
@@ -20,6 +20,7 @@ TEMPORARY_MS = 600_000
 _TEMPORARY_NAMES = TEMPORARY_PREFIX + b"[0-9a-f]" * 32
 _ATTEMPTS_MAX = 5
 _PAUSE_S = 0.2
+_REDIS_STRING_BYTES = 512 << 20
 
 _Result = TypeVar("_Result")
 
@@ -29,9 +30,14 @@ def temporary_name() -> bytes:
     return TEMPORARY_PREFIX + secrets.token_hex(16).encode()
 
 
-class Target:
-    def __init__(self, servers: Sequence[Server], database: int, timeout_s: float) -> None:
-        """Raises Failure."""
+class Database:
+    def __init__(
+        self, servers: Sequence[Server], database: int, timeout_s: float, *, port_option: str | None
+    ) -> None:
+        """`port_option` is the option with which a user names the Redis port, or None if the server is
+        another Redis. Raises Failure."""
+        self._is_port = port_option is not None
+        self._title = "the Redis port" if self._is_port else "the target"
         self.database = database
         self._servers = deque(servers)
         self._timeout_s = timeout_s
@@ -39,7 +45,9 @@ class Target:
         self.write_bytes_max = 0
         self.unfinished: list[bytes] = []
         """The temporary keys in use. They are deleted after a change of node."""
-        self._connect("check that the nodes run, or name the port: --to redis://HOST:PORT")
+        self._connect(
+            port_option and f"check that the nodes run, or name the port: {port_option} redis://HOST:PORT"
+        )
 
     @property
     def server(self) -> Server:
@@ -50,7 +58,7 @@ class Target:
             self._connection.close()
             self._connection = None
 
-    def _connect(self, next_step: str) -> None:
+    def _connect(self, next_step: str | None) -> None:
         deadline = time.monotonic() + self._timeout_s
         while True:
             for _ in range(len(self._servers)):
@@ -66,14 +74,24 @@ class Target:
                     raise
             if time.monotonic() >= deadline:
                 self.close()
-                raise Failure(f"cannot use the Redis port: {problem}", exit_codes.UNAVAILABLE, next_step)
+                raise Failure(f"cannot use {self._title}: {problem}", exit_codes.UNAVAILABLE, next_step)
             time.sleep(_PAUSE_S)
 
     def _prepare(self) -> None:
-        about = self.ask(b"INFO", b"server")
-        if b"kvstore_version:" not in about:
-            raise Failure(f"{self.server} is not the Redis port of a kvstore node", exit_codes.USAGE)
-        self.write_bytes_max = int(self.ask(b"CONFIG", b"GET", b"proto-max-bulk-len")[1])
+        if self._is_port:
+            if b"kvstore_version:" not in self.ask(b"INFO", b"server"):
+                next_step = "to copy into a Redis, use `kvctl export --to URL`"
+                raise Failure(
+                    f"{self.server} is not the Redis port of a kvstore node", exit_codes.USAGE, next_step
+                )
+            self.write_bytes_max = int(self.ask(b"CONFIG", b"GET", b"proto-max-bulk-len")[1])
+        else:
+            if fields_of(self.ask(b"HELLO", b"2")).get(b"mode") in (b"cluster", b"sentinel"):
+                raise Failure(
+                    f"{self.server} is a Sentinel or part of a Redis Cluster: name a single Redis",
+                    exit_codes.USAGE,
+                )
+            self.write_bytes_max = _REDIS_STRING_BYTES
         self.ask(b"SELECT", b"%d" % self.database)
         # This is answered only if the database has a leader.
         self.ask(b"EXISTS", TEMPORARY_PREFIX)
@@ -92,10 +110,10 @@ class Target:
             except Unavailable as error:
                 problem = str(error)
             self._connect(REPEAT)
-        raise Failure(f"the Redis port keeps failing: {problem}", exit_codes.UNAVAILABLE, REPEAT)
+        raise Failure(f"{self._title} keeps failing: {problem}", exit_codes.UNAVAILABLE, REPEAT)
 
     def delete_leftovers(self) -> bool:
-        """Deletes the temporary keys of interrupted imports. Returns whether other keys exist."""
+        """Deletes the temporary keys of interrupted copies. Returns whether other keys exist."""
         cursor = None
         while cursor != b"0":
             cursor, names = self.ask(b"SCAN", cursor or b"0", b"MATCH", _TEMPORARY_NAMES, b"COUNT", b"1000")
@@ -103,8 +121,24 @@ class Target:
                 self.ask(b"DEL", *names)
         return self.ask(b"RANDOMKEY") is not None
 
+    def delete(self, names: list[bytes]) -> None:
+        for result in self.run([[[b"DEL", name]] for name in names]):
+            if isinstance(result, Error):
+                raise Failure(f"{self.server} refuses DEL: {result.text}")
+
+    def exchange(self, commands: Sequence[Words]) -> list[Any]:
+        """See `Readable`. The commands must be safe to repeat. The port's cursors are valid at every node."""
+        return self.retrying(self._exchange_once, commands)
+
+    def _exchange_once(self, commands: Sequence[Words]) -> list[Any]:
+        assert self._connection is not None
+        return [
+            self._of_one_key(each) if isinstance(each, Error) and each.code != "NOPERM" else each
+            for each in self._connection.exchange(commands)
+        ]
+
     def ask(self, *words: bytes) -> Any:
-        """Runs a command without which the import cannot go on."""
+        """Runs a command without which the copy cannot go on."""
         [reply] = self.run([[words]])
         if isinstance(reply, Error):
             raise Failure(f"{self.server} refuses {words[0].decode()}: {reply.text}")
@@ -128,13 +162,15 @@ class Target:
     def _of_one_key(self, error: Error) -> Error:
         text = f"{self.server}: {error.text}"
         error = Error(error.text.removeprefix("EXECABORT Transaction discarded because of: "))
-        if error.code in ("TRYAGAIN", "LOADING") or error.text.startswith(
+        if error.code in ("TRYAGAIN", "LOADING", "BUSY") or error.text.startswith(
             ("ERR outcome unknown", "ERR max number of clients")
         ):
             raise Unavailable(text)
         if error.code in ("NOAUTH", "NOPERM", "WRONGPASS"):
             next_step = f"set KVCTL_TOKEN to the token of a user with the grant `redis {self.database}`"
+            if not self._is_port:
+                next_step = "name a user who may read and write all keys: redis://USER:PASSWORD@HOST"
             raise Failure(text, exit_codes.DENIED, next_step)
-        if error.code in ("OOM", "READONLY"):
-            raise Failure(text, next_step=f"when the store takes writes again, {REPEAT}")
+        if error.code in ("OOM", "READONLY", "MISCONF", "NOREPLICAS"):
+            raise Failure(text, next_step=f"when {self._title} takes writes again, {REPEAT}")
         return error

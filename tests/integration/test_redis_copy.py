@@ -1,4 +1,4 @@
-"""`kvctl import redis://…`, from a real redis-server to real nodes."""
+"""`kvctl import redis://…` and `export --to`, between a real redis-server and real nodes."""
 
 import json
 import random
@@ -13,9 +13,10 @@ import pytest
 from chaos.targets.local import free_ports
 from kvstore.base.config import split_address
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys.redis_import import connection, elements
-from kvstore.cli.keys.redis_import.source import Source
-from kvstore.cli.keys.redis_import.target import Target
+from kvstore.cli.keys.redis_copy import connection, elements
+from kvstore.cli.keys.redis_copy.comparing import Comparer
+from kvstore.cli.keys.redis_copy.database import Database
+from kvstore.cli.keys.redis_copy.source import Source
 from tests.support.certificates import Certificates
 from tests.support.kvctl import run_kvctl
 from tests.support.real_redis import WAIT_S, RespPeer, listening_redis
@@ -81,8 +82,12 @@ def old(server):
     return Peer(server.peer)
 
 
-def import_(cluster, *arguments, exit_code=0):
-    result = run_kvctl("--endpoints", ",".join(cluster.client.values()), "import", *arguments, "-o", "json")
+def export(cluster, url, *arguments, exit_code=0):
+    return import_(cluster, "--to", url, *arguments, exit_code=exit_code, command="export")
+
+
+def import_(cluster, *arguments, exit_code=0, command="import"):
+    result = run_kvctl("--endpoints", ",".join(cluster.client.values()), command, *arguments, "-o", "json")
     assert result.exit_code == exit_code, (result.stderr, result.exception)
     assert SECRET not in result.stdout + result.stderr
     return result
@@ -167,7 +172,7 @@ def test_every_type_arrives_with_its_deadline_and_a_repetition_doubles_nothing(c
         assert_equal(old, new)
 
 
-def test_streams_keep_their_ids_groups_and_pending_entries(cluster, server, old, new):
+def fill_streams(old):
     for number in range(1, 1201):
         old("XADD", "jobs", f"{number // 3}-{number}", "n", number, "n", b"\xff")
     for group in ("all", b"\xff some", "none"):
@@ -186,8 +191,120 @@ def test_streams_keep_their_ids_groups_and_pending_entries(cluster, server, old,
     for name in ("only a group", "never used"):
         old("XGROUP", "CREATE", name, "g", "$", "MKSTREAM")
     old("XGROUP", "DESTROY", "never used", "g")
+
+
+def test_every_type_goes_there_and_back_with_its_groups_and_deadlines(cluster, server, old, new):
+    fill(old, 2)
+    fill_streams(old)
+    old("RPUSH", "wider than the port's replies", *(b"%600000d" % number for number in range(16)))
     import_(cluster, server.url)
+    for name in ("jobs", "holes", "emptied", "plain", "only a group", "never used"):
+        assert content(new, name) == content(old, name), name
+    with listening_redis() as other:
+        assert json.loads(export(cluster, other.url).stdout)["exported"] == old("DBSIZE")
+        assert_equal(old, Peer(other.peer))
+
+
+def test_an_export_overwrites_and_deletes_only_on_request(cluster, server, old, new):
+    new("SET", "both", "ours")
+    old("SELECT", 3)
+    old("MSET", "both", "theirs", "more", "theirs")
+    old("CONFIG", "SET", "requirepass", SECRET)
+    export(cluster, server.url, exit_code=5)
+    place = f"redis://:{SECRET}@127.0.0.1:{server.port}/3", "--database", "0"
+    assert "--replace" in export(cluster, *place, exit_code=2).stderr
+    assert old("GET", "both") == b"theirs"
+    assert "key more: only the target" in export(cluster, *place, "--replace").stderr
+    assert old("MGET", "both", "more") == [b"ours", b"theirs"]
+    export(cluster, *place, "--from", url_of(cluster), "--replace", "--prune", "--yes")
+    assert_equal(new, old)
+    old("CONFIG", "SET", "maxmemory", 1)
+    assert "OOM" in export(cluster, *place, "--replace", exit_code=1).stderr
+
+
+def test_a_plain_export_names_the_databases_that_it_leaves_out(cluster, new):
+    note = "kvctl export --to redis://HOST/0"
+    assert note not in run_kvctl("--endpoints", cluster.client["n1"], "export").stderr
+    new("SET", "a", "b")
+    assert note in run_kvctl("--endpoints", cluster.client["n1"], "export").stderr
+    assert not run_kvctl("--endpoints", cluster.client["n1"], "export", "user/").stderr
+
+
+def before_the_comparison(monkeypatch, ask, *commands):
+    run = Comparer.run
+
+    def interrupted(*arguments):
+        for command in commands:
+            ask(*command.split())
+        run(*arguments)
+
+    monkeypatch.setattr(Comparer, "run", interrupted)
+
+
+def test_every_kind_of_difference_fails_the_copy_and_prevents_pruning(cluster, server, old, new, monkeypatch):
+    changes = {
+        "added": ("DEL K", "SET K 1"),
+        "string": ("SET K 1", "SET K 2"),
+        "type": ("SADD K 1", "SET K 1"),
+        "hash": ("HSET K a 1 b 2", "HDEL K b"),
+        "order": ("RPUSH K 1 2", "LMOVE K K LEFT RIGHT"),
+        "long": ("RPUSH K" + " x" * 1500, "LSET K 1400 y"),
+        "score": ("ZADD K -1 a", "ZADD K -2 a"),
+        "group": ("XGROUP CREATE K g 0 MKSTREAM", "XGROUP SETID K g 5"),
+        "kept": ("SET K 1 EX 9000", "PERSIST K"),
+        "mortal": ("SET K 1", "EXPIRE K 9000"),
+        "later": ("SET K 1 EX 9000", "EXPIRE K 19000"),
+    }
+    commands = [[each.replace(" K", f" {name}") for each in pair] for name, pair in changes.items()]
+    for first, _ in commands:
+        old(*first.split())
+    new("SET", "mine", 1)
+    before_the_comparison(monkeypatch, old, *(then for _, then in commands))
+    result = import_(cluster, server.url, "--prune", "--yes", exit_code=1)
+    assert [name for name in changes if f"key {name}: " not in result.stderr] == []
+    assert (json.loads(result.stdout)["missed"], new("EXISTS", "mine")) == (len(changes), 1)
+
+
+def test_keys_that_expire_and_writes_that_were_late_are_no_failure(cluster, server, old, new, monkeypatch):
+    for number in range(1, 300):
+        old("SET", number, "v", "PX", 3 * number)
+    old("SET", "late", "v", "EX", 9000)
+    before_the_comparison(monkeypatch, new, "EXPIRE late 19000")
+    assert "surplus" not in import_(cluster, server.url).stdout
+    assert new("TTL", "late") <= 9000
+
+
+def test_a_repetition_names_a_drained_queue_and_deletes_it_on_request(cluster, server, old, new):
+    old("SET", "settings", 1)
+    old("RPUSH", "payouts", "ann")
+    import_(cluster, server.url)
+    old("LPOP", "payouts")
+    for options, exit_code in (([], 0), (["--prune"], 2), (["--prune", "--yes"], 0)):
+        assert (
+            "key payouts: only the target"
+            in import_(cluster, server.url, *options, exit_code=exit_code).stderr
+        )
     assert_equal(old, new)
+
+
+def test_functions_events_and_deadlines_of_fields_are_named(cluster, server, old, new, monkeypatch):
+    old("FUNCTION", "LOAD", "#!lua name=billing\nredis.register_function('f', function() end)")
+    old("CONFIG", "SET", "notify-keyspace-events", "Ex")
+    old("HSET", "session", "user", "ann", "code", 1)
+    old("HSET", "plain", "user", "ann")
+    exchange = Source.exchange
+
+    def as_redis_7_4(self, commands):
+        return [
+            [5 if field == b"code" else -1 for field in words[4:]] if words[0] == b"HPTTL" else reply
+            for words, reply in zip(commands, exchange(self, commands), strict=True)
+        ]
+
+    monkeypatch.setattr(Source, "exchange", as_redis_7_4)
+    before_the_comparison(monkeypatch, old, "HDEL session code")
+    stderr = import_(cluster, server.url).stderr
+    for text in ("libraries: billing", "notify-keyspace-events xE", "key session: its fields", "in 1 hash"):
+        assert text in stderr
 
 
 def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, old, new, monkeypatch):
@@ -248,7 +365,7 @@ def test_a_killed_import_leaves_no_half_key_and_can_be_repeated(cluster, server,
     new("RPUSH", "long", "mine")
     program = """if True:
         import os
-        from kvstore.cli.keys.redis_import.copying import _Draft
+        from kvstore.cli.keys.redis_copy.copying import _Draft
         from kvstore.cli.main import main
         write = _Draft.write
         _Draft.write = lambda *arguments: (write(*arguments), os.kill(os.getpid(), 9))
@@ -264,7 +381,7 @@ def test_a_killed_import_leaves_no_half_key_and_can_be_repeated(cluster, server,
 
 def before_a_write(monkeypatch, command, number, action):
     """Calls `action(target)` once, before the write with that number among those that have `command`."""
-    run, seen = Target.run, []
+    run, seen = Database.run, []
 
     def interrupted(self, transactions):
         if any(words[0] == command for each in transactions for words in each):
@@ -273,7 +390,7 @@ def before_a_write(monkeypatch, command, number, action):
                 action(self)
         return run(self, transactions)
 
-    monkeypatch.setattr(Target, "run", interrupted)
+    monkeypatch.setattr(Database, "run", interrupted)
     return seen
 
 
@@ -303,23 +420,23 @@ def test_the_import_outlives_its_node_and_asks_for_a_repetition_without_nodes(
         with closing(RespPeer(split_address(next(iter(alive))))) as peer:
             assert_equal(old, Peer(peer))
         before_a_write(monkeypatch, b"RPUSH", 2, lambda target: [nodes.kill(each) for each in alive.values()])
-        connect = Target._connect
+        connect = Database._connect
 
         def impatient(self, next_step):
             self._timeout_s = 0.1 if self.write_bytes_max else self._timeout_s
             connect(self, next_step)
 
-        monkeypatch.setattr(Target, "_connect", impatient)
+        monkeypatch.setattr(Database, "_connect", impatient)
         assert "repeat the command" in import_(nodes, server.url, exit_code=6).stderr
 
 
 @pytest.mark.parametrize(
-    ("change", "words"), [("RENAME long other", "1 vanished"), ("MSET a 1 b 2", "had 1 key(s) and now has 3")]
+    ("change", "words"), [("RENAME long other", "1 vanished"), ("MSET a 1 b 2", "2 key(s) of the source")]
 )
 def test_a_source_that_changes_is_reported(cluster, server, old, new, monkeypatch, change, words):
     old("RPUSH", "long", *range(1500))
     before_a_write(monkeypatch, b"RPUSH", 1, lambda _: old(*change.split()))
-    assert words in import_(cluster, server.url).stderr
+    assert words in import_(cluster, server.url, exit_code=1).stderr
 
 
 def test_a_renamed_key_is_reported_although_the_counts_agree(cluster, server, old, new, monkeypatch):
@@ -353,8 +470,8 @@ def test_a_growing_stream_is_copied_as_it_was_first_seen(cluster, server, old, n
         return exchange(self, commands)
 
     monkeypatch.setattr(Source, "exchange", appending)
-    import_(cluster, server.url)
-    assert (len(seen), content(new, "log")) == (2, seen[-1])
+    assert "key log: its value differs" in import_(cluster, server.url, exit_code=1).stderr
+    assert content(new, "log") == seen[1]
 
 
 def test_urls_may_have_the_forms_of_other_clients(cluster, server, old, new):
@@ -432,10 +549,12 @@ def test_the_port_is_found_with_the_token_and_the_authority_of_kvctl(server, old
 
 def test_wrong_servers_are_refused_by_name(cluster, server, new):
     assert "the target itself" in import_(cluster, url_of(cluster), exit_code=2).stderr
+    assert "the target itself" in export(cluster, url_of(cluster), "--replace", exit_code=2).stderr
     assert new("DBSIZE") == 0
     assert "not the Redis port" in import_(cluster, url_of(cluster), "--to", server.url, exit_code=2).stderr
     with listening_redis("--cluster-enabled", "yes", "--cluster-port", str(*free_ports(1))) as node:
         assert "Redis Cluster" in import_(cluster, node.url, exit_code=2).stderr
+        assert "Redis Cluster" in export(cluster, node.url, exit_code=2).stderr
     assert "Redis' protocol" in import_(cluster, f"redis://{cluster.client['n1']}", exit_code=6).stderr
 
 
@@ -452,6 +571,8 @@ def test_wrong_servers_are_refused_by_name(cluster, server, new):
         ["redis://127.0.0.1:1", "--from-line", "2"],
         ["redis://127.0.0.1:1", "--to", "redis://127.0.0.1:1/1", "--database", "2"],
         ["-", "--database", "2"],
+        ["-", "--prune"],
+        ["redis://127.0.0.1:1", "--yes"],
     ],
 )
 def test_wrong_arguments_are_refused_without_showing_a_password(cluster, arguments):

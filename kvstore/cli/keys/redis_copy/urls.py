@@ -17,7 +17,7 @@ _FORM = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], with special chara
 _TLS_FILES = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The names that redis-py gives these files in a URL."""
 _TLS_CHECKS = {"ssl_cert_reqs": ("required", "cert_required"), "ssl_check_hostname": ("true", "yes", "1")}
-"""The values of redis-py and Celery that ask for the checks that the import always makes."""
+"""The values of redis-py and Celery that ask for the checks that kvctl always makes."""
 _PARAMETERS = ("db", "username", "password")
 _CLIENT_OPTIONS = re.compile(
     "socket_(timeout|connect_timeout|keepalive)|retry_on_timeout|health_check_interval|max_connections|timeout"
@@ -68,7 +68,7 @@ def parse(url: str, what: str, default_password: str) -> Server:
             f"and with rediss:// {', '.join(_TLS_FILES)}"
         )
     if ignored:
-        output.warn(f"{what}: ignoring {', '.join(ignored)}; the import has its own --timeout")
+        output.warn(f"{what}: ignoring {', '.join(ignored)}; kvctl has its own --timeout")
     if len(databases) > 1:
         raise click.UsageError(f"{what}: the path and ?db= name different databases")
     try:

@@ -1,0 +1,92 @@
+"""What the comparison at the end of a copy from etcd or Redis has found, and `--prune`."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import NamedTuple
+
+import click
+
+from kvstore.cli import exit_codes, output
+from kvstore.cli.failures import Failure, Quiet
+
+NAMED_MAX = 20
+"""Keys of each kind that are named. The preview of `--prune` names all that it would delete."""
+DELETES_AT_ONCE = 250
+_SPOOL_BYTES = 1 << 20
+
+
+class Pruning(NamedTuple):
+    is_wanted: bool
+    is_confirmed: bool
+
+
+class Differences:
+    """A key is *missed* if the target lacks it or has it wrong, and *surplus* if only the target has it."""
+
+    def __init__(self) -> None:
+        self._missed: list[str] = []
+        self._missed_count = self._surplus_count = self._pruned_count = 0
+        # There may be millions of names, and only those that the preview has shown may be deleted.
+        self._surplus = tempfile.SpooledTemporaryFile(_SPOOL_BYTES)  # noqa: SIM115
+
+    def close(self) -> None:
+        self._surplus.close()
+
+    def add_missed(self, name: bytes, reason: str) -> None:
+        self._missed_count += 1
+        if len(self._missed) < NAMED_MAX:
+            self._missed.append(f"key {output.printable(name, 200)}: {reason}")
+
+    def add_surplus(self, name: bytes) -> None:
+        self._surplus_count += 1
+        self._surplus.write(name.hex().encode() + b"\n")
+
+    def counts(self) -> dict[str, int]:
+        """Returns the counts above 0."""
+        counts = {"missed": self._missed_count, "surplus": self._surplus_count, "pruned": self._pruned_count}
+        return {name: count for name, count in counts.items() if count}
+
+    def settle(self, pruning: Pruning, delete: Callable[[list[bytes]], int]) -> None:
+        """Names the keys, and deletes the surplus ones on request. `delete` returns how many it has deleted.
+        A missed key shows that programs still write, so nothing is deleted then."""
+        for line in self._missed:
+            output.say(line)
+        if not self._surplus_count:
+            return
+        prunes = pruning.is_wanted and not self._missed_count
+        for name in islice(self._surplus_names(), None if prunes else NAMED_MAX):
+            output.say(f"key {output.printable(name, 200)}: only the target has it")
+        what = f"{self._surplus_count:,} key(s) that only the target has"
+        if not prunes:
+            output.warn(f"kept {what}; after a complete copy, --prune lists and deletes them")
+            return
+        if not pruning.is_confirmed:
+            _confirm(what)
+        names = self._surplus_names()
+        while some := list(islice(names, DELETES_AT_ONCE)):
+            self._pruned_count += delete(some)
+        output.say(f"kvctl: deleted {self._pruned_count:,} key(s)")
+
+    def require_none_missed(self) -> None:
+        if self._missed_count:
+            raise Failure(
+                f"{self._missed_count:,} key(s) of the source are not in the target, or differ there",
+                next_step="stop the programs that write to either side, and repeat the command",
+            )
+
+    def _surplus_names(self) -> Iterator[bytes]:
+        self._surplus.seek(0)
+        return (bytes.fromhex(line.decode()) for line in self._surplus)
+
+
+def _confirm(what: str) -> None:
+    if not sys.stdin.isatty():
+        raise Failure(
+            f"the copy has ended, and --prune would delete {what}", exit_codes.USAGE, "repeat with --yes"
+        )
+    if not click.confirm(f"Delete {what}?", err=True):
+        raise Quiet(exit_codes.FAILURE)
