@@ -255,7 +255,7 @@ CASES: dict[str, Case] = {
         "etcd-read app/", lambda s, c: s.etcd.keys.cursor(c, tree.Range(KEY), is_serializable=False)
     ),
     "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
-    "etcd.imports.put": Case("etcd-write app/", lambda s, c: s.etcd.imports.put(c, [(KEY, b"v")])),
+    "etcd.imports.write": Case("etcd-write app/", lambda s, c: s.etcd.imports.write(c, [(KEY, b"v")], [], 0)),
     "etcd.cluster.shard_state": Case(ANY_USER, lambda s, c: s.etcd.cluster.shard_state(c)),
     "etcd.cluster.alarms": Case(ANY_USER, lambda s, c: s.etcd.cluster.alarms(c)),
     "etcd.cluster.defragment": Case("admin", lambda s, c: s.etcd.cluster.defragment(c)),
