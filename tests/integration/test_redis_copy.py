@@ -314,10 +314,13 @@ def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, 
     assert_equal(old, new)
 
 
-def test_a_string_may_be_almost_as_large_as_a_command(cluster, server, old, new):
+def test_a_string_may_be_almost_as_large_as_a_command(server, old, tmp_path):
+    """It has its own node, because this value among many deleted keys slows down all later listings."""
     old("SET", "large", bytes(7 << 20), "EX", 10**6)
-    import_(cluster, server.url)
-    assert_equal(old, new)
+    with announced_cluster(tmp_path, nodes=1, shards=1) as nodes, listening_redis() as other:
+        import_(nodes, server.url)
+        export(nodes, other.url)
+        assert_equal(old, Peer(other.peer))
 
 
 def test_what_cannot_be_copied_is_named_and_the_target_keeps_its_own(cluster, server, old, new, monkeypatch):
