@@ -315,7 +315,7 @@ def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, 
 
 
 def test_a_string_may_be_almost_as_large_as_a_command(server, old, tmp_path):
-    """It has its own node, because this value among many deleted keys slows down all later listings."""
+    """It has its own node, because this value slows down listings, even for a while after its deletion."""
     old("SET", "large", bytes(7 << 20), "EX", 10**6)
     with announced_cluster(tmp_path, nodes=1, shards=1) as nodes, listening_redis() as other:
         import_(nodes, server.url)
