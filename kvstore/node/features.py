@@ -194,13 +194,21 @@ LEVELS: Final = (
             link_messages.LaneReport,
             link_messages.Relayed,
             peer.DeleteAllowance,
+            peer.MasterChoice,
+            peer.PublishedRequest,
+            peer.PublishedReply,
             scrub_messages.ScrubRequest,
             scrub_messages.ScrubReply,
             snapshot_messages.SnapshotDamaged,
         ),
         ops=commands.parts_of_level(4),
         queries=queries.names_of_level(4),
-        settings=("storage.scrub_s", "placement.leader_zones"),
+        settings=(
+            "storage.scrub_s",
+            "placement.leader_zones",
+            "redis.master_names",
+            "redis.outside_addresses",
+        ),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -211,6 +211,15 @@ class Health:
             return ""
         return f"the links with {', '.join(sorted(lasting))} lose data: check this machine's network and MTU"
 
+    def is_cut_off(self) -> bool:
+        """Whether this node reaches less than half of the machines with replicas, or no shard's majority, or
+        all its links lose data. It cannot tell a partition from the death of the others."""
+        node = self._node
+        reached = {node.me, *node.status.reached(), *self._host.frames.relays}
+        machines = {machine_of(each) for nodes in node.router.desired_nodes.values() for each in nodes}
+        is_minority = 2 * len(machines.intersection(map(machine_of, reached))) < len(machines)
+        return is_minority or not self._is_majority_of_a_shard(reached) or bool(self.broken_links())
+
     def _is_majority_of_a_shard(self, reached: set[NodeId]) -> bool:
         return any(
             2 * len(reached & {*nodes}) > len(nodes) for nodes in self._node.router.desired_nodes.values()

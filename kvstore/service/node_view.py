@@ -89,10 +89,22 @@ class NodeView:
         """Whether all links of this node lose data, while those between other nodes work."""
         return bool(self._node.health.broken_links())
 
+    async def led_shards(self) -> dict[ShardId, LedShard]:
+        """What the leaders that answer say of their shards."""
+        return newest_leaders(await self._node.status.ask_all())
+
+    def voter_count(self, shard: ShardId) -> int:
+        """The shard's voters, or 0 without a replica here. While they change, the smaller number."""
+        replica = self._host.replicas.get(shard)
+        if replica is None or replica.is_left_out:
+            return 0
+        configuration = replica.core.configuration
+        return min(len(configuration.voters), len(configuration.outgoing or configuration.voters))
+
     async def reaches_leader(self, shard: ShardId) -> bool:
         """Whether a node that answers this one says that it leads the shard. A leader that has lost its
         majority still says so until it steps down."""
-        return shard in newest_leaders(await self._node.status.ask_all())
+        return shard in await self.led_shards()
 
     async def ask_for_leader(self, shard: ShardId) -> NodeId | None:
         """Like `leader_of`, but current also without a replica of the shard. So is `term_of` afterwards."""

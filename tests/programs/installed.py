@@ -16,6 +16,8 @@ from tests.bench.load import ETCD_VERSION
 
 DIRECTORY = Path("/var/tmp/kvstore-programs")
 ASYNQ = "v0.25.1"
+BULLMQ = ("bullmq@6.9.0", "ioredis@5.11.1")
+GO_REDIS = "v9.7.3"
 PATRONI = "4.1.5"
 KUBERNETES = "1.34.3"
 SYSTEM_PYTHON = "/usr/bin/python3"
@@ -35,6 +37,11 @@ def recipes():
 def inspector():
     """The program of `redis/inspector.go`. Needs Go."""
     return _built("redis/inspector.go", "github.com/hibiken/asynq", ASYNQ)
+
+
+def go_failover():
+    """The program of `redis/failover.go`. Needs Go."""
+    return _built("redis/failover.go", "github.com/redis/go-redis/v9", GO_REDIS)
 
 
 def _built(path, package, version):

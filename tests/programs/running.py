@@ -44,6 +44,9 @@ class Program:
             assert found[-1] is not None, f"{self.process.args} ended after {found[:-1]}"
         return found
 
+    def all_lines(self):
+        return iter(self._lines.get, None)
+
     def is_silent(self):
         """Whether it still runs, and all its output has been taken."""
         return self._lines.empty()

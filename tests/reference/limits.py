@@ -629,6 +629,11 @@ GROUPS = {
             "ports.redis.engine.stored_scripts:SCRIPTS_MAX",
             "the oldest is forgotten: `NOSCRIPT`",
         ),
+        (
+            "commits with messages, in each database, that a waiting `SUBSCRIBE` catches up on",
+            "ports.redis.service.publications:COMMITS_MAX",
+            "it begins after the older ones",
+        ),
         ("subscribed patterns of a node", "ports.redis.service.subscriptions:PATTERNS_MAX", REFUSED),
         ("all subscriptions of a node", "ports.redis.service.subscriptions:HELD_BYTES_MAX", REFUSED),
         (

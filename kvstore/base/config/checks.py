@@ -24,6 +24,11 @@ def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tupl
         if not re.fullmatch(r"\*|(\*\.)?[\w-]+(\.[\w-]+)*\.?", host, re.ASCII):
             expected = 'expected names like "kv.example.com" or "*.example.com", in ASCII and without a port'
             yield "browser_hosts", f"{expected}, found {host!r:.100}"
+    for entry in config.redis.outside_addresses:
+        try:
+            split_address(entry.partition("=")[2])
+        except ValueError:
+            yield "redis.outside_addresses", f'expected entries like "n1=host:6379", found {entry!r:.100}'
     limits, timeouts = config.limits, config.timeouts
     if timeouts.election_ms_max <= timeouts.election_ms_min:
         yield "timeouts.election_ms_max", f"expected more than election_ms_min ({timeouts.election_ms_min})"

@@ -116,7 +116,12 @@ def _apply_environment(
             continue
         source = f"environment variable {variable}"
         section, _, key = name.partition("_")
-        if name in ("browser_hosts", "placement_leader_zones"):
+        if name in (
+            "browser_hosts",
+            "placement_leader_zones",
+            "redis_master_names",
+            "redis_outside_addresses",
+        ):
             conversion.override(tree, SETTABLE[name], text.replace(",", " ").split(), file)
             variables[SETTABLE[name]] = variable
         elif path := SETTABLE.get(name):

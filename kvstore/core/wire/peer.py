@@ -559,6 +559,29 @@ class MetricsReply(msgspec.Struct, frozen=True, array_like=True, tag=102):
     """In the text format of Prometheus, with the label `node`."""
 
 
+class MasterChoice(msgspec.Struct, frozen=True, array_like=True, tag=150):
+    """The machine that the sender names to Sentinel's clients (`ports/redis/service/master.py`)."""
+
+    fitness: Annotated[int, msgspec.Meta(ge=0, le=4)]
+    """The sender's own."""
+    epoch: int
+    machine: Name | None
+    hears_it: bool
+
+
+class PublishedRequest(msgspec.Struct, frozen=True, array_like=True, tag=151):
+    """Asks which Redis messages the receiver has proposed lately (`ports/redis/service/publications.py`)."""
+
+    id: RequestId
+    within_us: int
+
+
+class PublishedReply(msgspec.Struct, frozen=True, array_like=True, tag=152):
+    id: RequestId
+    firsts: tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=15)], int], ...]
+    """Each database with such messages, and the revision of the first."""
+
+
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """Rejects a Hello and gives the reason. The sender then closes the link."""
 
@@ -623,6 +646,9 @@ PeerMessage = (
     | SiblingReadiness
     | MetricsRequest
     | MetricsReply
+    | MasterChoice
+    | PublishedRequest
+    | PublishedReply
 )
 
 _encode = msgspec.msgpack.Encoder().encode

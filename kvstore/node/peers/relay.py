@@ -26,6 +26,7 @@ CALLS: Final = frozenset(
         *(peer.StatusRequest, peer.StatusReply, peer.ActivityRequest, peer.ActivityReply),
         *(peer.RebuildRequest, peer.RebuildReply, peer.ReclaimRequest, peer.ReclaimReply),
         *(peer.SubscribersChanged, peer.SubscribersRequest, peer.SubscribersReply),
+        *(peer.MasterChoice, peer.PublishedRequest, peer.PublishedReply),
         *(ScrubRequest, ScrubReply, AuditRequest, AuditReply),
     }
 )

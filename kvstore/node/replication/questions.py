@@ -17,11 +17,12 @@ Reply = TypeVar("Reply", bound=_Reply)
 
 
 class Questions(Generic[Reply]):
-    """The open requests of one kind. The owner sends them."""
+    """The open requests of one kind. The owner sends them. A random `last_id` keeps out late replies to an
+    earlier process."""
 
-    def __init__(self) -> None:
+    def __init__(self, last_id: int = 0) -> None:
         self._open: dict[int, Callable[[NodeId, Reply], None]] = {}
-        self._last_id = 0
+        self._last_id = last_id
 
     def open(self, until: Promise[Any], on_reply: Callable[[NodeId, Reply], None]) -> int:
         """Return the id for a new request. Its replies go to `on_reply`, until the promise is done."""

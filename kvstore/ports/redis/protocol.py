@@ -26,9 +26,9 @@ from kvstore.store.redis.space import PREFIXES
 if TYPE_CHECKING:
     from kvstore.base.http.server import HttpServer
     from kvstore.base.tcp.listener import Listener
-    from kvstore.node.replication.host import Host
     from kvstore.ports.redis.service.browsing import Browser
     from kvstore.ports.redis.service.census import Census
+    from kvstore.ports.redis.service.master import Master
     from kvstore.ports.redis.service.scripts import Interpreter
     from kvstore.ports.redis.service.service import Redis
 
@@ -46,7 +46,7 @@ class RedisProtocol:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._host: Host | None = None
+        self._node: Node | None = None
         self._started_s = backend.runtime.now()
         self.routes = [*bound(routes, lambda: self.browser).values()]
         self.routes += bound(undo_route.routes, lambda: self.service.undo).values()
@@ -56,13 +56,19 @@ class RedisProtocol:
     def service(self) -> Redis:
         from kvstore.ports.redis.service.service import Redis
 
-        return Redis(self._backend, self.start_interpreter, self.census)
+        return Redis(self._backend, self.start_interpreter, self.census, self.master)
 
     @cached_property
     def census(self) -> Census:
         from kvstore.ports.redis.service.census import Census
 
-        return Census(self._backend, self._host, self._started_s)
+        return Census(self._backend, self._node.host if self._node else None, self._started_s)
+
+    @cached_property
+    def master(self) -> Master:
+        from kvstore.ports.redis.service.master import Master
+
+        return Master(self._backend, self._node)
 
     @cached_property
     def browser(self) -> Browser:
@@ -79,9 +85,14 @@ class RedisProtocol:
         )
 
     def attach(self, node: Node) -> None:
-        self._host = node.host
+        self._node = node
         kinds = (peer.SubscribersChanged, peer.SubscribersRequest, peer.SubscribersReply)
         node.host.register(dict.fromkeys(kinds, lambda *received: self.census.on_message(*received)))
+        published = (peer.PublishedRequest, peer.PublishedReply)
+        node.host.register(dict.fromkeys(published, lambda *got: self.census.publications.on_message(*got)))
+        node.host.register({peer.MasterChoice: lambda *received: self.master.on_report(*received)})
+        if self._backend.config.node(node.me).resp:
+            self.master.check_periodically()
         self._look_for_keys(node)
 
     def _look_for_keys(self, node: Node) -> None:

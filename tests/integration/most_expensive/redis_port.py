@@ -102,6 +102,8 @@ KEEPING = f"""
 
     ping LARGEST | echo LARGEST | publish channel LARGEST | hello 2 setname x | auth LARGEST | select 0
     client|setname LABEL | client|setinfo lib-name LABEL | config|get ** | info everything keyspace
+    wait MANY 100 | waitaof 1 MANY 100 | sentinel|get-master-addr-by-name LARGEST | sentinel|master target
+    sentinel|replicas target | sentinel|slaves target | sentinel|sentinels target
     command | command|info get* | command|docs get* | client|list | quit
     client|kill type master | slowlog|get -1 | latency|history x | latency|histogram x* | latency|reset x*
     object|encoding KEY | object|refcount KEY | object|idletime NEW | object|freq NEW

@@ -8,13 +8,13 @@ import pytest
 import redis
 
 from tests.programs import installed
+from tests.programs.installed import BULLMQ
 from tests.programs.redis.servers import url_of
 from tests.programs.running import Program, eventually
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(900)]
 
 HERE = Path(__file__).parent
-BULLMQ = ("bullmq@6.9.0", "ioredis@5.11.1")
 BULL = ("bull@4.16.5",)
 REDISSON = "org.redisson:redisson:3.52.0"
 KILLS = 5

@@ -56,8 +56,9 @@ def test_celery_runs_with_tls_and_the_grants_of_the_page(tmp_path):
 
 
 def block_in(language):
+    """The last one. `test_failover.py` runs the settings for Sentinel."""
     blocks = blocks_of((ROOT / PAGE).read_text())
-    [text] = (block.text for block in blocks if block.language == language)
+    *_, text = (block.text for block in blocks if block.language == language)
     return text
 
 

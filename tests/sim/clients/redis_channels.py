@@ -39,6 +39,8 @@ class Subscription:
     asked: float
     confirmed: float = inf
     messages: list[str] = field(default_factory=list)
+    clock_error_s: float = 0.0
+    """It may begin this much early: its node's clock may jump while it waits, or outrun the leader's."""
     is_complete: bool = False
     """It was still open long after the last message."""
 
@@ -54,6 +56,7 @@ class Subscriber(Caller):
         """Set in the one subscriber that judges them all."""
         self.subscriptions: list[Subscription] = []
         self._link: Link | None = None
+        self._asked_by_node_s = 0.0
 
     def ask_next(self) -> None:
         process = self.cluster.processes.get(self.node())
@@ -61,6 +64,7 @@ class Subscriber(Caller):
             self.finished()
             return
         self.subscriptions.append(Subscription(self.world.now))
+        self._asked_by_node_s = process.runtime.now()
         self._link = Link(process, self.rng, self._on_reply)
         self._link.send(self.rng.choice((("SUBSCRIBE", CHANNEL), ("PSUBSCRIBE", CHANNEL[:2] + "*"))))
         self.world.after(self.rng.uniform(0, 8), self._leave, self._link)
@@ -70,7 +74,10 @@ class Subscriber(Caller):
             self._link.close()
             self._leave(self._link)
         elif reply[0].endswith("subscribe"):
-            self.subscriptions[-1].confirmed = self.world.now
+            last = self.subscriptions[-1]
+            last.confirmed = self.world.now
+            measured_s = self._link.process.runtime.now() - self._asked_by_node_s
+            last.clock_error_s = max(0.0, 1.1 * measured_s - (last.confirmed - last.asked))
         else:
             self.subscriptions[-1].messages.append(reply[-1])
             self.cluster.count("redis_messages")
@@ -95,7 +102,7 @@ class Subscriber(Caller):
 
 
 def _misdelivered(subscription: Subscription, published: dict[str, Operation]) -> Iterator[str]:
-    begun, seen = subscription.asked, set()
+    begun, seen = subscription.asked - subscription.clock_error_s, set()
     for message in subscription.messages:
         publish = published[message]
         if message in seen or publish.outcome == "refused":

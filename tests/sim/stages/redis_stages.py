@@ -72,12 +72,23 @@ def context_of(process: Any) -> Any:
 
 
 class RedisScript(Script):
-    """N1 leads shard 0. `sections` replace settings, like `redis={"reply_bytes_max": 2048}`."""
+    """N1 leads shard 0. `sections` replace settings, like `redis={"reply_bytes_max": 2048}`. With
+    `has_ports`, the nodes have Redis addresses, as Sentinel needs."""
 
-    def __init__(self, *, nodes: int = 3, shards: int = 1, seed: int = 2, **sections: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        *,
+        nodes: int = 3,
+        shards: int = 1,
+        seed: int = 2,
+        has_ports: bool = False,
+        **sections: dict[str, Any],
+    ) -> None:
         def edit(config: Any) -> Any:
             replace = msgspec.structs.replace
             changed = {name: replace(getattr(config, name), **values) for name, values in sections.items()}
+            if has_ports:
+                changed["nodes"] = tuple(replace(each, resp=f"{each.id}:6379") for each in config.nodes)
             return replace(config, has_script_ms_max="script_ms_max" in sections.get("redis", ()), **changed)
 
         super().__init__(nodes=nodes, shards=shards, seed=seed, edit=edit)
@@ -134,6 +145,9 @@ class RedisScript(Script):
 
         self.network.sift = sift
         return held
+
+    def freeze(self, name: NodeId, seconds: float) -> None:
+        self.process(name).runtime.paused_until = self.cluster.world.now + seconds
 
     def hold_all(self, kind: type) -> list[peer.PeerMessage]:
         return self.hold(lambda _source, _target, message: isinstance(message, kind))

@@ -137,7 +137,7 @@ async def browsed(work: Any) -> Any:
 
 async def subscribe(service: Service, context: Any) -> Any:
     try:
-        return await Subscriptions(service.backend, None).present(context)
+        return await Subscriptions(service.backend, None).start_of(context, service.backend.runtime.now())
     except CommandError as error:
         return redis_error(error.reply.text) or error
 
@@ -243,7 +243,7 @@ CASES: dict[str, Case] = {
     "redis_browser.keys": Case("redis 3", lambda s, c: browsed(s.redis_browser.keys(c, 3))),
     "redis_browser.read": Case("redis 3", lambda s, c: browsed(s.redis_browser.read(c, 3, KEY))),
     "redis.revision": Case("redis 3", in_redis()),
-    "redis.subscriptions.present": Case("redis-pubsub", subscribe),
+    "redis.subscriptions.start_of": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
     "etcd.keys.try_put_then": Case(
         "etcd-write app/", lambda s, c: once_open(s, s.etcd.keys.try_put_then, c, tree.Put(KEY))

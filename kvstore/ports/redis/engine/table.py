@@ -40,6 +40,12 @@ _LEFT_OUT: Final = {
     b"functions": rb"fcall(_ro)?|function\|(delete|dump|kill|list|load|restore|stats)",
     b"modules": rb"module|(bf|cf|cms|ft|graph|json|tdigest|topk|ts)\.\w+",
     b"client tracking": rb"client\|(caching|getredir|tracking|trackinginfo)",
+    b"Cluster mode": rb"asking|cluster|readonly|readwrite",
+    b"commands newer than Redis 7.0": (
+        rb"hp?(expire(at|time)?|ttl)|hpersist|hget(del|ex)|hsetex|delex|digest|msetex|x(ackdel|delex)"
+        rb"|v(add|card|dim|emb|[gs]etattr|info|ismember|links|randmember|range|rem|sim)|client\|no-touch"
+    ),
+    b"Sentinel's administration": rb"sentinel\|(ckquorum|config|failover|monitor|remove|reset|set)",
 }
 """The unsupported Redis features, and their commands. The error names the feature, but still begins with
 `unknown command` or `unknown subcommand`, because clients look for those words to fall back."""

@@ -22,7 +22,7 @@ from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Parser, ProtocolError
-from kvstore.ports.redis.engine.table import Command, lookup
+from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
@@ -131,6 +131,8 @@ class Connection:
         self.labels = {"name": b"", "lib-name": b"", "lib-ver": b""}
         """The values of CLIENT SETNAME and CLIENT SETINFO."""
         self.opened_s = self.active_s = port.now()
+        self.arrived_s = self.opened_s
+        """When the command that is being served had arrived whole."""
         self.last_command = "NULL"
         self.pipeline = CommandQueue(self)
         self.transaction = Transaction(self)
@@ -147,29 +149,31 @@ class Connection:
         """The connection closes once the input so far is answered."""
         self.input_bytes = 0
         self._access = port.backend.access
-        self._input: deque[bytes] = deque()
+        self._input: deque[tuple[bytes, float]] = deque()
         self._parser = Parser(port.backend.config.redis.write_bytes_max)
         self._output: list[bytes] = []
         self._output_bytes = 0
         self._slices = Slices(port.backend.turns)
         self._drained: Promise[None] | None = None
-        self._is_input_held = self._is_input_awaited = self._has_level = False
+        self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
 
     # ---- events of the socket --------------------------------------------------------------------
 
     def receive(self, piece: bytes) -> None:
-        if not self.is_open:
+        self.port.master.notice_freeze(now_s := self.port.now())
+        if not self.is_open or self._is_dismissed:
             return
         self.port.received_bytes += len(piece)
         if self.is_serving:
-            self._input.append(piece)
+            self._input.append((piece, now_s))
             self.input_bytes += len(piece)
             self._regulate_input()
         else:
             if not self._parser.is_inside_command:
                 self._slices = Slices(self.port.backend.turns)
             self._parser.feed(piece)
-            self.is_serving, self.active_s = True, self.port.now()
+            self.is_serving = True
+            self.active_s = self.arrived_s = now_s
             self.is_ending |= self.port.is_stopping
             try:
                 caller = self._access.caller(self.credentials)
@@ -188,6 +192,12 @@ class Connection:
             self.pipeline.end_wait()
         elif not self.held.parts:
             self.close()
+
+    def dismiss(self) -> None:
+        """Like `end`, but input that has not reached the parser never runs."""
+        self._is_dismissed, self.input_bytes = True, 0
+        self._input.clear()
+        self.end()
 
     def on_drain(self) -> None:
         drained, self._drained = self._drained, None
@@ -213,7 +223,7 @@ class Connection:
         """Close a blocked or subscribed connection if its user has lost the permission for that command."""
         try:
             if self.subscriber.count:
-                self.authorize([[b"subscribe", b""]])
+                self.authorize([[b"ping"] if self.subscriber.has_only_local else [b"subscribe", b""]])
             if self.pipeline.blocked_in is not None:
                 self.authorize([self.pipeline.blocked_in])
         except CommandError as error:
@@ -230,6 +240,10 @@ class Connection:
         host, port = self.peer
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
+    @property
+    def has_queued_input(self) -> bool:
+        return bool(self._input) or self._parser.is_inside_command
+
     def new_context(self) -> CommandContext:
         now_s = self.port.now()
         deadline = now_s + self.port.backend.config.timeouts.request_s
@@ -239,7 +253,15 @@ class Connection:
         """Raises `CommandError` if the user has lost a permission since it sent these commands."""
         if (caller := self.caller) is not UNRESTRICTED:
             for words in commands:
-                self.port.checks.check(caller, self.database, lookup(words))
+                self._check_grant(caller, lookup(words), words)
+
+    def _check_grant(self, caller: Caller, command: Command, words: list[bytes]) -> None:
+        is_free = self.subscriber.needs_no_grant(command.name, words)
+        self.port.checks.check(caller, self.database, COMMANDS[b"ping"] if is_free else command)
+
+    def block_in(self, words: list[bytes]) -> None:
+        self.pipeline.blocked_in = words
+        self._regulate_input()
 
     def reply(self, reply: Reply) -> None:
         self.pipeline.add_reply(encode(reply, self.protocol))
@@ -335,8 +357,9 @@ class Connection:
                         await self.port.backend.turns.next()
                     continue
             if self._input:
-                self.input_bytes -= len(self._input[0])
-                parser.feed(self._input.popleft())
+                piece, self.arrived_s = self._input.popleft()
+                self.input_bytes -= len(piece)
+                parser.feed(piece)
                 if self._is_input_held:
                     self._regulate_input()
                 await self._slices.pause()
@@ -456,7 +479,7 @@ class Connection:
         if caller is not UNRESTRICTED:
             if isinstance(caller, CommandError):
                 raise caller
-            checks.check(caller, self.database, command)
+            self._check_grant(caller, command, words)
         if self.subscriber.count and self.protocol == 2 and command.name not in _ALLOWED_WHILE_SUBSCRIBED:
             raise CommandError(
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
@@ -499,8 +522,7 @@ class Connection:
         await self.pause()
         self.authorize([words])
         if "blocking" in command.flags:
-            pipeline.blocked_in = words
-            self._regulate_input()
+            self.block_in(words)
         # Database 16 (the HTTP API's keys) cannot store messages, so PUBLISH always uses database 0.
         database = 0 if command.name in PUBLISHING else self.database
         act = begin_act(self, command) if "audited" in command.flags else None

@@ -54,6 +54,9 @@ class CommandQueue:
         """The callback for the replies of the pipeline that is running, if any."""
         self.blocked_in: list[bytes] | None = None
         """The blocking command that is running, if any."""
+        self.used_databases: set[int] = set()
+        self.answered_s = 0.0
+        """When a database last answered this connection."""
 
     @property
     def is_empty(self) -> bool:
@@ -153,6 +156,7 @@ class CommandQueue:
 
     def _send(self, context: CommandContext, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> None:
         self._done = done
+        self.used_databases.add(pipeline.database)
         cancel = self._port.service.run(context, pipeline, self._on_replies)
         # The service may have answered already.
         if self._done is done:
@@ -170,7 +174,8 @@ class CommandQueue:
     ) -> None:
         """Enter the answered commands into the metrics, the sample of keys, and the slow and audit logs."""
         port, count = self._port, len(replies)
-        activity, seconds = port.backend.activity, port.now() - context.started_s
+        self.answered_s = port.now()
+        activity, seconds = port.backend.activity, self.answered_s - context.started_s
         activity.note_all(
             range(count), lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at])
         )

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.ports.redis.engine.table import COMMANDS
-from kvstore.ports.redis.resp import client_commands, info, pubsub, server, transactions  # noqa: F401 - handlers
+from kvstore.ports.redis.resp import client_commands, info, pubsub, sentinel, server, transactions, waits  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
 from kvstore.ports.redis.resp.slow_log import SlowLog
 from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.copies import Copies
 from kvstore.ports.redis.service.key_counts import KeyCounts
 from kvstore.ports.redis.service.service import Redis
 from kvstore.ports.redis.service.subscriptions import Subscriptions
@@ -31,6 +33,10 @@ class RedisPort:
         self.checks = Checks(backend)
         self.census = service.census
         self.subscriptions = Subscriptions(backend, self.census)
+        self.master = service.master
+        self.master.on_switch = partial(sentinel.announce, self)
+        self.master.on_stranded = self._send_clients_away
+        self.copies = Copies(backend)
         self.key_counts = KeyCounts(backend)
         self.slow_log = SlowLog()
         self.now = backend.runtime.now
@@ -78,6 +84,15 @@ class RedisPort:
         for connection in list(self.connections.values()):
             if connection.is_serving or connection.subscriber.count:
                 connection.end()
+
+    def _send_clients_away(self) -> None:
+        """Close all connections but Sentinel's. Clients look for another node after a close, but not
+        after an error."""
+        for connection in list(self.connections.values()):
+            subscriber = connection.subscriber
+            asks_sentinel = subscriber.count or connection.last_command.startswith("sentinel|")
+            if connection.pipeline.used_databases or not (asks_sentinel and subscriber.has_only_local):
+                connection.dismiss()
 
     @property
     def blocked_count(self) -> int:

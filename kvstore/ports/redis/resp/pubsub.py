@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -12,6 +13,7 @@ from kvstore.ports.redis.engine.audience import REPORTS, Kind
 from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.replies import Error, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
+from kvstore.ports.redis.resp import sentinel
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
 from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.subscriptions import Revisions
@@ -44,6 +46,8 @@ class Subscriber:
         self._is_flush_due = False
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
+        self._left_s: OrderedDict[tuple[Kind, bytes], float] = OrderedDict()
+        """When subscriptions ended, oldest first, while commands that arrived before then may be queued."""
 
     @property
     def protocol(self) -> int:
@@ -52,17 +56,51 @@ class Subscriber:
     def may_use(self, database: int) -> bool:
         return may_use(self._connection.caller, database)
 
+    @property
+    def has_only_local(self) -> bool:
+        """Whether all its subscriptions, if it has any, are to Sentinel's channels."""
+        channels = self.names[Kind.CHANNEL]
+        return self.count == len(channels) and _are_local(Kind.CHANNEL, channels)
+
+    def needs_no_grant(self, command: str, words: Arguments) -> bool:
+        """Whether this is a SUBSCRIBE or UNSUBSCRIBE of Sentinel's channels alone."""
+        if command not in ("subscribe", "unsubscribe"):
+            return False
+        names = words[1:] or self.names[Kind.CHANNEL]
+        return bool(names) and _are_local(Kind.CHANNEL, names)
+
+    async def start_of(self, kind: Kind, names: Arguments) -> Revisions:
+        """A subscription begins when its command arrived. But it follows the connection's earlier commands at
+        a database, and the end of an earlier subscription to the same name, so that no message repeats."""
+        connection = self._connection
+        left_s = max(self._left_s.get((kind, name), 0.0) for name in names) if self._left_s else 0.0
+        began_s = max(connection.arrived_s, connection.pipeline.answered_s, left_s)
+        return await self._subscriptions.start_of(connection.new_context(), began_s)
+
     def add(self, kind: Kind, name: bytes, after: Revisions) -> None:
         if name not in self.names[kind]:
-            self._subscriptions.add(self, kind, name, after)
+            if _are_local(kind, [name]):
+                self._connection.port.master.want()
+            else:
+                self._subscriptions.add(self, kind, name, after)
             self.names[kind][name] = None
             self.count += 1
 
     def remove(self, kind: Kind, name: bytes) -> None:
         if name in self.names[kind]:
-            self._subscriptions.remove(self, kind, name)
+            if not _are_local(kind, [name]):
+                self._subscriptions.remove(self, kind, name)
+                self._note_left(kind, name)
             del self.names[kind][name]
             self.count -= 1
+
+    def _note_left(self, kind: Kind, name: bytes) -> None:
+        connection, left_s = self._connection, self._left_s
+        while left_s and next(iter(left_s.values())) < connection.arrived_s:
+            left_s.popitem(last=False)
+        if connection.has_queued_input:
+            left_s[kind, name] = connection.port.now()
+            left_s.move_to_end((kind, name))
 
     async def clear(self) -> None:
         slices = Slices(self._connection.port.backend.turns)
@@ -76,9 +114,17 @@ class Subscriber:
         shard_count = len(self.names[Kind.SHARD])
         return shard_count if kind is Kind.SHARD else self.count - shard_count
 
-    async def change(self, names: Arguments, change: Callable[[bytes], Push], *, adds: bool) -> None:
+    async def change(
+        self, kind: Kind, names: Arguments, change: Callable[[bytes], Push], *, adds: bool
+    ) -> None:
         """Calls `change` to (un)subscribe each name, and sends its reply once the other nodes know of it."""
         connection = self._connection
+        if _are_local(kind, names):
+            for name in names:
+                if connection.is_open:
+                    connection.write(encode(change(name), connection.protocol))
+                    await connection.pause()
+            return
         for start in range(0, len(names), _NAMES_AT_ONCE):
             if start:
                 await connection.held.until_sent()
@@ -101,14 +147,16 @@ class Subscriber:
         released.resolve(None)
 
     async def leave_all(self) -> None:
-        if self.count:
+        if self.has_only_local:
+            await self.clear()
+        else:
             await self.catch_up()
             await self.clear()
             await self._connection.port.census.spread()
 
     async def catch_up(self) -> None:
         """Waits for published messages still on their way to this client. Call it before unsubscribing."""
-        if self.count:
+        if not self.has_only_local:
             await self._subscriptions.catch_up(self._connection.new_context().deadline)
 
     def on_message(self, encoded: bytes) -> None:
@@ -135,7 +183,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     subscriptions, subscriber = connection.port.subscriptions, connection.subscriber
     subscriptions.check(kind, names)
     connection.flush()
-    after = await subscriptions.present(connection.new_context())
+    after = () if _are_local(kind, names) else await subscriber.start_of(kind, names)
 
     def add(name: bytes) -> Push:
         # Check again after each await: grants may have changed, or the limit on subscriptions be reached.
@@ -144,7 +192,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
         subscriber.add(kind, name, after)
         return Push([kind.value, name, subscriber.count_with(kind)])
 
-    await subscriber.change(names, add, adds=True)
+    await subscriber.change(kind, names, add, adds=True)
     return ANSWERED
 
 
@@ -158,7 +206,7 @@ async def unsubscribe(kind: Kind, connection: Connection, names: Arguments) -> R
         return Push([_UNSUBSCRIBE[kind], name, subscriber.count_with(kind)])
 
     names = names or list(subscriber.names[kind])
-    await subscriber.change(names, remove, adds=False)
+    await subscriber.change(kind, names, remove, adds=False)
     return ANSWERED if names else Push([_UNSUBSCRIBE[kind], None, subscriber.count_with(kind)])
 
 
@@ -171,6 +219,10 @@ async def report_locally(name: str, connection: Connection, arguments: Arguments
             reply: Reply = stop.value
             return reply
         await connection.pause()
+
+
+def _are_local(kind: Kind, names: Iterable[bytes]) -> bool:
+    return kind is Kind.CHANNEL and all(name in sentinel.CHANNELS for name in names)
 
 
 for _kind in Kind:

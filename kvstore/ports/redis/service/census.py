@@ -26,6 +26,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import PeerMessage, SubscribersChanged, SubscribersReply, SubscribersRequest
 from kvstore.node.replication.host import Host
 from kvstore.ports.redis.engine.audience import LEVEL, Audience, Counts, Kind
+from kvstore.ports.redis.service.publications import Publications
 from kvstore.service.backend import Backend
 from kvstore.store.redis.space import PREFIXES
 from kvstore.types import NodeId
@@ -155,6 +156,7 @@ class Census:
         self._runtime = backend.runtime
         self._host = host
         self.own = Counts()
+        self.publications = Publications(backend, host)
         self._journal = _Journal(1 + int.from_bytes(backend.fresh_bytes(7)))
         self._copies: dict[NodeId, _Copy] = {}
         self._last_id = self._journal.process

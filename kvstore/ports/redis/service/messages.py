@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from kvstore.ports.redis.engine.audience import Route
-from kvstore.store.redis.space import prefix_of
+from kvstore.store.redis.space import PREFIXES, prefix_of
 
 Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
 """(channel, payload), with a `Route` as third item for SPUBLISH. A keyspace notification is stored once for
@@ -45,3 +45,6 @@ def channels_of(event: Stored, database: int) -> Iterator[tuple[bytes, bytes]]:
 
 def key_of(database: int) -> bytes:
     return prefix_of(database) + RECORD
+
+
+DATABASE_OF: Final = {key_of(database): database for database in range(len(PREFIXES))}

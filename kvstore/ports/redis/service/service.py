@@ -12,6 +12,7 @@ from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks, may_publish
 from kvstore.ports.redis.service.error_replies import reply_for
+from kvstore.ports.redis.service.master import Master
 from kvstore.ports.redis.service.origin.native import NativeSender
 from kvstore.ports.redis.service.origin.script_store import ScriptStore
 from kvstore.ports.redis.service.origin.sender import EndWait, Sender
@@ -29,10 +30,15 @@ from kvstore.store.redis.space import prefix_of
 
 class Redis:
     def __init__(
-        self, backend: Backend, start_interpreter: Callable[[], Interpreter | None], census: Census
+        self,
+        backend: Backend,
+        start_interpreter: Callable[[], Interpreter | None],
+        census: Census,
+        master: Master,
     ) -> None:
         self._backend = backend
         self.census = census
+        self.master = master
         self._checks = Checks(backend)
         routing = self._routing = Routing(backend, Scripts(backend, start_interpreter), census)
         self.on_forwarded = routing.on_forwarded

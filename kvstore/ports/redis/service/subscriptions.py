@@ -4,7 +4,10 @@ Channels belong to no database, but a message is stored in a record of its publi
 (`messages.py`). So a node with subscribers follows that record in every database with a `Tail`: a change feed
 that continues through splits and changes of leader, and neither loses nor repeats a change.
 
-`present` checks the permission to subscribe. The port ends a subscription whose user loses it later.
+A subscription begins when its command arrived (`publications.py`). If later messages have been delivered by
+then, the tail goes back, and the other subscriptions skip what they have had.
+
+`start_of` checks the permission to subscribe. The port ends a subscription whose user loses it later.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
@@ -38,7 +42,8 @@ PATTERNS_MAX: Final = 10_000
 HELD_BYTES_MAX: Final = 64 << 20
 """A node's subscriptions may use this much memory. Each counts as its name plus `_SUBSCRIPTION_BYTES`."""
 _SUBSCRIPTION_BYTES: Final = 400
-_DATABASE_OF: Final = {messages.key_of(database): database for database in range(len(PREFIXES))}
+_PROMPT_S: Final = 0.005
+"""If the revisions are read this soon after a SUBSCRIBE, another trip to the leaders would gain nothing."""
 
 Revisions = Sequence[int]
 """One revision for each database, indexed by the database's number."""
@@ -57,21 +62,35 @@ class Subscriber(Protocol):
         """Called if compaction deleted messages before this node read them. It must end all subscriptions."""
 
 
+@dataclass(slots=True)
+class _Position:
+    """How far one subscription has come. A *batch* is the messages of one revision of one database."""
+
+    after: list[int]
+    """For each database, the revision at which the subscription began, or that of its last message."""
+    added_in_batch: int
+    """It gets no part of the batch that was being delivered when it was added."""
+    last_batch: int = 0
+
+
 class Subscriptions:
     """The subscriptions of this node. It watches the stored messages of each database, and delivers them."""
 
     def __init__(self, backend: Backend, census: Census) -> None:
         self._backend = backend
         self._census = census
-        self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, Revisions]]] = {kind: {} for kind in Kind}
-        """The subscribers of each channel or pattern, with the revisions after which they get messages."""
+        self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, _Position]]] = {kind: {} for kind in Kind}
+        """The subscribers of each channel or pattern."""
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
         self._held_bytes = 0
-        self._tails: list[Tail] = []
+        self._tails: dict[int, Tail] = {}
+        self._batch_number = 0
+        self._taken_to = [0] * len(PREFIXES)
+        """For each database, the revision after which no batch has begun to be delivered."""
         self._undelivered: deque[Event] = deque()
         self._on_drain: list[Callable[[], None]] = []
         self._is_delivering = False
-        self._delivered_to: list[int] = []
+        self._delivered_to = [0] * len(PREFIXES)
         """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
         """The databases that may hold undelivered messages from this node's clients to its subscribers.
@@ -85,18 +104,23 @@ class Subscriptions:
 
     # ---- subscribing -----------------------------------------------------------------------------
 
-    async def present(self, context: Context) -> Revisions:
-        """Returns each database's current revision, so that a new subscriber gets no message published before
-        it subscribed. Raises `CommandError` if it lacks permission, or a shard cannot be read."""
+    async def start_of(self, context: Context, arrived_s: float) -> Revisions:
+        """Returns for each database the revision after which the messages since `arrived_s` lie.
+        Raises `CommandError` if it lacks permission, or a shard cannot be read."""
         Checks(self._backend).check_command(context.caller, 0, [b"subscribe", b""])
         router = self._backend.router
         try:
             found = await read_revisions(
                 router, lambda shard_map: sorted({*map(shard_map.shard_of, PREFIXES)}), context.deadline
             )
+            present = [found[router.shard_of(prefix)] for prefix in PREFIXES]
+            after = [each.newest for each in present]
+            if self._backend.runtime.now() - arrived_s > _PROMPT_S:
+                for database, revision in await self._census.publications.since(arrived_s, context.deadline):
+                    after[database] = min(after[database], max(revision - 1, present[database].compacted))
         except KvError as error:
             raise CommandError(f"TRYAGAIN {error.detail}") from error
-        return [found[router.shard_of(prefix)].newest for prefix in PREFIXES]
+        return after
 
     def check(self, kind: Kind, names: Sequence[bytes]) -> None:
         """Raise `CommandError` unless there is room for all these subscriptions."""
@@ -118,17 +142,23 @@ class Subscriptions:
         """Subscribes to messages after the revisions `after`. Call `check` first, and add no duplicate."""
         if kind is Kind.PATTERN and name not in self._matchers:
             self._matchers[name] = globs.matcher(name)
-        self._subscribers[kind].setdefault(name, {})[subscriber] = after
+        self._subscribers[kind].setdefault(name, {})[subscriber] = _Position(list(after), self._batch_number)
         self._census.set(kind, name, self.subscriber_count(kind, name))
         self._held_bytes += _bytes_of(name)
         self._count.value += 1
-        if self._tails:
-            return
-        self._delivered_to = list(after)
-        for key, database in _DATABASE_OF.items():
-            tail = Tail(self._backend.watches, Interest(key), self, self, wants_prev=False)
-            tail.begin(after[database] + 1, after[database])
-            self._tails.append(tail)
+        for database, revision in enumerate(after):
+            if database not in self._tails or revision < self._taken_to[database]:
+                self._follow(database, revision)
+
+    def _follow(self, database: int, after: int) -> None:
+        key = messages.key_of(database)
+        if database in self._tails:
+            self._tails.pop(database).close()
+            self._undelivered = deque(event for event in self._undelivered if event.key != key)
+        self._taken_to[database] = self._delivered_to[database] = after
+        tail = Tail(self._backend.watches, Interest(key), self, self, wants_prev=False)
+        tail.begin(after + 1, after)
+        self._tails[database] = tail
 
     def remove(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
         by_name = self._subscribers[kind]
@@ -144,8 +174,8 @@ class Subscriptions:
             self._close_tails()
 
     def _close_tails(self) -> None:
-        tails, self._tails = self._tails, []
-        for tail in tails:
+        tails, self._tails = self._tails, {}
+        for tail in tails.values():
             tail.close()
         self._undelivered.clear()
 
@@ -243,7 +273,9 @@ class Subscriptions:
         while self._undelivered:
             event = self._undelivered.popleft()
             assert event.item is not None
-            database = _DATABASE_OF[event.key]
+            database = messages.DATABASE_OF[event.key]
+            self._batch_number += 1
+            self._taken_to[database] = event.revision
             for message in messages.unpack(event.item.value or b""):
                 if message.route == Route.SHARD:
                     self._send(event, Kind.SHARD, message.name, [b"smessage", message.name, message.payload])
@@ -253,7 +285,7 @@ class Subscriptions:
                 else:
                     await self._publish(event, message.name, message.payload, slices)
                 await slices.pause()
-            self._delivered_to[database] = max(self._delivered_to[database], event.revision)
+            self._delivered_to[database] = self._taken_to[database]
         self._is_delivering = False
         callbacks, self._on_drain = self._on_drain, []
         for callback in callbacks:
@@ -270,10 +302,12 @@ class Subscriptions:
     def _send(
         self, event: Event, kind: Kind, name: bytes, words: list[bytes], names_key: bool = False
     ) -> None:
-        database = _DATABASE_OF[event.key]
+        database, batch = messages.DATABASE_OF[event.key], self._batch_number
         encoded: dict[int, bytes] = {}
-        for subscriber, after in list(self._subscribers[kind].get(name, {}).items()):
-            if event.revision > after[database] and (not names_key or subscriber.may_use(database)):
+        for subscriber, position in list(self._subscribers[kind].get(name, {}).items()):
+            if event.revision > position.after[database] and position.added_in_batch != batch:
+                position.after[database], position.last_batch = event.revision, batch
+            if position.last_batch == batch and (not names_key or subscriber.may_use(database)):
                 protocol = subscriber.protocol
                 if protocol not in encoded:
                     encoded[protocol] = encode(Push(words), protocol)

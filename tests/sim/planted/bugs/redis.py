@@ -25,7 +25,9 @@ from kvstore.ports.redis.service.key_counts import KeyCounts
 from kvstore.ports.redis.service.leader import group_commit
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
+from kvstore.ports.redis.service.master import Master
 from kvstore.ports.redis.service.origin import script_store, sender
+from kvstore.ports.redis.service.publications import Publications
 from kvstore.ports.redis.service.subscriptions import Subscriptions
 from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
@@ -242,12 +244,12 @@ def redis_messages_overwrite_each_other() -> Iterator[None]:
     sign="missed",
 )
 def redis_subscription_begins_late() -> Iterator[None]:
-    present = Subscriptions.present
+    start_of = Subscriptions.start_of
 
-    async def late(subscriptions, context):
-        return [revision + 3 for revision in await present(subscriptions, context)]
+    async def late(*arguments):
+        return [revision + 3 for revision in await start_of(*arguments)]
 
-    with patch.object(Subscriptions, "present", late):
+    with patch.object(Subscriptions, "start_of", late):
         yield
 
 
@@ -387,4 +389,28 @@ def redis_lease_without_progress() -> Iterator[None]:
 )
 def redis_opening_calls_pass_an_error() -> Iterator[None]:
     with patch.object(head_start, "_is_error", lambda reply: False):
+        yield
+
+
+@planted(
+    0,
+    "a subscription begins when the leaders have answered",
+    shown_by="tests/sim/stories/redis/test_subscriptions.py::"
+    "test_queued_subscriptions_get_what_is_published_during_an_election_and_nothing_older",
+    sign="^wrong",
+)
+def redis_subscription_ignores_its_arrival() -> Iterator[None]:
+    with patch.object(Publications, "on_commit", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "a node that was frozen runs the commands of clients that have moved",
+    shown_by="tests/sim/stories/redis/test_sentinel.py::"
+    "test_what_a_client_sent_to_a_frozen_node_does_not_overwrite_its_later_writes",
+    sign="^wrong",
+)
+def redis_freeze_goes_unnoticed() -> Iterator[None]:
+    with patch.object(Master, "notice_freeze", lambda *_: None):
         yield

@@ -83,3 +83,10 @@ def test_leader_zones_come_from_the_file_or_a_variable() -> None:
     assert parse_config(f"{TEXT}placement: {{leader_zones: [a, b]}}\n").placement.leader_zones == ("a", "b")
     config = parse_config(TEXT, environment={"KVSTORE_PLACEMENT_LEADER_ZONES": "a,b"})
     assert config.placement.leader_zones == ("a", "b")
+
+
+def test_outside_addresses_name_a_node_and_an_address() -> None:
+    config = parse_config(TEXT, environment={"KVSTORE_REDIS_OUTSIDE_ADDRESSES": "n1=a:1 n2=b:2"})
+    assert config.redis.outside_addresses == ("n1=a:1", "n2=b:2")
+    with pytest.raises(ConfigError, match="n1=host:6379"):
+        parse_config(f"{TEXT}redis: {{outside_addresses: ['a:1']}}\n")

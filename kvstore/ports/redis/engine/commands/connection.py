@@ -8,6 +8,9 @@ from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import Reply, Status, TooLarge
 from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, declare, wrong_arity
 
+SENTINEL_LEVEL: Final = 4
+"""From this feature level on, the nodes agree on a master."""
+
 
 @command("ping", -1, "", NO_KEYS)
 def ping(database: Database, arguments: Arguments) -> Reply:
@@ -92,6 +95,12 @@ declare("unsubscribe", -1, "noscript pubsub no_multi")
 declare("punsubscribe", -1, "noscript pubsub no_multi")
 declare("ssubscribe", -2, "noscript pubsub no_multi", level=LEVEL)
 declare("sunsubscribe", -1, "noscript pubsub no_multi", level=LEVEL)
+declare("wait", 3, "noscript")
+declare("waitaof", 4, "noscript")
+for _name in ("masters", "myid"):
+    declare(f"sentinel|{_name}", 2, "noscript", level=SENTINEL_LEVEL)
+for _name in ("get-master-addr-by-name", "master", "replicas", "sentinels", "slaves"):
+    declare(f"sentinel|{_name}", 3, "noscript", level=SENTINEL_LEVEL)
 
 WITH_HELP: Final = (
     "client",
@@ -103,6 +112,7 @@ WITH_HELP: Final = (
     "object",
     "pubsub",
     "script",
+    "sentinel",
     "slowlog",
     "xgroup",
     "xinfo",

@@ -268,9 +268,11 @@ class Sequencer:
             await self._backend.turns.next()
             if not self.check_term():
                 return False
-        self._is_proposed = True
-        answer = await self._call_replica(command, None)
-        return not answer.result_of(Write).is_void
+        self._is_proposed, proposed_s = True, self._runtime.now()
+        result = (await self._call_replica(command, None)).result_of(Write)
+        if not result.is_void:
+            self._census.publications.on_commit(op.writes, proposed_s, result.revision)
+        return not result.is_void
 
     def _call_replica(self, payload: bytes | list[Any], consistency: str | None) -> Promise[Any]:
         """Proposes a Raft log command, or runs a query, at this replica only. There is no deadline, because

@@ -19,9 +19,10 @@ class MemoryService:
     """Runs batches on records in memory, and writes their messages to the node's shards. It ignores watches,
     and a blocked command is never woken."""
 
-    def __init__(self, router, census):
+    def __init__(self, router, census, master):
         self._router = router
         self.census = census
+        self.master = master
         self._records = defaultdict(MemoryRecords)
         self.batches = []
         self.steps_max = 1000
@@ -70,7 +71,7 @@ class MemoryService:
 class PortNode(ApiNode):
     def __init__(self, **options):
         super().__init__(**options)
-        self.redis.service = self.redis = MemoryService(self.router, self.redis.census)
+        self.redis.service = self.redis = MemoryService(self.router, self.redis.census, self.redis.master)
         self.port = RedisPort(self.api.service.backend, self.redis)
 
     def client(self, certificate_name=""):

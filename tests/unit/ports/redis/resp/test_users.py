@@ -155,3 +155,12 @@ def test_key_events_reach_only_those_who_may_use_their_database(node):
         node.router.write(node.router.shard_of(key), command, False, 1e9, key)
     assert [message[-2] for message in ann.read()] == [b"__keyspace@0__:open"]
     assert len(root.read()) == 3
+
+
+def test_sentinels_channels_need_a_user_but_no_grant(node, client):
+    assert client("SUBSCRIBE", "+switch-master") == NOAUTH
+    bob = client_of(node, "bob")
+    assert bob("SUBSCRIBE", "+switch-master", "news").startswith("-NOPERM")
+    assert bob("SUBSCRIBE", "+switch-master") == [b"subscribe", b"+switch-master", 1]
+    bob.connection.authorize_again()
+    assert bob("UNSUBSCRIBE") == [b"unsubscribe", b"+switch-master", 0]

@@ -1,0 +1,124 @@
+"""SENTINEL and its announcements. They need nothing but this node: `service/master.py` has the choice."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.config import split_address
+from kvstore.ports.redis.engine.audience import Kind
+from kvstore.ports.redis.engine.replies import NULL_ARRAY, CommandError, Map, Push, Reply, encode
+from kvstore.ports.redis.engine.table import Arguments
+from kvstore.ports.redis.resp.handlers import handles
+from kvstore.types import NodeId, machine_of
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import Connection
+    from kvstore.ports.redis.resp.port import RedisPort
+
+SWITCH: Final = b"+switch-master"
+CHANNELS: Final = frozenset(
+    b"+switch-master +sdown -sdown +odown -odown +sentinel +slave +reboot +slave-reconf-done "
+    b"+replica-reconf-done".split()
+)
+"""The channels to which Sentinel's clients subscribe. They are local, and carry no users' messages."""
+
+
+@handles("sentinel|get-master-addr-by-name")
+async def master_address(connection: Connection, arguments: Arguments) -> Reply:
+    port, name = connection.port, arguments[0]
+    if name not in _names(port) or (machine := await port.master.find()) is None:
+        return NULL_ARRAY
+    return [*_address(port, name, machine)]
+
+
+@handles("sentinel|masters")
+async def masters(connection: Connection, arguments: Arguments) -> Reply:
+    return [await _master(connection.port, name) for name in _names(connection.port)]
+
+
+@handles("sentinel|master")
+async def master(connection: Connection, arguments: Arguments) -> Reply:
+    return await _master(connection.port, _known(connection.port, arguments[0]))
+
+
+@handles("sentinel|replicas")
+@handles("sentinel|slaves")
+async def replicas(connection: Connection, arguments: Arguments) -> Reply:
+    """Every node has the role `master`, which clients refuse in a replica. So they read at the master."""
+    _known(connection.port, arguments[0])
+    return []
+
+
+@handles("sentinel|sentinels")
+async def sentinels(connection: Connection, arguments: Arguments) -> Reply:
+    port = connection.port
+    name, others = _known(port, arguments[0]), port.master.fitness.keys() - {machine_of(port.backend.view.me)}
+    return [
+        Map([b"name", _id(port, each), *_fields(port, name, each, b"sentinel")]) for each in sorted(others)
+    ]
+
+
+@handles("sentinel|myid")
+async def own_id(connection: Connection, arguments: Arguments) -> Reply:
+    return _id(connection.port, machine_of(connection.port.backend.view.me))
+
+
+def announce(port: RedisPort, old: NodeId, new: NodeId) -> None:
+    texts = [
+        b" ".join((name, *_address(port, name, old), *_address(port, name, new))) for name in _names(port)
+    ]
+    for connection in list(port.connections.values()):
+        subscriber = connection.subscriber
+        for text in texts if subscriber.count else ():
+            if SWITCH in subscriber.names[Kind.CHANNEL]:
+                subscriber.on_message(encode(Push([b"message", SWITCH, text]), connection.protocol))
+            # Lettuce listens with this pattern.
+            if b"*" in subscriber.names[Kind.PATTERN]:
+                subscriber.on_message(encode(Push([b"pmessage", b"*", SWITCH, text]), connection.protocol))
+
+
+async def _master(port: RedisPort, name: bytes) -> Map:
+    if (machine := await port.master.find()) is None:
+        raise CommandError("LOADING this node has not heard the other nodes yet")
+    count = len(port.master.fitness)
+    return Map([
+        b"name", name, *_fields(port, name, machine, b"master"), b"role-reported", b"master",
+        b"down-after-milliseconds", b"%d" % port.backend.config.timeouts.election_ms_max,
+        b"config-epoch", b"%d" % port.master.epoch, b"num-slaves", b"0",
+        b"num-other-sentinels", b"%d" % (count - 1), b"quorum", b"1",
+    ])  # fmt: skip
+
+
+def _fields(port: RedisPort, name: bytes, machine: NodeId, role: bytes) -> list[bytes]:
+    host, number = _address(port, name, machine)
+    flags = b"s_down," + role if port.master.is_down(machine) else role
+    return [b"ip", host, b"port", number, b"runid", _id(port, machine), b"flags", flags]
+
+
+def _id(port: RedisPort, machine: NodeId) -> bytes:
+    return blake2b(port.backend.view.cluster_id() + machine.encode(), digest_size=20).hexdigest().encode()
+
+
+def _names(port: RedisPort) -> dict[bytes, dict[str, str]]:
+    """The master's names, each with the addresses that replace the nodes' own."""
+    config = port.backend.config
+    names: dict[bytes, dict[str, str]] = {
+        name.encode(): {} for name in (config.cluster, *config.redis.master_names)
+    }
+    if outside := config.redis.outside_addresses:
+        names[f"{config.cluster}-outside".encode()] = dict(each.split("=") for each in outside)
+    return names
+
+
+def _known(port: RedisPort, name: bytes) -> bytes:
+    if name not in (names := _names(port)):
+        raise CommandError(b"ERR No such master with that name: expected " + b" or ".join(names))
+    return name
+
+
+def _address(port: RedisPort, name: bytes, machine: NodeId) -> tuple[bytes, bytes]:
+    host, number = split_address(_names(port)[name].get(machine) or port.master.addresses[machine])
+    if host in ("0.0.0.0", "::") and (record := port.backend.view.node_records().get(machine)):
+        host, _ = split_address(record.peer)
+    return host.encode(), b"%d" % number

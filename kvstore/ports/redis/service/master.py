@@ -1,0 +1,186 @@
+"""Chooses the machine that all nodes name to Sentinel's clients as the *master*.
+
+Every node serves every command, so the choice is only a hint and needs no consensus. But the nodes should
+agree: a client of a frozen node moves only when another node announces that this one was replaced. So the
+nodes with a Redis port tell each other their fitness and their choice, and the highest epoch wins. A choice
+stays until a fitter machine exists, so nothing switches back. There is none until a client asks.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final
+
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire.peer import MasterChoice
+from kvstore.node.node import Node
+from kvstore.service.backend import Backend
+from kvstore.types import NodeId, machine_of
+
+log = logging.getLogger("kvstore.ports.redis.master")
+
+CHECK_S: Final = 0.2
+REPEAT_CHECKS: Final = 5
+"""A node reports when something changes, and at this interval."""
+
+
+class Fitness(IntEnum):
+    """The values travel between nodes."""
+
+    CUT_OFF = 0
+    SILENT = 1
+    """A node that is cut off prefers a machine that it cannot hear, which may be with the majority."""
+    STOPPING = 2
+    UNREADY = 3
+    READY = 4
+
+
+class Master:
+    """This node's view of the master. It names none before `check_periodically`, or without a `node`."""
+
+    def __init__(self, backend: Backend, node: Node | None) -> None:
+        self._backend = backend
+        self._node = node
+        self._me = backend.view.me
+        self.epoch = 0
+        self._chosen: NodeId | None = None
+        self._reports: dict[NodeId, MasterChoice] = {}
+        self._told: dict[NodeId, MasterChoice] = {}
+        self._silence_s = backend.config.timeouts.election_ms_max / 1000
+        self._replaced_at = math.inf
+        """Without another check by then, this process was frozen for so long that its clients have moved."""
+        self._patience_checks = 1.5 * self._silence_s / CHECK_S
+        """Outlasts an election. Checks are counted, so that a pause of this process is no long trouble."""
+        self._unready_checks = self._patience_checks
+        self._check_count = self._cut_off_checks = 0
+        self._own = Fitness.CUT_OFF
+        self._is_wanted = False
+        self.addresses: dict[NodeId, str] = {}
+        """The Redis address of each machine. It outlives a removal, because a switch names the old one."""
+        self.fitness: dict[NodeId, Fitness] = {}
+        """Each machine with a Redis port. It is as fit as its fittest core, which vouches for the others."""
+        self._named: NodeId | None = None
+        """The choice, or a guess at its successor while this node is cut off."""
+        self.on_switch: Callable[[NodeId, NodeId], None] = lambda old, new: None
+        self.on_stranded: Callable[[], None] = lambda: None
+        """Called when this node's clients should go to another node, or may have gone."""
+
+    def want(self) -> None:
+        """Has a master chosen, if there is none yet."""
+        self._is_wanted = True
+        self._decide()
+
+    async def find(self) -> NodeId | None:
+        """Returns the master. A node that has not heard the others since its start briefly waits for them."""
+        self.want()
+        for _ in range(REPEAT_CHECKS):
+            if self._node and not self._named:
+                await sleep(self._node.runtime, CHECK_S)
+        return self._named
+
+    def notice_freeze(self, now_s: float) -> None:
+        """Call this before taking input. A client that has moved has repeated its last commands elsewhere. If
+        they ran here too, they would overwrite its later writes, or pop jobs that no worker gets."""
+        if now_s > self._replaced_at:
+            self._replaced_at = math.inf
+            self.on_stranded()
+
+    def is_down(self, machine: NodeId) -> bool:
+        return self.fitness.get(machine, Fitness.SILENT) <= Fitness.SILENT
+
+    def on_report(self, node: NodeId, report: MasterChoice) -> None:
+        before, self._reports[node] = self._reports.get(node), report
+        if report.machine and (report.epoch, report.machine) > (self.epoch, self._chosen or ""):
+            self.epoch, self._chosen = report.epoch, report.machine
+        if report != before:
+            if not report.epoch:
+                self._told.pop(node, None)  # It may have restarted.
+            self._decide()
+
+    def check_periodically(self) -> None:
+        node = self._node
+        if node is None or node.host.is_stopped:
+            return
+        node.runtime.call_later(CHECK_S, self.check_periodically)
+        if not node.is_ready:
+            return
+        self.addresses[machine_of(self._me)] = self._backend.config.node(self._me).resp or ""
+        self.notice_freeze(now_s := node.runtime.now())
+        may_move = self._chosen and len(self.fitness) > 1
+        self._replaced_at = now_s + CHECK_S + self._silence_s if may_move else math.inf
+        self._check_count += 1
+        if self._check_count % REPEAT_CHECKS == 0:
+            self._told.clear()
+        self._own = self._measure(node)
+        self._decide()
+        self._cut_off_checks = self._cut_off_checks + 1 if self._own is Fitness.CUT_OFF else 0
+        if self._cut_off_checks > self._patience_checks:
+            self._cut_off_checks = 0
+            # Silence may also mean that the majority is down, and a client with one address does best to wait
+            # here. So it counts only if clients use Sentinel.
+            if self._chosen or self._backend.view.loses_data:
+                self.on_stranded()
+
+    def _measure(self, node: Node) -> Fitness:
+        is_ready = all(check.is_ok for check in node.health.readiness())
+        self._unready_checks = 0 if is_ready else self._unready_checks + 1
+        if node.health.is_cut_off():
+            return Fitness.CUT_OFF
+        if node.health.is_leaving:
+            return Fitness.STOPPING
+        return Fitness.UNREADY if self._unready_checks > self._patience_checks else Fitness.READY
+
+    def _decide(self) -> None:
+        node = self._node
+        if node is None or not self._check_count or MasterChoice in node.features.messages:
+            return
+        view = self._backend.view
+        records = view.node_records()
+        peers = [each for each in node.host.peers if each in records and records[each].resp]
+        self.addresses |= {machine_of(each): records[each].resp for each in peers}
+        heard = {each: self._reports.get(each) for each in peers if view.is_up(each)}
+        found = {machine_of(self._me): self._own}
+        for each, report in heard.items():
+            if report:
+                machine = machine_of(each)
+                found[machine] = max(Fitness(report.fitness), found.get(machine, Fitness.CUT_OFF))
+        self.fitness = dict.fromkeys(map(machine_of, peers), Fitness.SILENT) | found
+        if self._chosen or self._is_wanted:
+            self._name(self._choose(list(heard.values())))
+        mine = MasterChoice(self._own.value, self.epoch, self._chosen, self._chosen in found)
+        for each in heard:
+            if self._told.get(each) != mine:
+                self._told[each] = mine
+                node.host.post(each, Lane.CONTROL, mine)
+
+    def _choose(self, reports: list[MasterChoice | None]) -> NodeId | None:
+        """`reports` are those of the peers that are up. Returns the machine to name."""
+        in_turn = sorted(self.fitness, key=lambda each: (each <= (self._chosen or ""), each))
+        best = max(in_turn, key=self.fitness.__getitem__)
+        present = self.fitness.get(self._chosen, Fitness.SILENT) if self._chosen else Fitness.SILENT
+        if self._own is Fitness.CUT_OFF:
+            must_guess = present is Fitness.CUT_OFF if self._chosen else bool(self._reports)
+            return best if must_guess else self._chosen
+        if present < self.fitness[best] and not (
+            present is Fitness.SILENT and any(map(self._objects, reports))
+        ):
+            self.epoch, self._chosen = self.epoch + 1, best
+        return self._chosen
+
+    def _objects(self, report: MasterChoice | None) -> bool:
+        """Whether a peer may still hear the master. One broken link must not make two nodes take turns."""
+        if report is None:
+            return True
+        return report.fitness != Fitness.CUT_OFF and (report.hears_it or report.machine != self._chosen)
+
+    def _name(self, new: NodeId | None) -> None:
+        if new not in self.addresses:
+            return  # This node has not read the record of that machine yet.
+        old, self._named = self._named, new
+        if old and new and old != new:
+            log.info("Sentinel's clients are sent to another node: old=%s new=%s", old, new)
+            self.on_switch(old, new)
