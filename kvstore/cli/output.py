@@ -18,6 +18,8 @@ from typing import Any
 
 import click
 
+from kvstore.base.runtime.systemd import with_priority
+
 FORMS = ("table", "json", "jsonl", "raw")
 CELL_WIDTH_MAX = 60
 WIDTH_SAMPLE_ROWS = 500
@@ -70,13 +72,13 @@ def hint(text: str, *, is_quiet: bool) -> None:
         say(text)
 
 
-def say(text: str) -> None:
+def say(text: str, level: str = "INFO") -> None:
     """Writes a message on stderr, even with --quiet or into a pipe."""
-    click.echo(escaped(text), err=True)
+    click.echo(with_priority(escaped(text), level), err=True)
 
 
 def warn(text: str) -> None:
-    say(f"kvctl: warning: {text}")
+    say(f"kvctl: warning: {text}", "WARNING")
 
 
 def escaped(text: str) -> str:

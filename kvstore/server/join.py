@@ -21,6 +21,7 @@ import msgspec
 from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
 from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.base.http.single_request import request_once
+from kvstore.base.runtime import systemd
 from kvstore.base.tls.certificates import CertificateError, client_context
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
@@ -259,6 +260,7 @@ def _wait_for(
         if problem != last_problem:
             log.warning("%s; trying again", problem)
             last_problem = problem
+        systemd.report(f"waiting: {problem}")
         time.sleep(RETRY_S)
 
 

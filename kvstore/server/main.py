@@ -40,7 +40,7 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("the following arguments are required: --node")
     if options.check and options.config is None:
         parser.error("--check goes with --config")
-    for name in ("data", "cores", "host"):
+    for name in ("data", "cores", "host", "zone"):
         if options.node is None and getattr(options, name) is not None:
             parser.error(f"--{name} goes with --node")
     logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
@@ -61,7 +61,7 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--tls goes with --join; with --config, set it in the file")
     if options.token is not None and not options.join:
         parser.error("--token goes with --join")
-    if not options.join and (misplaced := given.keys() - {"host"}):
+    if not options.join and (misplaced := given.keys() - {"host", "zone"}):
         parser.error(
             f"--{min(misplaced).replace('_', '-')} goes with --join; with --config, set it in the file"
         )
@@ -82,6 +82,7 @@ def run(arguments: Sequence[str]) -> int:
             is_founded = options.probe or (options.node is not None and _is_founded(data))
             config = parse_config(content, file=options.config, environment=os.environ, is_founded=is_founded)
             config = replace(config, own_host=convert_scalar(options.host or "", Label, "--host", ""))
+            config = replace(config, own_zone=convert_scalar(options.zone or "", Label, "--zone", ""))
         if options.node is not None and config.node(me).etcd is not None:
             _require_etcd_extra(config.file)
         if not options.probe:
@@ -150,6 +151,11 @@ def command_line() -> argparse.ArgumentParser:
         metavar="LABEL",
         help="the node's machine (default: `host` in the file; with --join, the machine's name)",
     )
+    parser.add_argument(
+        "--zone",
+        metavar="LABEL",
+        help="a group of machines that can fail together, such as a rack (default: `zone` in the file)",
+    )
     joining = parser.add_argument_group("with --join")
     joining.add_argument(
         "--client", metavar="HOST:PORT", help="address for clients (default: a free port from 7401)"
@@ -161,9 +167,6 @@ def command_line() -> argparse.ArgumentParser:
     joining.add_argument("--etcd", metavar="HOST:PORT", help="for etcd's clients (default: no such port)")
     joining.add_argument(
         "--bind", metavar="IP", help="IP address to listen on (default: those of --client and --peer)"
-    )
-    joining.add_argument(
-        "--zone", metavar="LABEL", help="a group of machines that can fail together, such as a rack"
     )
     joining.add_argument(
         "--weight", type=float, metavar="N", help="the node's share of the data (default: 1)"

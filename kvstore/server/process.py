@@ -20,11 +20,13 @@ from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer
+from kvstore.base.runtime import systemd
 from kvstore.base.runtime.aio import AioRuntime, run_on_best_loop, wait_at_most
 from kvstore.base.runtime.allocator import keep_large_blocks, release_free_memory
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.base.runtime.open_files import BACKLOG_MAX, Shares, files_advised, raise_limit, share
 from kvstore.base.runtime.stacks import sample_stacks
+from kvstore.base.runtime.turns import detach
 from kvstore.base.runtime.usage import read_usage
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate
@@ -42,6 +44,7 @@ from kvstore.server import certificates
 from kvstore.server.assembly import install
 from kvstore.server.measures import measures_of
 from kvstore.server.scrape import scraper
+from kvstore.server.start_report import report_start
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
@@ -261,6 +264,8 @@ class Server:
                 await self._share_ports()
             if self._failure is None:
                 self._log_addresses()
+                if systemd.expects_reports() and not is_extra(self._me):
+                    detach(report_start(self._node))
             await self._stopping.wait()
             code = await self._shut_down()
             dialling.cancel()

@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 
 from kvstore.base.config import Config
 from kvstore.base.config.cores import config_of_core
+from kvstore.base.runtime import systemd
 from kvstore.base.runtime.linux import is_working, set_process_name, signal_at_parents_end
 from kvstore.base.runtime.log_lines import label_lines
 from kvstore.core.wire.boot_messages import REMOVED
@@ -229,3 +230,6 @@ class Supervisor:
         child.pause_s = min(max(doubled_s, RESTART_S_MIN), RESTART_S_MAX)
         child.start_at = now + child.pause_s
         log.error("node %s %s, and is restarted in %g s", child.node, ending, child.pause_s)
+        if child.node == self._machine and child.pause_s == RESTART_S_MAX:
+            # It is this node that reports the start, and it may never get that far.
+            systemd.report(f"waiting: {child.node} {ending}")

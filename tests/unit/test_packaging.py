@@ -54,6 +54,14 @@ def test_the_service_has_time_to_stop_and_files_for_all_connections() -> None:
     assert int(service()["LimitNOFILE"]) >= 2 * Limits().connections_max
 
 
+def test_the_service_waits_for_the_report_of_any_core_without_a_time_limit() -> None:
+    assert {
+        "Type": "notify",
+        "NotifyAccess": "all",
+        "TimeoutStartSec": "infinity",
+    }.items() < service().items()
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 def test_systemd_understands_the_service_and_finds_it_confined(tmp_path: Path) -> None:
@@ -76,6 +84,7 @@ def test_systemd_understands_the_units_of_backups(tmp_path: Path) -> None:
         "verify",
         *(str(tmp_path / f"kvstore-backup.{end}") for end in ("timer", "service")),
         str(tmp_path / "kvstore-archive.service"),
+        str(tmp_path / "kvstore-mirror.service"),
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -320,6 +320,7 @@ class Config(SettingsGroup, frozen=True):
         "unused",
         "own_client",
         "own_host",
+        "own_zone",
     )
 
     cluster: Name
@@ -360,6 +361,8 @@ class Config(SettingsGroup, frozen=True):
     """If this node shares its client ports with others on its machine: the address that only it has."""
     own_host: str = ""
     """The label of `--host`. The node announces it instead of its row's, on which the seeds must agree."""
+    own_zone: str = ""
+    """The same for `--zone`."""
 
     @property
     def is_supervised(self) -> bool:

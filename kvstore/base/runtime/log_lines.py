@@ -9,6 +9,8 @@ from __future__ import annotations
 import logging
 import os
 
+from kvstore.base.runtime.systemd import with_priority
+
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
@@ -39,7 +41,7 @@ class LogLines(logging.Handler):
                 self._lost_count += 1
                 return
             self._lost_count = 0
-        if not self._write(line + "\n"):
+        if not self._write(with_priority(line, record.levelname, self._descriptor) + "\n"):
             self._lost_count += 1
 
     def _write(self, text: str) -> bool:

@@ -16,6 +16,7 @@ from kvstore.backup.archive.verifying import verified
 from kvstore.backup.errors import checked
 from kvstore.backup.full import folder
 from kvstore.backup.full.sources import require_intact
+from kvstore.base.runtime import systemd
 from kvstore.cli import output
 from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.command import Command, warn_unused
@@ -61,6 +62,7 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     warn_unused("with follow, which only writes messages to stderr", "output")
     with writing_to(directory), graceful_termination(), folder.locked(directory):
         connect = partial(settings.driver, REQUEST_S, is_long=True)
+        systemd.report(f"following into {directory}")
         Follower(directory, Options(**options), connect, partial(show, is_quiet=settings.is_quiet)).run()
 
 

@@ -9,6 +9,7 @@ import click
 
 from kvstore.backup.errors import TargetError
 from kvstore.backup.mirroring import Mirror
+from kvstore.base.runtime import systemd
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
@@ -86,6 +87,7 @@ def mirror(
         closing(target.driver(REQUEST_S, is_long=True)) as target_driver,
         Progress("copied", is_quiet=settings.is_quiet) as progress,
     ):
+        systemd.report(f"mirroring to {to or to_context}")
         try:
             Mirror(source_driver, target_driver, progress.report, may_recopy=recopy).run()
         except TargetError as error:

@@ -70,3 +70,15 @@ def test_a_line_that_was_cut_off_is_not_joined_to_the_next(
     assert len(logged[0]) == 20
     assert logged[1].startswith("1 lines are missing")
     assert logged[2].endswith("next")
+
+
+@pytest.mark.parametrize("is_journal", [True, False])
+def test_each_line_for_the_journal_begins_with_its_priority(
+    descriptor: int, monkeypatch: pytest.MonkeyPatch, is_journal: bool
+) -> None:
+    found = os.fstat(descriptor)
+    monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino if is_journal else 0}")
+    for level in ("ERROR", "INFO"):
+        LogLines(descriptor).emit(logging.makeLogRecord({"msg": "two\nlines", "levelname": level}))
+    marks = [line[:3] for line in os.pread(descriptor, 1000, 0).decode().splitlines() if line[0] == "<"]
+    assert marks == (["<3>", "<3>", "<6>", "<6>"] if is_journal else [])
