@@ -53,7 +53,8 @@ services:
     restart: unless-stopped
     entrypoint: ["python", "-m", "http.server", "--directory", "/etc/kvstore", "9000"]
     command: []
-    healthcheck: {disable: true}
+    healthcheck:
+      test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 9000), 3)"]
 
   # Records every change, so that any moment can be restored: `docker compose --profile archive up -d`, then
   # `docker compose exec archive kvctl backup inspect /data/archive` (docs/operations/undo.md).
@@ -67,7 +68,12 @@ services:
     environment: ["KVCTL_ENDPOINTS=n1:7401,n2:7401,n3:7401", "KVCTL_TOKEN"]
     volumes: ["archive:/data"]
     depends_on: ["n1", "n2", "n3"]
-    healthcheck: {disable: true}
+    # Healthy once a moment can be restored, which takes a full backup.
+    healthcheck:
+      test: ["CMD", "kvctl", "backup", "inspect", "/data/archive"]
+      interval: 30s
+      timeout: 30s
+      start_period: 10m
 
 volumes:
   n1:

@@ -18,6 +18,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PROJECT = "kvstore-compose-test"
 NODES = ("n1", "n2", "n3")
+PROFILES = ("--profile", "archive", "--profile", "gateway")
 READY_S_MAX = 90.0
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(900)]
@@ -125,13 +126,13 @@ def compose() -> Iterator[Compose]:
         pytest.skip("needs a container engine that answers")
     cluster = Compose()
     cluster.build()
-    cluster("down", "--volumes", "--remove-orphans")
+    cluster(*PROFILES, "down", "--volumes", "--remove-orphans")
     cluster("up", "--detach", "--no-build")
     try:
         cluster.wait_until_ready()
         yield cluster
     finally:
-        cluster("down", "--volumes", "--remove-orphans")
+        cluster(*PROFILES, "down", "--volumes", "--remove-orphans")
 
 
 def test_a_value_put_at_any_node_is_read_at_every_node(compose: Compose) -> None:
@@ -183,6 +184,17 @@ def test_a_gateway_stands_before_a_service(compose: Compose) -> None:
     container = compose.container_of("gateway")
     compose("--profile", "gateway", "stop", "gateway", "hello")
     assert inspected(container, ".State.ExitCode") == "0"
+
+
+def test_up_can_wait_for_all_profiles(compose: Compose) -> None:
+    if "--wait" not in compose("up", "--help"):
+        pytest.skip("needs Compose 2")
+    compose(*PROFILES, "up", "--wait", "--no-build")
+    assert (
+        "restores from"
+        in compose("exec", "-T", "archive", "kvctl", "backup", "inspect", "/data/archive").lower()
+    )
+    compose(*PROFILES, "stop", "archive", "gateway", "hello")
 
 
 def test_nodes_run_as_an_ordinary_user(compose: Compose) -> None:

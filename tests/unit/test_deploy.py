@@ -89,6 +89,7 @@ def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports()
         for metric in ProcessCollector(registry=None).collect()
         for each in metric.samples
     }
+    series["up"] = set()
     for family in families():
         if family.kind == "histogram":
             series |= {f"{family.name}_bucket": {"le", *family.label_names}}
@@ -98,14 +99,14 @@ def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports()
     for target in dashboard_targets("store"):
         expression = target["expr"]
         selectors = re.findall(r"(\w+)\{([^}]*)\}", expression)
-        assert [name for name, _ in selectors] == re.findall(r"\b(?:kv|process)_\w+", expression) != []
+        assert [name for name, _ in selectors] == re.findall(r"\b(?:kv_\w+|process_\w+|up)", expression) != []
         groups = [set(group.split(", ")) for group in re.findall(r"by \(([^)]*)\)", expression)]
         legend = set(re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]))
         assert all(legend <= group for group in groups), expression
         for name, matchers in selectors:
             used = legend.union(re.findall(r'(\w+)(?:=|!=|=~|!~)"', matchers), *groups)
-            assert "job" in used, expression
-            assert used <= {"job", "instance", "node", *series[name]}, expression
+            assert {"job", "namespace"} <= used, expression
+            assert used <= {"job", "namespace", "instance", "node", *series[name]}, expression
             is_cumulative = name.endswith(("_total", "_bucket", "_count"))
             assert is_cumulative == (f"rate({name}{{" in expression), expression
 
@@ -135,6 +136,37 @@ def test_promtool_understands_the_dashboard(tmp_path: Path, name: str) -> None:
     file = tmp_path / "rules.yaml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
     done = subprocess.run(["promtool", "check", "rules", file], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@needs_promtool
+def test_the_dashboard_shows_an_outage_of_its_own_cluster_only(tmp_path: Path) -> None:
+    """The cluster without a namespace is healthy, then leaderless, then down. The other stays healthy."""
+    down, _, leaderless, *_ = (
+        Template(each).safe_substitute(job="kv", namespace="") for each in dashboard_expressions("store")
+    )
+    series = {
+        'up{job="kv"}': "1 1 0",
+        'kv_raft_has_leader{job="kv", shard="0"}': "1 0 stale",
+        'up{job="kv", namespace="other"}': "1 1 1",
+        'kv_raft_has_leader{job="kv", namespace="other", shard="0"}': "1 1 1",
+    }
+    checks = [
+        {
+            "expr": each,
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": "{}", "value": n} for n in shown],
+        }
+        for each, minutes in {f"sum({down})": ([0], [0], [1]), leaderless: ([0], [1], [])}.items()
+        for minute, shown in enumerate(minutes)
+    ]
+    given = [{"series": name, "values": values} for name, values in series.items()]
+    file = tmp_path / "test.yaml"
+    file.write_text(
+        json.dumps({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": checks}]})
+    )
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
