@@ -18,8 +18,12 @@ store:
   redis: false               # open port 6379 for Redis' clients (docs/reference/redis.md)
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
-  environment: []            # such as KVCTL_TOKEN from a Secret, which joining pods need if authentication is on
+  environment: []            # such as KVCTL_TOKEN from a Secret, which joins and checks need if authentication is on
   antiAffinity: required     # one pod per machine: required, preferred or none
+  zones:                     # spread the pods over zones, and tell each node its zone. Adds a ClusterRole to get Nodes
+    enabled: false
+    label: topology.kubernetes.io/zone
+  updateStrategy: RollingUpdate  # or OnDelete: a pod changes only when you delete it
   tls:
     secret: ""               # a Secret with ca.crt, and NODE.crt and NODE.key for each pod
     allowPlain: false        # also accept plain connections, while switching a running cluster to TLS
@@ -28,7 +32,27 @@ store:
     className: ""            # default: the default storage class. Fast local disks are best
   resources:                 # of a whole pod. These are for one core
     requests: {cpu: 500m, memory: 1Gi}
+  podLabels: {}
+  podAnnotations: {}
   pod: {}                    # merged into the pod's specification: nodeSelector, tolerations, affinity, ...
+
+checks:                      # refuse an upgrade that would cost a shard its majority, or changes `founders`
+  enabled: true
+  resources:                 # of the Job that asks the nodes
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {cpu: 500m, memory: 128Mi}
+  podLabels: {}
+  podAnnotations: {}
+
+serviceMonitor:              # has the Prometheus Operator scrape the nodes
+  enabled: false
+  interval: 15s
+  labels: {}                 # those by which your Prometheus selects it
+  tokenSecret: ""            # a Secret whose key `token` has the grant `metrics`, if authentication is on
+
+prometheusRule:              # the alerts of files/alerts.yaml, for the series of that ServiceMonitor
+  enabled: false
+  labels: {}
 
 backup:                      # a CronJob that runs `kvctl backup create --keep` onto a volume of its own
   enabled: false
@@ -43,6 +67,8 @@ backup:                      # a CronJob that runs `kvctl backup create --keep` 
     existingClaim: ""        # use this claim instead of a new one
   resources:
     requests: {cpu: 100m, memory: 128Mi}
+  podLabels: {}
+  podAnnotations: {}
   pod: {}
 
 archive:                     # a pod that runs `kvctl backup follow`, so that any moment can be restored
@@ -56,6 +82,20 @@ archive:                     # a pod that runs `kvctl backup follow`, so that an
     existingClaim: ""        # use this claim instead of a new one
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+  podLabels: {}
+  podAnnotations: {}
+  pod: {}
+
+mirror:                      # a pod that runs `kvctl mirror`, which makes this release's empty store a standby
+  enabled: false
+  source: []                 # several nodes of the cluster to copy, each as [https://]HOST:PORT
+  sourceCaSecret: ""         # a Secret with that cluster's ca.crt
+  recopy: false              # see --recopy
+  environment: []            # such as KVCTL_TOKEN for the source and KVCTL_TO_TOKEN for this store, from a Secret
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  podLabels: {}
+  podAnnotations: {}
   pod: {}
 
 gateway:
@@ -67,4 +107,6 @@ gateway:
   service: {type: ClusterIP, port: 80}
   resources:
     requests: {cpu: 250m, memory: 128Mi}
+  podLabels: {}
+  podAnnotations: {}
   pod: {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -33,6 +34,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 CLIENTS = f"kvstore.{NAMESPACE}.svc:7401"
+PODS = [f"kvstore-{number}.kvstore-nodes.{NAMESPACE}.svc:7401" for number in range(3)]
 GATEWAY = {
     "auth": "token",
     "backends": {"hello": {"urls": [f"http://{KUBELET}:9000"]}},
@@ -94,7 +96,7 @@ def test_an_upgrade_keeps_the_shards_of_its_release(
 
     # Without the other templates, whose kinds this server does not know.
     chart = shutil.copytree(
-        CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("store.yaml", "*network*")
+        CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("store.yaml", "*network*", "checks.yaml")
     )
     (tmp_path / "kubeconfig").touch(0o600)
     with HTTPServer(("127.0.0.1", 0), Kubernetes) as server, ExitStack() as stack:
@@ -225,6 +227,8 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("store.replication=5", "expected at most the 3 founders, found 5"),
         ("gateway.enabled=true", "gateway.config: expected routes or pages"),
         ("store.shards=many", "shards"),
+        ("mirror.enabled=true", "mirror.source: expected addresses"),
+        (r"store.podLabels.app\.kubernetes\.io/name=x", "podLabels: expected another label"),
         ("store.cores=17", "cores"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
@@ -398,7 +402,7 @@ def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
     assert made["PersistentVolumeClaim", "kvstore-backup"]["metadata"]["annotations"]
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
-    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": CLIENTS}]
+    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": ",".join(PODS)}]
     [mount] = container["volumeMounts"]
     arguments = [str(tmp_path) if each == mount["mountPath"] else each for each in container["command"][1:]]
     with LiveCluster() as cluster:
@@ -413,7 +417,7 @@ def test_one_pod_follows_the_store_onto_its_own_claim() -> None:
     deployment = made["Deployment", "kvstore-archive"]["spec"]
     assert (deployment["replicas"], deployment["strategy"]) == (1, {"type": "Recreate"})
     [container] = deployment["template"]["spec"]["containers"]
-    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": CLIENTS}]
+    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": ",".join(PODS)}]
     assert container["command"][:3] == ["kvctl", "backup", "follow"]
     given = follow.make_context("follow", container["command"][3:]).params
     assert (str(given["directory"]), given["full_every_s"]) == (
@@ -426,7 +430,40 @@ def test_the_backup_job_gets_the_authority_and_no_private_key() -> None:
     made = rendered(backup={"enabled": True, "storage": {"existingClaim": "nfs"}}, store__tls={"secret": "t"})
     assert ("PersistentVolumeClaim", "kvstore-backup") not in made
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    assert pod["containers"][0]["env"][0]["value"] == f"https://{CLIENTS}"
+    assert pod["containers"][0]["env"][0]["value"] == ",".join(f"https://{each}" for each in PODS)
     claim, authority = pod["volumes"]
     assert claim["persistentVolumeClaim"] == {"claimName": "nfs"}
     assert authority["secret"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
+
+
+def test_every_pod_takes_labels_and_annotations() -> None:
+    more = {"enabled": True, "podLabels": {"team": "a"}, "podAnnotations": {"note": "b"}}
+    parts = dict.fromkeys(("store", "checks", "backup", "archive", "mirror", "gateway"), more)
+    made = rendered(**parts, gateway__config=GATEWAY, mirror__source=["paris:7401"])
+    specs = [each["spec"].get("jobTemplate", each)["spec"] for each in made.values() if "spec" in each]
+    pods = [each["template"]["metadata"] for each in specs if "template" in each]
+    assert [(each["labels"]["team"], each["annotations"]["note"]) for each in pods] == [("a", "b")] * 7
+    assert "team" not in str([each.get("selector") for each in specs])
+
+
+def test_the_users_variable_replaces_that_of_the_chart() -> None:
+    """Kubernetes refuses to apply a name twice."""
+    mine = {"name": "KVCTL_ENDPOINTS", "value": "elsewhere:7401"}
+    [container] = pod_of("StatefulSet", "kvstore", store__environment=[mine])["containers"]
+    assert [each for each in container["env"] if each["name"] == mine["name"]] == [mine]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+def test_prometheus_scrapes_each_pod_once_and_alerts_for_this_release(tmp_path: Path) -> None:
+    made = rendered(serviceMonitor__enabled=True, prometheusRule__enabled=True)
+    wanted = made["ServiceMonitor", "kvstore"]["spec"]["selector"]["matchLabels"].items()
+    selected = [name for name, each in made.items() if wanted <= each["metadata"]["labels"].items()]
+    assert selected == [("Service", "kvstore-nodes")]
+    rules = made["PrometheusRule", "kvstore"]["spec"]
+    for rule in rules["groups"][0]["rules"]:
+        assert not re.search(
+            r"\b(up|kv\w*_\w+|process_\w+)\b(?!{job=.kvstore.,namespace=.prod)", rule["expr"]
+        )
+    (tmp_path / "rules").write_text(json.dumps(rules))
+    subprocess.run(["promtool", "check", "rules", tmp_path / "rules"], check=True)

@@ -47,46 +47,53 @@ class Pod:
         self.directory = pods.directory / name
         self.container = template["spec"]["containers"][0]
         self._pods = pods
-        volumes = {each["name"]: each for each in template["spec"]["volumes"]}
-        self._places = {}
-        for mount in self.container["volumeMounts"]:
-            place = self._places[mount["mountPath"]] = self.directory / mount["name"]
+        self._spec = template["spec"]
+        mounts = self.container.get("volumeMounts", ())
+        self._places = {each["mountPath"]: self.directory / each["name"] for each in mounts}
+        for place in (self.directory, *self._places.values()):
             place.mkdir(parents=True, exist_ok=True)
-            if mount["name"] in volumes:
-                for file, text in pods.content_of(volumes[mount["name"]]).items():
-                    (place / file).write_text(text)
-        for file in self.directory.glob("config/*"):
-            file.write_text(self._here(file.read_text()))
-        self.process = self._start()
+        self.fill_volumes()
+        self.start()
+
+    def fill_volumes(self) -> None:
+        for volume in self._spec.get("volumes", ()):
+            for name, text in self._pods.content_of(volume).items():
+                (new := self.directory / "new").write_text(
+                    self._here(text) if "configMap" in volume else text
+                )
+                new.replace(self.directory / volume["name"] / name)
 
     def _here(self, text: str) -> str:
         """Replace the paths of the volumes by their paths in the test's directory."""
-        longest_first = sorted(self._places, key=len, reverse=True)
-        return re.sub("|".join(longest_first), lambda found: str(self._places[found[0]]), text)
+        paths = "|".join(sorted(self._places, key=len, reverse=True))
+        return re.sub(paths, lambda found: str(self._places[found[0]]), text) if paths else text
 
-    def _start(self) -> subprocess.Popen[bytes]:
-        fields = {"metadata.name": self.name, "spec.nodeName": f"machine-{self.address}"}
+    def start(self) -> None:
+        self.process = self.run(*self.container["command"], *self.container.get("args", ()))
+
+    def run(self, *command: str, **streams: Any) -> subprocess.Popen[bytes]:
+        """Start a command in the container. By default its output goes to the log."""
+
+        def expanded(text: str) -> str:
+            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], self._here(text))
+
+        machine = self._spec.get("nodeName", f"machine-{self.address}")
+        fields = {"metadata.name": self.name, "spec.nodeName": machine}
         variables = {
-            each["name"]: self._here(each.get("value", ""))
-            or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            for each in self.container["env"]
-        }
-        command = [
-            re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], self._here(each))
-            for each in self.container["command"]
-        ]
-        environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-            "PYTHONPATH": str(PROJECT),
+            "PYTHONPATH": str(self._pods.images.get(self.container["image"], PROJECT)),
             "HOSTNAME": self.name,
         }
+        for each in self.container["env"]:
+            source = each.get("valueFrom")
+            value = fields[source["fieldRef"]["fieldPath"]] if source else expanded(each.get("value", ""))
+            variables[each["name"]] = value
         with (self.directory / "log").open("ab") as log:
             return subprocess.Popen(
-                [*self._pods.at(self.address), *command],
-                env=environment | variables,
+                [*self._pods.at(self.address), *map(expanded, command)],
+                env=variables,
                 cwd=self.directory,
-                stdout=log,
-                stderr=log,
+                **{"stdout": log, "stderr": log} | streams,
             )
 
     def passes(self, probe: str) -> bool:
@@ -111,7 +118,7 @@ class Pods:
     def __init__(self, directory: Path, documents: dict[tuple[str, str], Any], program: str) -> None:
         self.directory = directory
         self.documents = documents
-        addresses = [f"10.77.0.{number + 1}" for number in range(8)]
+        addresses = [f"10.77.0.{number + 1}" for number in range(10)]
         self._network = Network([*addresses, KUBELET], program)
         self._free = addresses
         self._hosts = directory / "hosts"
@@ -119,6 +126,8 @@ class Pods:
         self.running: dict[str, Pod] = {}
         self.secrets: dict[str, Path] = {}
         """For each secret's name, the directory that holds its files."""
+        self.images: dict[str, Path] = {}
+        """The source trees of images that are not today's."""
 
     def content_of(self, volume: dict[str, Any]) -> dict[str, str]:
         if "configMap" in volume:
@@ -144,15 +153,20 @@ class Pods:
         return pod
 
     def update_dns(self) -> None:
-        lines = ["127.0.0.1 localhost"]
+        lines = []
         for pod in self.running.values():
             lines.append(f"{pod.address} {pod.name}.kvstore-nodes.{NAMESPACE}.svc")
             if pod.passes("readinessProbe"):
                 lines.append(f"{pod.address} kvstore.{NAMESPACE}.svc")
+        self.write_hosts(lines)
+
+    def write_hosts(self, lines: list[str]) -> None:
         # Overwrite in place, because the file is mounted. Never truncate it: a pod that starts at that moment
         # could resolve no name.
         with self._hosts.open("r+") as hosts:
-            hosts.write("\n".join([*lines, ""]).ljust(self._hosts.stat().st_size, "\n"))
+            hosts.write(
+                "\n".join(["127.0.0.1 localhost", *lines, ""]).ljust(self._hosts.stat().st_size, "\n")
+            )
 
     def all_pass(self, probe: str) -> bool:
         for pod in self.running.values():

@@ -27,21 +27,14 @@ spec:
 {{- $root := first . }}
 {{- $name := index . 1 }}
 {{- $arguments := last . }}
-{{- /* While allowPlain is set, some nodes may not have TLS yet. */}}
-{{- $tls := and $root.Values.store.tls.secret (not $root.Values.store.tls.allowPlain) }}
+{{- $tls := include "kvstore.requiresTls" $root }}
+{{- $endpoints := include "kvstore.endpoints" (list $root $root.Values.store.replicas) }}
 {{- with index . 2 -}}
 containers:
   - name: backup
     {{- include "kvstore.container" $root | nindent 4 }}
     command: {{ concat (list "kvctl" "backup") $arguments | toJson }}
-    env:
-      - {name: KVCTL_ENDPOINTS, value: "{{ if $tls }}https://{{ end }}{{ include "kvstore.clients" $root }}:7401"}
-      {{- if $tls }}
-      - {name: KVCTL_CA, value: /etc/kvstore-ca/ca.crt}
-      {{- end }}
-      {{- with .environment }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+    env: {{- include "kvstore.kvctlVariables" (list $endpoints (and $tls "/etc/kvstore-ca/ca.crt") .environment) | nindent 6 }}
     resources: {{- toYaml .resources | nindent 6 }}
     volumeMounts:
       - {name: backups, mountPath: /backups}
@@ -52,9 +45,7 @@ volumes:
   - name: backups
     persistentVolumeClaim: {claimName: {{ .storage.existingClaim | default $name | quote }}}
   {{- if $tls }}
-  # Only the CA certificate: kvctl must not see the private keys of the nodes.
-  - name: store-ca
-    secret: {secretName: {{ $root.Values.store.tls.secret }}, items: [{key: ca.crt, path: ca.crt}]}
+  - {{ include "kvstore.caVolume" (list "store-ca" $root.Values.store.tls.secret) }}
   {{- end }}
 {{- end }}
 {{- end }}

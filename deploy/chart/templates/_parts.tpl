@@ -42,6 +42,27 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{- /* The labels and annotations of a pod. Takes the root, the component, and its section of the values. */}}
+{{- define "kvstore.podMetadata" -}}
+{{- $component := index . 1 }}
+{{- $labels := set (include "kvstore.selector" (first .) | fromYaml) "app.kubernetes.io/component" $component }}
+{{- range $key, $value := (last .).podLabels }}
+{{- if hasKey $labels $key }}
+{{- fail (printf "podLabels: expected another label than %s, by which the chart finds its %s pods" $key $component) }}
+{{- end }}
+{{- $_ := set $labels $key $value }}
+{{- end -}}
+labels: {{- toYaml $labels | nindent 2 }}
+{{- with (last .).podAnnotations }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* The label that names a machine's zone. Empty if zones are not used. */}}
+{{- define "kvstore.zoneLabel" -}}
+{{ if (.Values.store.zones).enabled }}{{ .Values.store.zones.label | default "topology.kubernetes.io/zone" }}{{ end }}
+{{- end }}
+
 {{- /* The settings of a pod. Takes the root, the chart's settings for this kind of pod, and the user's. */}}
 {{- define "kvstore.pod" -}}
 {{- $pod := merge (index . 1) (include "kvstore.anyPod" (first .) | fromYaml) }}
@@ -82,8 +103,19 @@ securityContext:
 {{- end }}
 
 {{- define "kvstore.storePod" -}}
-# Running requests get 10 s after drain_s, then tablets are flushed.
-terminationGracePeriodSeconds: 60
+# The last 60 s are for the node's own stop. Before them, preStop may wait until no shard needs the node.
+terminationGracePeriodSeconds: 660
+{{- with include "kvstore.zoneLabel" . }}
+serviceAccountName: {{ include "kvstore.name" $ }}
+automountServiceAccountToken: true
+topologySpreadConstraints:
+  - topologyKey: {{ quote . }}
+    maxSkew: 1
+    whenUnsatisfiable: DoNotSchedule
+    labelSelector:
+      matchLabels: {{- include "kvstore.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: store
+{{- end }}
 {{- if ne .Values.store.antiAffinity "none" }}
 affinity:
   podAntiAffinity:

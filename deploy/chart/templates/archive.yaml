@@ -20,9 +20,7 @@ spec:
     matchLabels: {{- include "kvstore.selector" $ | nindent 6 }}
       app.kubernetes.io/component: archive
   template:
-    metadata:
-      labels: {{- include "kvstore.selector" $ | nindent 8 }}
-        app.kubernetes.io/component: archive
+    metadata: {{- include "kvstore.podMetadata" (list $ "archive" .) | nindent 6 }}
     spec:
       {{- include "kvstore.pod" (list $ dict .pod) | nindent 6 }}
       {{- $command := list "follow" "/backups" "--keep" (int .keep | toString) "--full-every" .fullEvery }}

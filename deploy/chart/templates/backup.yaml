@@ -22,9 +22,7 @@ spec:
       # A job that hangs would block all later ones.
       activeDeadlineSeconds: {{ mul .hoursMax 3600 }}
       template:
-        metadata:
-          labels: {{- include "kvstore.selector" $ | nindent 12 }}
-            app.kubernetes.io/component: backup
+        metadata: {{- include "kvstore.podMetadata" (list $ "backup" .) | nindent 10 }}
         spec:
           {{- include "kvstore.pod" (list $ (dict "restartPolicy" "Never") .pod) | nindent 10 }}
           {{- $command := list "create" "/backups" "--keep" (int .keep | toString) "-o" "jsonl" }}

@@ -2,8 +2,7 @@
 {{- $name := printf "%s-gateway" (include "kvstore.name" .) }}
 {{- $ip := .Values.bind | contains ":" | ternary (printf "[%s]" .Values.bind) .Values.bind }}
 {{- $own := dict }}
-{{- /* While allowPlain is set, some nodes may not have TLS yet. */}}
-{{- $storeTls := and .Values.store.enabled .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}
+{{- $storeTls := and .Values.store.enabled (include "kvstore.requiresTls" .) }}
 {{- if .Values.store.enabled }}
 {{- $own = dict "store" (list (printf "%s:7401" (include "kvstore.clients" .))) }}
 {{- end }}
@@ -32,9 +31,7 @@ spec:
     matchLabels: {{- include "kvstore.selector" $ | nindent 6 }}
       app.kubernetes.io/component: gateway
   template:
-    metadata:
-      labels: {{- include "kvstore.selector" $ | nindent 8 }}
-        app.kubernetes.io/component: gateway
+    metadata: {{- include "kvstore.podMetadata" (list $ "gateway" .) | nindent 6 }}
     spec:
       {{- /* The grace period is 5 s for balancers and 30 s for running requests. */}}
       {{- include "kvstore.pod" (list $ (dict "terminationGracePeriodSeconds" 40) .pod) | nindent 6 }}
@@ -82,9 +79,7 @@ spec:
         - name: config
           configMap: {name: {{ $name }}}
         {{- if $storeTls }}
-        # Only the CA certificate: the gateway must not see the private keys of the nodes.
-        - name: store-ca
-          secret: {secretName: {{ $.Values.store.tls.secret }}, items: [{key: ca.crt, path: ca.crt}]}
+        - {{ include "kvstore.caVolume" (list "store-ca" $.Values.store.tls.secret) }}
         {{- end }}
         {{- if .tls.secret }}
         - name: tls

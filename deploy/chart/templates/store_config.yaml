@@ -12,8 +12,9 @@ metadata:
   name: {{ include "kvstore.name" $ }}-nodes
   labels: {{- include "kvstore.labels" $ | nindent 4 }}
 data:
-  start: {{ $.Files.Get "files/start" | toYaml | indent 2 | trim }}
-  find_cluster.py: {{ $.Files.Get "files/find_cluster.py" | toYaml | indent 2 | trim }}
+  {{- range list "start" "find_cluster.py" "find_zone.py" "check.py" }}
+  {{ . }}: {{ $.Files.Get (print "files/" .) | toYaml | indent 2 | trim }}
+  {{- end }}
   pods: {{ int .replicas | quote }}
   cluster.yaml: |
     cluster: {{ include "kvstore.name" $ }}

@@ -6,6 +6,7 @@ kind: Service
 metadata:
   name: {{ $name }}-nodes
   labels: {{- include "kvstore.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

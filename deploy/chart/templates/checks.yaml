@@ -1,0 +1,65 @@
+{{- /* Refuses changes that would cost a shard its majority. Under `helm template`, `lookup` finds nothing. */}}
+{{- $checks := .Values.checks | default dict }}
+{{- if and .Values.store.enabled (dig "enabled" true $checks) }}
+{{- $name := include "kvstore.name" . }}
+{{- $store := .Values.store }}
+
+{{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nodes" $name) }}
+{{- $founders := len (index .data "cluster.yaml" | fromYaml).nodes }}
+{{- if ne $founders (int $store.founders) }}
+{{- fail (printf "store.founders: expected %d, as at the install, found %d. Set it back, and change the number of pods with store.replicas" $founders (int $store.founders)) }}
+{{- end }}
+{{- end }}
+
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $replicas := int $store.replicas }}
+{{- $present := dig "spec" "replicas" $replicas $live | int }}
+{{- $isSame := eq (dig "metadata" "annotations" "checksum/pods" "" $live) (include "kvstore.storePods" . | sha256sum) }}
+{{- $restarts := not (or $isSame (eq $present 0) (eq (toString $store.updateStrategy) "OnDelete")) }}
+{{- $occasions := dict "rollback" (list $replicas) }}
+{{- if or $restarts (lt $replicas $present) }}
+{{- $_ := set $occasions "upgrade" (list $replicas $present (dig "status" "readyReplicas" 0 $live) (ternary 1 0 $restarts)) }}
+{{- end }}
+
+{{- range $occasion, $numbers := $occasions }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-{{ $occasion }}-check
+  labels: {{- include "kvstore.labels" $ | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-{{ $occasion }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 3600
+  template:
+    metadata: {{- include "kvstore.podMetadata" (list $ "check" $checks) | nindent 6 }}
+    spec:
+      {{- $shared := pick ($store.pod | default dict) "securityContext" "imagePullSecrets" "nodeSelector" "tolerations" "dnsConfig" }}
+      {{- include "kvstore.pod" (list $ (dict "restartPolicy" "Never") $shared) | nindent 6 }}
+      containers:
+        - name: check
+          {{- include "kvstore.container" $ | nindent 10 }}
+          # The script is given as text, because a hook runs before the ConfigMap is updated.
+          command: [python, -c, {{ $.Files.Get "files/check.py" | toJson }}]
+          args: {{ concat (list $name (include "kvstore.nodes" $) $occasion) $numbers | toStrings | toJson }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          {{- /* The nodes' KVCTL_CA would name a volume that this pod lacks. */}}
+          env:
+            - {name: KVCTL_CA, value: "{{ if include "kvstore.requiresTls" $ }}/etc/kvstore-ca/ca.crt{{ end }}"}
+            {{- range $store.environment }}
+            {{- if eq .name "KVCTL_TOKEN" }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- end }}
+          resources: {{- toYaml ($checks.resources | default dict) | nindent 12 }}
+      {{- if include "kvstore.requiresTls" $ }}
+          volumeMounts: [{name: store-ca, mountPath: /etc/kvstore-ca}]
+      volumes:
+        - {{ include "kvstore.caVolume" (list "store-ca" $store.tls.secret) }}
+      {{- end }}
+{{- end }}
+{{- end }}
