@@ -144,6 +144,7 @@ ports.redis.engine.table: _QUOTED_BYTES_MAX
 ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
 base.runtime.open_files: CONNECTIONS_MIN
 base.runtime.stacks: DEPTH_MAX
+base.runtime.systemd: STATUS_CHARS_MAX
 service.batch: HISTORY_READS_MAX
 ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
 ports.etcd.service.space: GATHERED_OPS_MAX
