@@ -141,7 +141,11 @@ def upgrade(cluster: Cluster, replicas: int, present: int, ready_count: int, res
 def rollback(cluster: Cluster, replicas: int) -> list[str]:
     cluster.survey(replicas)
     problems = unremoved(cluster, replicas)
-    return problems and [*problems, "Nothing was changed. --no-hooks skips this check."]
+    return problems and [
+        *problems,
+        "Helm takes no upgrade until a rollback succeeds. To give this one up, roll back to the revision "
+        "that `helm history` calls deployed. No pod was changed. --no-hooks skips this check.",
+    ]
 
 
 def unremoved(cluster: Cluster, replicas: int) -> list[str]:

@@ -38,6 +38,7 @@ def test_growth_a_lost_volume_and_shrinking_cost_no_write_and_no_majority(kubern
             release.upgrade("store.replicas=3")
         with pytest.raises(Failed, match="kvctl node rm kvstore-3-"):
             release.helm("rollback", "kvstore", "1")
+        release.helm("rollback", "kvstore", "2")  # Ends the state pending-rollback.
         assert len(release.uids()) == 5
 
         release.break_pod(1)
