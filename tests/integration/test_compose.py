@@ -187,9 +187,9 @@ def test_a_gateway_stands_before_a_service(compose: Compose) -> None:
 
 
 def test_up_can_wait_for_all_profiles(compose: Compose) -> None:
-    if "--wait" not in compose("up", "--help"):
-        pytest.skip("needs Compose 2")
-    compose(*PROFILES, "up", "--wait", "--no-build")
+    """Compose 1 has no --wait."""
+    compose(*PROFILES, "up", "--no-build", "--wait" if "--wait" in compose("up", "--help") else "--detach")
+    compose.wait_until(lambda: compose.is_healthy("archive") and compose.is_healthy("hello"))
     assert (
         "restores from"
         in compose("exec", "-T", "archive", "kvctl", "backup", "inspect", "/data/archive").lower()
