@@ -9,7 +9,6 @@ from typing import IO, Any
 import click
 
 from kvstore import errors
-from kvstore.base.runtime.systemd import with_priority
 from kvstore.cli import exit_codes, output
 
 _UNKNOWN = "may have happened"
@@ -44,7 +43,7 @@ class Failure(click.ClickException):
             lines.append(f"next: {self.next_step}")
         # If stderr cannot be written (a full disk), the exit code still reports the failure.
         with suppress(OSError):
-            click.echo(with_priority(output.escaped("\n".join(lines)), "ERROR"), file=file, err=True)
+            click.echo(output.for_stderr("\n".join(lines), "ERROR"), file=file, err=True)
 
 
 class Quiet(click.ClickException):

@@ -18,8 +18,6 @@ from typing import Any
 
 import click
 
-from kvstore.base.runtime.systemd import with_priority
-
 FORMS = ("table", "json", "jsonl", "raw")
 CELL_WIDTH_MAX = 60
 WIDTH_SAMPLE_ROWS = 500
@@ -74,11 +72,20 @@ def hint(text: str, *, is_quiet: bool) -> None:
 
 def say(text: str, level: str = "INFO") -> None:
     """Writes a message on stderr, even with --quiet or into a pipe."""
-    click.echo(with_priority(escaped(text), level), err=True)
+    click.echo(for_stderr(text, level), err=True)
 
 
 def warn(text: str) -> None:
     say(f"kvctl: warning: {text}", "WARNING")
+
+
+def for_stderr(text: str, level: str) -> str:
+    """Escapes a message, and marks its level for systemd's journal. Elsewhere, the import is saved."""
+    if not os.environ.get("JOURNAL_STREAM"):
+        return escaped(text)
+    from kvstore.base.runtime.systemd import with_priority
+
+    return with_priority(escaped(text), level)
 
 
 def escaped(text: str) -> str:

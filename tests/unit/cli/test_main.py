@@ -197,7 +197,7 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
         "'kvstore.base.config')\n"
         "print([name for name in heavy if name in sys.modules])"
     )
-    environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0]}
+    environment = {**os.environ, "KVCTL_ENDPOINTS": cluster.endpoints[0], "JOURNAL_STREAM": ""}
     done = subprocess.run(
         [sys.executable, "-c", code], env=environment, capture_output=True, text=True, cwd=ROOT, check=False
     )

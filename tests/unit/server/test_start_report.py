@@ -1,5 +1,6 @@
-"""When the programs of the units in `deploy/` tell systemd that they have started."""
+"""What the programs of the units in `deploy/` tell systemd, and when."""
 
+import os
 import re
 import socket
 import sys
@@ -11,6 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.base.runtime import systemd
+from kvstore.cli import output
+from kvstore.cli.failures import Failure
 from kvstore.node.health import Check
 from kvstore.server.start_report import report_start
 from tests.programs.running import Program
@@ -96,3 +99,11 @@ def test_a_follower_starts_while_its_cluster_is_down(tmp_path, started, absent, 
     )
     with Program([BIN / "kvctl", "--endpoints", absent, *line.split()], cwd=tmp_path):
         assert started().startswith(status)
+
+
+def test_the_messages_of_kvctl_have_priorities_in_the_journal(capfd, monkeypatch):
+    monkeypatch.setenv("JOURNAL_STREAM", f"{os.fstat(2).st_dev}:{os.fstat(2).st_ino}")
+    output.say("a")
+    output.warn("b")
+    Failure("c", next_step="d").show()
+    assert capfd.readouterr().err == "<6>a\n<4>kvctl: warning: b\n<3>kvctl: c\n<3>next: d\n"
