@@ -159,7 +159,7 @@ SAMPLES: list[peer.PeerMessage] = [
     Relayed(N1, NodeId("n2"), 1, b"frame"),
     peer.MasterChoice(4, 3, N1, True),
     peer.PublishedRequest(7, 1_500_000),
-    peer.PublishedReply(7, ((0, 900), (15, 3))),
+    peer.PublishedReply(7, ((0, 1200, 900), (15, 0, 3))),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

@@ -578,8 +578,8 @@ class PublishedRequest(msgspec.Struct, frozen=True, array_like=True, tag=151):
 
 class PublishedReply(msgspec.Struct, frozen=True, array_like=True, tag=152):
     id: RequestId
-    firsts: tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=15)], int], ...]
-    """Each database with such messages, and the revision of the first."""
+    commits: tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=15)], int, int], ...]
+    """The database, the microseconds since the proposal, and the revision."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):

@@ -16,6 +16,7 @@ from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp import sentinel
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
 from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.publications import Starts
 from kvstore.ports.redis.service.subscriptions import Revisions
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class Subscriber:
         self._is_flush_due = False
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
+        self._starts: Starts | None = None
         self._left_s: OrderedDict[tuple[Kind, bytes], float] = OrderedDict()
         """When subscriptions ended, oldest first, while commands that arrived before then may be queued."""
 
@@ -75,7 +77,11 @@ class Subscriber:
         connection = self._connection
         left_s = max(self._left_s.get((kind, name), 0.0) for name in names) if self._left_s else 0.0
         began_s = max(connection.arrived_s, connection.pipeline.answered_s, left_s)
-        return await self._subscriptions.start_of(connection.new_context(), began_s)
+        starts = self._starts
+        if starts is None or not starts.covers(began_s):
+            starts = await self._subscriptions.start_of(connection.new_context(), began_s)
+        self._starts = starts if connection.has_queued_input else None
+        return starts.at(began_s)
 
     def add(self, kind: Kind, name: bytes, after: Revisions) -> None:
         if name not in self.names[kind]:

@@ -2,7 +2,7 @@
 
 A subscription starts at revisions that are read from the leaders. That read may return seconds after the
 command arrived, during an election or behind other subscriptions. So each leader remembers when it proposed
-messages, and tells which it has proposed in the last so many seconds. Only a duration travels, so the nodes'
+messages, and tells which it has proposed in the last so many seconds. Only durations travel, so the nodes'
 clocks need not agree. The time that the question travels makes the start later, never earlier: a subscriber
 gets no message that was acknowledged before its command arrived.
 """
@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict, deque
-from collections.abc import Container
-from operator import itemgetter
-from typing import Final
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import takewhile
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import PublishedReply, PublishedRequest
@@ -22,6 +23,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.questions import Questions
 from kvstore.ports.redis.service.messages import DATABASE_OF
 from kvstore.service.backend import Backend
+from kvstore.store.kv.queries import Revisions
 from kvstore.store.redis.space import PREFIXES
 from kvstore.types import NodeId
 
@@ -31,6 +33,41 @@ ASK_S: Final = 0.25
 """A question is repeated after this time, and then after twice as long each time."""
 
 
+class Commit(NamedTuple):
+    """A revision with messages."""
+
+    database: int
+    proposed_s: float
+    revision: int
+
+
+class Starts:
+    """Where the subscriptions begin that arrived from `from_s` to `to_s`, so that a whole queue of them needs
+    the leaders only once. `present` was read after `to_s`, and `commits` are those since `from_s`."""
+
+    def __init__(
+        self, from_s: float, to_s: float, present: Sequence[Revisions], commits: Iterable[Commit]
+    ) -> None:
+        self._from_s, self._to_s = from_s, to_s
+        self._newest = [each.newest for each in present]
+        self._commits: dict[int, list[Commit]] = defaultdict(list)
+        for commit in sorted(commits):
+            if present[commit.database].compacted < commit.revision <= self._newest[commit.database]:
+                self._commits[commit.database].append(commit)
+
+    def covers(self, moment_s: float) -> bool:
+        # A coarse clock shows `to_s` a little longer, so that moment may be after the read.
+        return self._from_s <= moment_s < self._to_s
+
+    def at(self, moment_s: float) -> list[int]:
+        """For each database, the revision after which the messages since that moment lie."""
+        after = self._newest.copy()
+        for database, commits in self._commits.items():
+            if (index := bisect_right(commits, moment_s, key=attrgetter("proposed_s"))) < len(commits):
+                after[database] = commits[index].revision - 1
+        return after
+
+
 class Publications:
     """`host` is None without peers."""
 
@@ -38,28 +75,31 @@ class Publications:
         self._backend = backend
         self._runtime = backend.runtime
         self._host = host
-        self._commits: dict[int, deque[tuple[float, int]]] = defaultdict(lambda: deque(maxlen=COMMITS_MAX))
-        """For each database, when this node proposed messages, and the revision that they got."""
+        self._commits: dict[int, deque[Commit]] = defaultdict(lambda: deque(maxlen=COMMITS_MAX))
+        """What this node has proposed, by database."""
         self._questions = Questions[PublishedReply](last_id=int.from_bytes(backend.fresh_bytes(6)))
 
     def on_commit(self, written: Container[bytes], proposed_s: float, revision: int) -> None:
         for key, database in DATABASE_OF.items():
             if key in written:
-                self._commits[database].append((proposed_s, revision))
+                self._commits[database].append(Commit(database, proposed_s, revision))
 
     def on_message(self, node: NodeId, message: PublishedRequest | PublishedReply) -> None:
         assert self._host is not None
         if isinstance(message, PublishedReply):
             self._questions.on_reply(node, message)
         elif PublishedReply not in self._host.features.messages:
-            firsts = self._own_since(self._runtime.now() - message.within_us / 1e6)
-            self._host.post(node, Lane.CONTROL, PublishedReply(message.id, tuple(firsts)))
+            now_s = self._runtime.now()
+            commits = self._own_since(now_s - message.within_us / 1e6)
+            rows = tuple((each, int((now_s - at_s) * 1e6), revision) for each, at_s, revision in commits)
+            self._host.post(node, Lane.CONTROL, PublishedReply(message.id, rows))
 
-    async def since(self, moment_s: float, deadline: float) -> list[tuple[int, int]]:
-        """Returns (database, revision) of the first messages that each leader has proposed after that moment.
+    async def since(self, moment_s: float, deadline: float) -> list[Commit]:
+        """Returns what the leaders have proposed after that moment, with times on this node's clock.
         Raises `Unavailable` if a leader has not answered by the deadline."""
         host, runtime, wait_s = self._host, self._runtime, ASK_S
         replies: dict[NodeId, PublishedReply] = {}
+        asked_s: dict[int, float] = {}
         while host and PublishedRequest not in host.features.messages:
             shards = {*map(self._backend.router.shard_of, PREFIXES)}
             leaders = {*map(self._backend.view.leader_of, shards)} - {host.me, *replies}
@@ -68,17 +108,20 @@ class Publications:
             if runtime.now() >= deadline:
                 raise Unavailable(f"{asked[0]}, the leader of a database, does not answer")
             number, answered = self._questions.collect(asked, replies)
+            asked_s[number] = runtime.now()
             for node in asked:
                 host.post(node, Lane.CONTROL, PublishedRequest(number, int((runtime.now() - moment_s) * 1e6)))
             timer = runtime.call_later(min(wait_s, deadline - runtime.now()), answered.resolve, None)
             await answered
             timer.cancel()
             wait_s *= 2
-        return [*self._own_since(moment_s), *(first for reply in replies.values() for first in reply.firsts)]
+        found = [*self._own_since(moment_s)]
+        for reply in replies.values():
+            found += [
+                Commit(each, asked_s[reply.id] - us / 1e6, revision) for each, us, revision in reply.commits
+            ]
+        return found
 
-    def _own_since(self, moment_s: float) -> list[tuple[int, int]]:
-        return [
-            (database, commits[bisect_right(commits, moment_s, key=itemgetter(0))][1])
-            for database, commits in self._commits.items()
-            if commits[-1][0] > moment_s
-        ]
+    def _own_since(self, moment_s: float) -> Iterator[Commit]:
+        for commits in self._commits.values():
+            yield from takewhile(lambda commit: commit.proposed_s > moment_s, reversed(commits))

@@ -31,6 +31,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Push, encode
 from kvstore.ports.redis.service import messages
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.publications import Starts
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.revisions import read_revisions
@@ -104,23 +105,22 @@ class Subscriptions:
 
     # ---- subscribing -----------------------------------------------------------------------------
 
-    async def start_of(self, context: Context, arrived_s: float) -> Revisions:
-        """Returns for each database the revision after which the messages since `arrived_s` lie.
+    async def start_of(self, context: Context, arrived_s: float) -> Starts:
+        """Finds where the subscriptions begin that have arrived since `arrived_s`.
         Raises `CommandError` if it lacks permission, or a shard cannot be read."""
         Checks(self._backend).check_command(context.caller, 0, [b"subscribe", b""])
-        router = self._backend.router
+        router, now = self._backend.router, self._backend.runtime.now
+        read_s = now()
         try:
             found = await read_revisions(
                 router, lambda shard_map: sorted({*map(shard_map.shard_of, PREFIXES)}), context.deadline
             )
             present = [found[router.shard_of(prefix)] for prefix in PREFIXES]
-            after = [each.newest for each in present]
-            if self._backend.runtime.now() - arrived_s > _PROMPT_S:
-                for database, revision in await self._census.publications.since(arrived_s, context.deadline):
-                    after[database] = min(after[database], max(revision - 1, present[database].compacted))
+            is_prompt = now() - arrived_s <= _PROMPT_S
+            commits = [] if is_prompt else await self._census.publications.since(arrived_s, context.deadline)
         except KvError as error:
             raise CommandError(f"TRYAGAIN {error.detail}") from error
-        return after
+        return Starts(arrived_s, read_s, present, commits)
 
     def check(self, kind: Kind, names: Sequence[bytes]) -> None:
         """Raise `CommandError` unless there is room for all these subscriptions."""

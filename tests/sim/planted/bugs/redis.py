@@ -27,8 +27,7 @@ from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.master import Master
 from kvstore.ports.redis.service.origin import script_store, sender
-from kvstore.ports.redis.service.publications import Publications
-from kvstore.ports.redis.service.subscriptions import Subscriptions
+from kvstore.ports.redis.service.publications import Publications, Starts
 from kvstore.store.redis import apply
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import steps_of
@@ -244,12 +243,8 @@ def redis_messages_overwrite_each_other() -> Iterator[None]:
     sign="missed",
 )
 def redis_subscription_begins_late() -> Iterator[None]:
-    start_of = Subscriptions.start_of
-
-    async def late(*arguments):
-        return [revision + 3 for revision in await start_of(*arguments)]
-
-    with patch.object(Subscriptions, "start_of", late):
+    at = Starts.at
+    with patch.object(Starts, "at", lambda *arguments: [revision + 3 for revision in at(*arguments)]):
         yield
 
 

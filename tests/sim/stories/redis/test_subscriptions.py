@@ -71,3 +71,14 @@ def test_a_subscription_whose_beginning_is_unknown_is_refused():
     script.hold_all(peer.PublishedReply)
     script.freeze(N1, 0.2)
     assert Client(script, N2)("SUBSCRIBE a").startswith("TRYAGAIN n1, the leader of a database")
+
+
+def test_a_queue_of_subscriptions_shares_its_questions_to_the_leader():
+    script, asked = RedisScript(), []
+    script.hold(lambda _, __, message: isinstance(message, peer.PublishedRequest) and asked.append(message))
+    client = Client(script, N2)
+    script.freeze(N1, 0.3)
+    for number in range(50):
+        client.link.send(("SUBSCRIBE", number))
+    script.run_until(lambda: len(client.received) == 50, 10.0, "all are confirmed")
+    assert len(asked) == 2

@@ -1,11 +1,14 @@
+import re
 from pathlib import Path
 
 import pytest
+import yaml
 from msgspec.structs import replace
 
 from kvstore.base.config import ConfigError, describe_settings, parse_config
 from kvstore.base.config.settings import SECTIONS
 from kvstore.base.config.writing import as_tree
+from tests.support.pages import ROOT
 from tests.unit.base.config.sample import TEXT
 
 UNITS = {
@@ -90,3 +93,12 @@ def test_outside_addresses_name_a_node_and_an_address() -> None:
     assert config.redis.outside_addresses == ("n1=a:1", "n2=b:2")
     with pytest.raises(ConfigError, match="n1=host:6379"):
         parse_config(f"{TEXT}redis: {{outside_addresses: ['a:1']}}\n")
+
+
+def test_sentinel_announces_the_ports_that_compose_publishes() -> None:
+    overlay = re.sub(r"\$\{\w+:-(\d+)}", r"\1", (ROOT / "deploy/redis.compose.yml").read_text())
+    services = yaml.safe_load(overlay)["services"]
+    published = tuple(f"{name}={each['ports'][0].rpartition(':')[0]}" for name, each in services.items())
+    text = (ROOT / "deploy/cluster.redis.compose.yaml").read_text()
+    for each in services.values():
+        assert parse_config(text, environment=each["environment"]).redis.outside_addresses == published
