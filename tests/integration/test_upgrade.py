@@ -123,7 +123,11 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         assert f"has format {SUPPORTED + 1}" in cluster.log("n3")
 
         # A new feature: the node list has information about a node that is down.
-        (down,) = [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
+        def nodes_down():
+            return [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
+
+        await asyncio.to_thread(cluster.wait_until, lambda: len(nodes_down()) == 1, 60, "n3 counts as up")
+        (down,) = nodes_down()
         assert (down["id"], down["release"]) == ("n3", __version__)
         await load.acknowledge(WRITES_BETWEEN)
         cluster.node_environment["n3"] = {}

@@ -123,6 +123,9 @@ class Lanes:
     def _check(self, node: NodeId, link: Link, *, is_answering: bool) -> None:
         is_connected, was_broken = self._transport.is_connected(node), link.is_broken
         link.is_broken = link.is_stalled or not is_connected
+        if not is_connected and not was_broken:
+            # The peer may have died since its last report. Only a new one shows that it runs.
+            link.reported_at = 0
         is_overdue = any(out.waits_since for out in link.lanes.values())
         is_doubted = is_overdue or link.is_broken or not is_answering or self._is_fresh(link.complained_at)
         for lane, out in link.lanes.items():

@@ -7,6 +7,8 @@ import pytest
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.core.wire.link_messages import LaneProbe, Relayed
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.server.scrape import fill_peers
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 
@@ -209,3 +211,15 @@ def test_after_two_stalls_a_node_tests_its_idle_links_too():
     script.network.frame_bytes_max.clear()
     script.run(8.0)
     assert is_ready(script, sick)
+
+
+def test_a_node_that_dies_is_never_taken_for_one_behind_a_broken_link():
+    script = led_by_n1()
+    script.run(0.6)  # The probe that follows the put is answered.
+    script.kill(N3)
+    node, metrics = script.process(N1).node, NodeMetrics()
+    script.run_until(lambda: not node.host.transport.is_connected(N3), 1.0, "the connection ends")
+    for _ in range(20):
+        fill_peers(metrics, node)
+        assert (metrics.peer_up.of(N3).value, metrics.link_up.of(N3).value) == (0, 0)
+        script.run(0.1)
