@@ -11,7 +11,8 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 from typing import NamedTuple
@@ -137,7 +138,7 @@ class Standby(Follower):
     def __init__(self, bank: LocalCluster, options: Options, rng: random.Random) -> None:
         super().__init__(bank, options, rng)
         self._cleanup = ExitStack()
-        place, shards = options.directory / "standby", rng.choice((1, 2, 16))
+        place, shards = options.directory / self.log.stem, rng.choice((1, 2, 16))
         self._standby = self._cleanup.enter_context(LocalCluster(place, nodes=1, shards=shards))
         self._standby.start()
         self._standby.wait_until_served(WAIT_S)
@@ -176,7 +177,27 @@ class Standby(Follower):
             super().kill()
 
 
-FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive, "standby": Standby}
+class Switchover(Standby):
+    """A standby to which the bank switches over, so it must have every acknowledged write. The command is
+    first killed at random moments, and sometimes cancelled."""
+
+    def copies(self) -> Iterator[Copy]:
+        command = kvctl_command(self.bank, "cluster", "switchover", *self.arguments()[1:])
+        run_kvctl = partial(subprocess.run, cwd=PROJECT, capture_output=True, text=True)
+        for _ in range(3):
+            with suppress(subprocess.TimeoutExpired):
+                run_kvctl(command, timeout=self.rng.uniform(1, 3.5))
+            if self.rng.random() < 0.5:
+                run_kvctl([*command, "--cancel"], timeout=WAIT_S)
+        if (done := run_kvctl(command, timeout=WAIT_S)).returncode:
+            raise TargetError(f"the switchover failed: {done.stderr}")
+        # The clients go on, so a write that the old site still acknowledged would show as lost.
+        time.sleep(2)
+        now_ms = int(time.time() * 1000)
+        yield Copy("the new site", keys_of(self._standby), now_ms, now_ms)
+
+
+FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive, "standby": Standby, "switchover": Switchover}
 
 
 def kvctl_command(cluster: LocalCluster, *arguments: str) -> list[str]:

@@ -201,6 +201,17 @@ tests:
         exp_samples:
           - {labels: '{namespace="stale"}', value: 1}
 
+  - name: a switchover that is stuck, and one that was cancelled
+    interval: 1m
+    input_series:
+      - {series: 'kv_write_barrier{job="kvstore", namespace="stuck"}', values: "1x10"}
+      - {series: 'kv_write_barrier{job="kvstore", namespace="cancelled"}', values: "1x2 0x8"}
+    promql_expr_test:
+      - expr: 'count by (namespace) (ALERTS{alertname="KvstoreClosedBySwitchover", alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{namespace="stuck"}', value: 1}
+
   - name: certificates that end
     interval: 1m
     input_series:

@@ -22,7 +22,7 @@
     │   ├── NotUpgradable       409 not-upgradable        names the outdated or unreachable nodes, or keys
     │   ├── NodeRefused         409 node-refused          a node cannot be added or removed
     │   ├── AccessRefused       409 access-refused        this change to users or roles is not allowed
-    │   ├── ReadOnly            409 read-only             the cluster is a standby
+    │   ├── ReadOnly            409 read-only             a standby, or closed by a switchover
     │   ├── StandbyRefused      409 standby-refused       no mirror, or no promotion: see `reason`
     │   ├── Compacted           410 compacted
     │   ├── Conflict            412 precondition-failed   `current_revision`
@@ -175,7 +175,7 @@ class AccessRefused(NotApplied):
 
 
 class ReadOnly(NotApplied):
-    """The cluster is a standby, which only its mirror writes."""
+    """The cluster is a standby, which only its mirror writes, or a switchover has closed it to writes."""
 
     code, http_status, title = "read-only", 409, "Cluster is a standby"
 

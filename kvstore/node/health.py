@@ -13,6 +13,7 @@ import msgspec
 
 from kvstore.node.replication.stuck_leaders import LASTING_CHECKS
 from kvstore.rules.access.directory import ON
+from kvstore.store.results import read_only_error
 from kvstore.types import NodeId, ReplicaId, ShardId, machine_of
 
 if TYPE_CHECKING:
@@ -108,6 +109,7 @@ class Health:
             *([_warning(PUT_ASIDE, aside)] if (aside := node.aside.describe()) else []),
             *([_warning("cores", node.extra_nodes.problem)] if node.extra_nodes.problem else []),
             *([_warning("links", f"no working link with {', '.join(broken)}")] if broken else []),
+            *([_warning("switchover", read_only_error(to).detail)] if (to := self.switches_to()) else []),
             running,
             log,
         ]
@@ -230,6 +232,12 @@ class Health:
         if any(machine.is_settling for machine in closed):
             return Check("restored", False, "shards are being recovered: `kvctl cluster recover` ends it")
         return Check("restored", not closed, "a backup is being restored" if closed else "")
+
+    def switches_to(self) -> str:
+        """The target of the switchover that has closed a replica of this node, or "". The node stays ready,
+        because the mirror must still reach it through a load balancer."""
+        machines = (replica.machine for replica in self._host.replicas.values())
+        return max((each.barrier.target for each in machines if each.seal is None), default="")
 
     def _strangers(self) -> str:
         """Warn if authentication is on but the peer port is open to anyone, which would bypass it."""

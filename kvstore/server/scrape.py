@@ -87,6 +87,7 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
     metrics.shards_wanted.of().value = splits.goal_of(record, shard_map)
     metrics.shards_splitting.of().value = len(splits.under_way(record, shard_map))
     metrics.replication.of().value = node.cluster_map.settings.replication
+    metrics.write_barrier.of().value = bool(node.health.switches_to())
     cut = last_cut(node.host.replicas.values())
     metrics.standby.of().value = cut is not None
     metrics.standby_cut_timestamp_seconds.of().value = cut[1] / 1000 if cut else 0

@@ -22,6 +22,7 @@ from kvstore.service.quotas import Quotas
 from kvstore.service.ranges import Ranges
 from kvstore.service.restore import Restores
 from kvstore.service.standby import Standbys
+from kvstore.service.switchover import Switchovers
 from kvstore.service.txn import Txns
 from kvstore.service.users import Accounts
 from kvstore.service.watch import Watching
@@ -45,6 +46,7 @@ class Service:
         self.changes = Changes(backend)
         self.restores = Restores(backend)
         self.standbys = Standbys(backend)
+        self.switchovers = Switchovers(backend)
         self.accounts = Accounts(backend)
         self.admin = Admin(backend, control)
         self.overviews = Overviews(backend)

@@ -105,7 +105,7 @@ class Standbys:
         found = await shards.repeat(shards.drain(ledger.id, mark_of(ledger.epoch, 0), None))
         if found is None or cut is None:
             return MirrorProgress(found is not None, ledger.id, ledger.epoch)
-        position = cut.position if _are_whole(found, ledger) else b""
+        position = cut.position if are_whole(found, ledger) else b""
         return MirrorProgress(True, ledger.id, ledger.epoch, cut.facts.time_ms, position, cut.facts.until_ms)
 
     async def feed(self, context: Context, step: MirrorFeed) -> MirrorProgress:
@@ -131,7 +131,7 @@ class Standbys:
         if facts is None:
             return MirrorProgress(True)
         found = await shards.finish(ledger)
-        if found is not None and not _are_whole(found, ledger):
+        if found is not None and not are_whole(found, ledger):
             raise StandbyRefused("a shard of the standby has lost data: claim again", reason="superseded")
         return MirrorProgress(found is not None)
 
@@ -171,7 +171,7 @@ class Standbys:
             ledger.source,
             facts.time_ms,
             facts.until_ms,
-            _are_whole(opened or (), ledger),
+            are_whole(opened or (), ledger),
         )
 
     def _shards(self, context: Context) -> _AllShards:
@@ -370,7 +370,7 @@ def _not_empty(why: str) -> StandbyRefused:
     return StandbyRefused(f"the target is not empty: {why}", reason="not-empty")
 
 
-def _are_whole(shards: Sequence[Standby], ledger: Ledger) -> bool:
+def are_whole(shards: Sequence[Standby], ledger: Ledger) -> bool:
     """Whether drained shards have just the ledger's cut. They are beyond it if its shard was set back."""
     cut_ms = ledger.cut and ledger.cut.facts.time_ms
     return all((each.need, each.cut_ms) == (WHOLE, cut_ms) for each in shards)

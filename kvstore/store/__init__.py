@@ -34,7 +34,7 @@ for _module in (
     *("etcd.apply", "etcd.leases", "etcd.queries", "etcd.restore"),
     *("redis.apply", "redis.restore"),
     *("stream.ops", "stream.queries", "stream.rows", "stream.timelines"),
-    *("standby.apply", "standby.queries"),
+    *("standby.apply", "standby.queries", "switchover.ops"),
     *("quotas.ops", "quotas.queries", "redis.queries"),
     "queues.apply",
     "queues.queries",

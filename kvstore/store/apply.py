@@ -33,6 +33,8 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> Steps[CommandResult]:
         return (yield from _resume(batch, session, identity, ops, earlier))
     if earlier is not None:
         return CommandResult(False, [earlier] * len(ops))
+    if batch.restoring.has_barrier and batch.restoring.barrier.stops(ops):
+        return CommandResult(False, [batch.restoring.barrier.refusal()] * len(ops))
     if batch.intents.locks and batch.intents.meets(ops):
         return batch.intents.locked(ops)
     if not session.exists:
@@ -60,7 +62,7 @@ def _resume(
     indexes = identity.indexes_of(len(ops))
     missing = {index: op for index, op in zip(indexes, ops, strict=True) if index not in earlier.results}
     fresh: dict[int, Result] = {}
-    if earlier.is_stale:
+    if earlier.is_stale or (batch.restoring.has_barrier and batch.restoring.barrier.stops(ops)):
         fresh = {index: [SESSION_UNKNOWN] for index in missing}
     elif missing:
         to_do = list(missing.values())

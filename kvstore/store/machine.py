@@ -55,6 +55,7 @@ from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
 from kvstore.store.standby.state import Standby
 from kvstore.store.stream import timelines
 from kvstore.store.stream.queries import JournalQuery
+from kvstore.store.switchover.state import Barrier
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import ClockMs, LogIndex, Revision, Term
@@ -180,6 +181,15 @@ class Machine:
     @property
     def standby(self) -> Standby:
         return self._applied_restoring.standby
+
+    @property
+    def barrier(self) -> Barrier:
+        return self._applied_restoring.barrier
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether clients cannot write and nothing expires: on a standby, or behind a write barrier."""
+        return self._applied_restoring.is_standby or self._applied_restoring.has_barrier
 
     @property
     def is_settling(self) -> bool:
@@ -332,7 +342,7 @@ class Machine:
             self.meters.settle(batch)
         self._sessions.trim()
         self._intents.settle()
-        if keys.RESTORE in pending or keys.STANDBY in pending:
+        if keys.RESTORE in pending or keys.STANDBY in pending or keys.BARRIER in pending:
             self._applied_restoring.reset()
 
     def _check_order(self, entries: Sequence[Entry]) -> None:
@@ -382,7 +392,9 @@ class Machine:
                     yield
             else:
                 del command[0]
-                if intents.locks and intents.meets(command):
+                if restoring.has_barrier and restoring.barrier.stops(command):
+                    answer = CommandResult(False, [restoring.barrier.refusal()] * len(command))
+                elif intents.locks and intents.meets(command):
                     answer = intents.locked(command)
                 elif answers is None:
                     yield from run_ops(batch, command, NOWHERE)

@@ -58,6 +58,8 @@ class Runs(enum.Flag):
     ALWAYS = ON_FULL_DISK | WHILE_CLOSED
     ON_STANDBY = 8
     """Not part of `ALWAYS`. Only for a mirror's ops, and for those that cannot change a mirrored key."""
+    BEHIND_BARRIER = 16
+    """While a switchover has closed the shard to writes. The ops of `ON_STANDBY` run then too."""
 
 
 class Spec(NamedTuple):

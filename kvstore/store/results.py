@@ -78,7 +78,8 @@ OVER_QUOTA: Final = 40
 """Followed by the fields of the op `Refuse`."""
 ITEM_LOST: Final = 30
 READ_ONLY: Final = 89
-"""The shard is a standby, and no op was applied. Callers get an error instead of this result."""
+"""No op was applied, because the shard is a standby, or has a write barrier. In that case the name of the
+switchover's target follows. Callers get an error instead of this result."""
 
 Result = list[Any]
 
@@ -146,6 +147,11 @@ def _quota_error(name: str, unit: str, limit: int, used: int, added: int) -> KvE
     return QuotaExceeded(detail, quota=name, limit=f"max_{unit}", max=limit, used=used, size=added)
 
 
+def read_only_error(target: str = "") -> ReadOnly:
+    closed = f"a switchover to {target} has closed this cluster to writes"
+    return ReadOnly(closed if target else STANDBY_REFUSAL)
+
+
 STANDBY_REFUSAL: Final = "this cluster is a read-only standby: use its source, or run `kvctl cluster promote`"
 _RESTORING: Final = "the store is being restored from a backup"
 _RECOVERING: Final = "shards are being recovered from a lost majority; `kvctl cluster recover` completes this"
@@ -170,7 +176,7 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
         f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size
     ),
     CLOSED: lambda is_recovery=False: NotReady(_RECOVERING if is_recovery else _RESTORING, retry_after=5),
-    READ_ONLY: lambda: ReadOnly(STANDBY_REFUSAL),
+    READ_ONLY: read_only_error,
     SEALED: lambda: ShardSealed("the shard has split"),
     QUEUE_FULL: lambda count: Overloaded(f"the queue has {count} entries and takes no more", retry_after=1),
     OTHER_PERMITS: lambda permits, asked: InvalidArgument(

@@ -16,6 +16,7 @@ from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.standby import ops as standby
 from kvstore.store.stream.timelines import BeginTimeline
+from kvstore.store.switchover import ops as switchover
 from kvstore.store.txn import ops as txn_commands
 from tests.compat import op_samples
 from tests.compat.op_samples import FACTS, MARK, OPS, ROWS, SECRET, STANDBY_OPS, golden
@@ -71,11 +72,31 @@ TIMELINE_OPS: dict[str, commands.Op] = {
     "timeline-again": BeginTimeline(8),
 }
 ADVANCE_OPS: dict[str, commands.Op] = {"etcd-advance": EtcdAdvance(500), "etcd-advanced": EtcdAdvance(500)}
+SWITCHOVER_OPS: dict[str, commands.Op] = {
+    "barrier-set": switchover.SetBarrier(7, "5f", "lyon", []),
+    "barrier-put": commands.put(b"k", b"v"),
+    "barrier-of-another": switchover.SetBarrier(8, "6f", "rome", [b"access"]),
+    "barrier-lift": switchover.LiftBarrier(7, "5f"),
+    "switchover-claim": standby.Claim(b"id", "5f", "paris", "pid 1", 7),
+    "switchover-cut": standby.Commit(7, 1, FACTS),
+    "switchover-cancel": switchover.DecideSwitchover(7, False),
+    "switchover-commit": switchover.DecideSwitchover(8, True),
+}
 
 
 def current() -> dict[str, str]:
     """For each op: the encoded command, its result, and the state hash after it was applied."""
-    samples = (OPS, STANDBY_OPS, HOLD_OPS, EVENT_OPS, TIMELINE_OPS, GROUPED_OPS, QUEUE_OPS, ADVANCE_OPS)
+    samples = (
+        OPS,
+        STANDBY_OPS,
+        HOLD_OPS,
+        EVENT_OPS,
+        TIMELINE_OPS,
+        GROUPED_OPS,
+        QUEUE_OPS,
+        SWITCHOVER_OPS,
+        ADVANCE_OPS,
+    )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 
 

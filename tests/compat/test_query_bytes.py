@@ -47,6 +47,7 @@ from kvstore.store.standby.queries import FindStandby, UsedLeases
 from kvstore.store.stream.queries import ChangedLeases, Commits, LeasesAt
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
+from kvstore.store.switchover.ops import FindSwitchover
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -95,6 +96,7 @@ SENT = [
     (Written(1), ("written", 1)),
     (Commits(None), ("commits", None)),
     (FindTimeline(7), ("timeline", 7)),
+    (FindSwitchover(), ("switchover",)),
     (ChangedLeases(None, b"l"), ("lease_changes", None, b"l")),
     (LeasesAt(None, b"l", 1), ("leases_at", None, b"l", 1)),
     (VersionedRows(1, 0, 1, [2], []), ("versioned_rows", 1, 0, 1, [2], [])),

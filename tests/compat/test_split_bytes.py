@@ -55,4 +55,6 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
         keys.RESTORE,
         keys.FOLLOWER_PINS,
         keys.TIMELINES,
+        keys.BARRIER,
+        keys.SWITCHOVER,
     }

@@ -180,6 +180,7 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
 
 
 @pytest.mark.chaos
-def test_a_promoted_standby_is_exact_after_kills_and_a_split(tmp_path: Path) -> None:
-    options = moments.Options(tmp_path, seed=1, seconds=10, followers=("standby",), clients=2, think_s=0.1)
+@pytest.mark.parametrize("follower", ["standby", "switchover"])
+def test_a_promoted_standby_is_exact_after_kills_and_a_split(tmp_path: Path, follower: str) -> None:
+    options = moments.Options(tmp_path, seed=1, seconds=10, followers=(follower,), clients=2, think_s=0.1)
     assert moments.run(options) == []

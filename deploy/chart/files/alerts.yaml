@@ -170,6 +170,13 @@ groups:
         annotations:
           summary: "the standby has no recent cut: check `kvctl mirror` and the source"
 
+      - alert: KvstoreClosedBySwitchover
+        expr: max by (job, namespace) (kv_write_barrier) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the cluster refuses writes: finish or cancel `kvctl cluster switchover`, or stop this old site"
+
       - alert: KvstoreQuotaNearlyFull
         expr: |
           sum by (job, namespace, quota, unit) (kv_quota_used)

@@ -15,6 +15,7 @@ _FOLLOWERS = ("kvstore.cli.cluster.followers:followers", "List or retire continu
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
 _PROMOTE = ("kvstore.cli.cluster.promote:promote", "Make a standby writable.")
+_SWITCHOVER = ("kvstore.cli.cluster.switchover:switchover", "Switch to the standby without losing a write.")
 _VERIFY = ("kvstore.cli.cluster.verify:verify", "Check all replicas for damage, and compare them.")
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
@@ -27,6 +28,7 @@ _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the 
         "reclaim": _RECLAIM,
         "recover": _RECOVER,
         "set": _SET,
+        "switchover": _SWITCHOVER,
         "verify": _VERIFY,
     },
 )

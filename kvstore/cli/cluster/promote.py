@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 
+from kvstore.backup import switchover
 from kvstore.cli import output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import of_error
@@ -17,12 +19,15 @@ from kvstore.client.plan import ApiCall, Kind
 from kvstore.errors import OutcomeUnknown, ReadTimeout, Unavailable
 
 STEP_S = 30.0
+NEXT_CUT_S = 2.5
+OLD_CUT_S = 30.0
 
 
 @click.command(cls=Command)
 def promote(settings: Settings) -> None:
     """Make a standby writable at its last whole cut. The source's later writes are lost to it, and no mirror
     can write to it again. This cannot be undone, and it does not stop the source: keep clients away from it.
+    While the source runs, use `kvctl cluster switchover`.
 
     If the command is interrupted, repeat it. The exit code is 7 if the cluster is no standby, or has no whole
     cut.
@@ -32,21 +37,40 @@ def promote(settings: Settings) -> None:
       kvctl --context standby cluster status
       kvctl --context standby cluster promote
     """
-    found: dict[str, Any] = {"done": False, "after": ""}
     with closing(settings.driver(STEP_S, is_long=False)) as driver:
-        while not found["done"]:
-            target = codec.query("/v1/cluster/promote", after=found["after"] or None)
-            try:
-                found = driver.call(ApiCall(Kind.REPEATABLE, "POST", target, codec.content), None)
-            except (OutcomeUnknown, ReadTimeout, Unavailable) as error:
-                failure = of_error(error)
-                failure.next_step = "repeat `kvctl cluster promote` once every shard has a leader"
-                raise failure from error
+
+        def ask(method: str, target: str, _body: None) -> Any:
+            return driver.call(ApiCall(Kind.REPEATABLE, method, target, codec.content), None)
+
+        try:
+            if _gets_cuts(ask):
+                output.warn(
+                    "cuts still arrive, so the source runs, and this cluster will lack its next writes. Keep "
+                    "clients away from it. For a planned switch, use `kvctl cluster switchover`"
+                )
+            found = switchover.promote(ask)
+        except (OutcomeUnknown, ReadTimeout, Unavailable) as error:
+            failure = of_error(error)
+            failure.next_step = "repeat `kvctl cluster promote` once every shard has a leader"
+            raise failure from error
     if not found["whole"]:
         output.warn(
             "a shard of this standby has lost data with its majority or was set back, so the cut is not whole"
         )
     settings.show({"promoted": True, "source": found["source"], "cut": moment(found["cut_ms"])})
+
+
+def _gets_cuts(ask: switchover.Site) -> bool:
+    """Waits a moment for a new cut, unless the last one is old."""
+    first = ask("GET", "/v1/info", None).get("standby", {})
+    if first.get("lag_s") is None or first["lag_s"] > OLD_CUT_S:
+        return False
+    until = time.monotonic() + NEXT_CUT_S
+    while time.monotonic() < until:
+        time.sleep(switchover.LOOK_S)
+        if (ask("GET", "/v1/info", None).get("standby", {}).get("cut_ms") or 0) > first["cut_ms"]:
+            return True
+    return False
 
 
 def moment(time_ms: int) -> str:

@@ -1,4 +1,4 @@
-"""The routes with which `kvctl mirror` feeds a standby cluster, and `kvctl cluster promote` opens it."""
+"""The routes with which `kvctl mirror` feeds a standby cluster, and a promotion or a switchover opens it."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import msgspec
 
 from kvstore.base.encoding import bodies
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
+from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.service.standby import MirrorProgress, Promotion
 
 _DECODER: Final = msgspec.msgpack.Decoder(MirrorClaim | MirrorFeed)
+_ERRORS: Final = (409, 501, 503, 504)
 
 routes = Routes()
 
@@ -44,8 +46,8 @@ async def mirror(exchange: Exchange) -> None:
     "/v1/cluster/promote",
     parameters=(Parameter("after", "string", "The `after` of the previous answer."),),
     answers={200: ("", Promotion)},
-    errors=(409, 501, 503, 504),
     audit="cluster promote",
+    errors=_ERRORS,
 )
 async def promote(exchange: Exchange) -> None:
     """Make a standby writable at its last whole cut. Repeat the request until the answer says `done`."""
@@ -54,3 +56,49 @@ async def promote(exchange: Exchange) -> None:
     except ValueError:
         raise InvalidArgument("give the `after` of the previous answer", parameter="after") from None
     exchange.reply(await exchange.service.standbys.promote(exchange, after))
+
+
+@routes.add("GET", "/v1/switchover/source", answers={200: ("", SourceState)}, errors=_ERRORS[1:])
+async def switchover_source(exchange: Exchange) -> None:
+    """Show whether a switchover has closed this cluster to writes."""
+    exchange.reply(await exchange.service.switchovers.source(exchange))
+
+
+@routes.add(
+    "POST",
+    "/v1/switchover/source",
+    body=SourceStep,
+    answers={200: ("", SourceState)},
+    errors=_ERRORS,
+    audit="cluster switchover",
+)
+async def step_source(exchange: Exchange) -> None:
+    """Close this cluster to writes for a switchover, or reopen it after the standby has cancelled that."""
+    step = exchange.body(SourceStep, "a SourceStep")
+    exchange.act.note(step=step.step, target=step.target)
+    exchange.reply(await exchange.service.switchovers.step_source(exchange, step))
+
+
+@routes.add("GET", "/v1/switchover/target", answers={200: ("", TargetState)}, errors=_ERRORS)
+async def switchover_target(exchange: Exchange) -> None:
+    """Show this standby's last cut, and which switchovers it has cancelled or committed."""
+    exchange.reply(await exchange.service.switchovers.target(exchange))
+
+
+@routes.add(
+    "POST",
+    "/v1/switchover/target",
+    body=TargetStep,
+    body_limit="txn_bytes_max",
+    answers={200: ("", TargetState)},
+    errors=(413, *_ERRORS),
+    audit="cluster switchover",
+)
+async def step_target(exchange: Exchange) -> None:
+    """Commit a switchover if this standby has the source's last cut, or cancel it."""
+    step = exchange.body(TargetStep, "a TargetStep")
+    exchange.act.note(step=step.step)
+    state = await exchange.service.switchovers.step_target(exchange, step)
+    if not (state.committed if step.step == "commit" else state.cancelled >= step.number):
+        exchange.act.skip()
+    exchange.reply(state)

@@ -214,6 +214,9 @@ def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
             step = "repeat `kvctl cluster recover` with --yes"
         found = f"the store is closed to requests: {closed[0].get('detail')}"
         return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
+    if barriers := [each for each in _all_troubles(now) if each.get("name") == "switchover"]:
+        step = "use that cluster; if `kvctl cluster switchover` was interrupted, repeat it or add --cancel"
+        return Finding("serving", FAILED, str(barriers[0].get("detail")), step)
     if standby := now.cluster.get("standby"):
         return _standby(standby)
     return Finding("serving", OK, "the store accepts requests")
@@ -536,6 +539,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "no_quarantine",
         "leaders_known",
         "restored",
+        "switchover",
         "state_hash",
         "damaged_tablets",
         "put_aside",

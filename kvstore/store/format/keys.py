@@ -15,6 +15,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `mt`, `mu` | the state of a standby's shard, and the ledger of its cuts (`standby/state.py`) |
+| `mw`, `mx` | the write barrier of a switchover, and its decision (`switchover/state.py`) |
 | `g` epoch, batch, place, key | a row that a mirror has staged (`standby/apply.py`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
@@ -54,6 +55,8 @@ RESTORE: Final = b"mr"
 SEAL: Final = b"ms"
 STANDBY: Final = b"mt"
 LEDGER: Final = b"mu"
+BARRIER: Final = b"mw"
+SWITCHOVER: Final = b"mx"
 
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"

@@ -43,6 +43,7 @@ from kvstore.store.restore.ops import (
 from kvstore.store.results import CLOSED, OK, READ_ONLY, Result, require_ok
 from kvstore.store.slices import Steps
 from kvstore.store.standby.state import FOLLOWING, Standby, standby_of
+from kvstore.store.switchover.state import Barrier, barrier_of
 from kvstore.store.write_batch import WriteBatch
 
 OPEN: Final = 0
@@ -74,7 +75,7 @@ def state_of(engine: Engine) -> RestoreState:
 
 
 class Restoring:
-    """Caches the tablet's `RestoreState` and `Standby`, which say what the shard refuses."""
+    """Caches the tablet's `RestoreState`, `Standby` and `Barrier`, which say what the shard refuses."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -82,6 +83,12 @@ class Restoring:
 
     def reset(self) -> None:
         self._set(state_of(self._engine), standby_of(self._engine.get(keys.STANDBY)))
+        self._set_barrier(barrier_of(self._engine.get(keys.BARRIER)))
+
+    def _set_barrier(self, barrier: Barrier) -> None:
+        self.barrier = barrier
+        self.has_barrier = bool(barrier.target_id)
+        """Not part of `refuses`, because the retry of an earlier write must still get its stored result."""
 
     def _set(self, current: RestoreState, standby: Standby) -> None:
         self.current, self.standby = current, standby
@@ -96,6 +103,10 @@ class Restoring:
     def write_standby(self, batch: WriteBatch, standby: Standby) -> None:
         self._set(self.current, standby)
         batch.writes[keys.STANDBY] = standby.packed()
+
+    def write_barrier(self, batch: WriteBatch, barrier: Barrier) -> None:
+        self._set_barrier(barrier)
+        batch.writes[keys.BARRIER] = _encode(barrier)
 
     def is_filled_by(self, restore_id: bytes) -> bool:
         return self.current.state == FILLING and self.current.restore_id == restore_id

@@ -38,7 +38,7 @@ class PinResult(Ok):
 class PinHistory(BaseOp[PinResult], frozen=True, tag=PIN_HISTORY):
     """Keeps a revision readable for `length_ms`, regardless of the history limits."""
 
-    SPEC = Spec(level=1, runs=Runs.ALWAYS)
+    SPEC = Spec(level=1, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
     revision: Count | None
     """None pins the current revision."""
     length_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
@@ -47,7 +47,7 @@ class PinHistory(BaseOp[PinResult], frozen=True, tag=PIN_HISTORY):
 class PinNamed(BaseOp[PinResult], frozen=True, tag=PIN_NAMED):
     """Like `PinHistory`, for a pin that belongs to one backup and ends with it."""
 
-    SPEC = Spec(level=3, runs=Runs.ALWAYS)
+    SPEC = Spec(level=3, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
     backup_id: Annotated[bytes, Meta(min_length=1, max_length=BACKUP_ID_BYTES_MAX)]
     revision: Count | None
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]

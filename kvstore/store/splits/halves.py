@@ -65,7 +65,9 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.ETCD: lambda _: ETCD_PREFIX,
     keys.STAGED: lambda rest: rest[16 + 4 :],
     keys.LEDGER: lambda _: HOME_KEY,
+    keys.SWITCHOVER: lambda _: HOME_KEY,
     keys.STANDBY: BOTH,
+    keys.BARRIER: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

@@ -128,7 +128,8 @@ def _apply_begin(batch: WriteBatch, op: BeginStandby) -> Result:
 def _begin(batch: WriteBatch, standby_id: bytes, source: str) -> bool:
     """Returns whether the shard is a standby now."""
     own = batch.restoring.standby
-    if own.phase == state.OFF and own.id != standby_id and not (batch.key_count or batch.intents.locks):
+    is_used = batch.key_count or batch.intents.locks or batch.restoring.has_barrier
+    if own.phase == state.OFF and own.id != standby_id and not is_used:
         batch.restoring.write_standby(batch, Standby(standby_id, FOLLOWING, source))
     return batch.restoring.standby.phase == FOLLOWING
 

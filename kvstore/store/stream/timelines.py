@@ -35,7 +35,7 @@ class TimelineResult(Ok):
 class BeginTimeline(BaseOp[TimelineResult], frozen=True, tag=BEGIN_TIMELINE):
     """Gives the present term this timeline, unless it has one."""
 
-    SPEC = Spec(level=4, runs=Runs.ALWAYS)
+    SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
     id: Positive
 
 

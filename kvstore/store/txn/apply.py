@@ -209,6 +209,10 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
         if intents.is_in_progress(identity):
             _refuse(batch, txid, not_after_ms)
             return [OK, IN_PROGRESS]
+    if batch.restoring.has_barrier:
+        # The no must outlast the barrier. It comes after the checks above, so a repeat keeps its answer.
+        _refuse(batch, txid, not_after_ms)
+        return batch.restoring.barrier.refusal()
     shared, exclusive = op.lock_sets()
     is_paused = intents.is_paused(batch.clock_ms)
     if is_paused or meets_locks(op, intents, shared, exclusive) or intents.prepared_count >= PREPARED_MAX:

@@ -143,7 +143,7 @@ class TxnStatus(Ok):
 class Prepare(BaseOp[TxnStatus], frozen=True, tag=PREPARE):
     """Locks the keys of one shard's part of a transaction, and votes."""
 
-    SPEC = Spec(level=0, copies=True)
+    SPEC = Spec(level=0, runs=Runs.BEHIND_BARRIER, copies=True)
     txid: Txid
     not_after_ms: Count
     participants: list[Participant]

@@ -43,6 +43,8 @@ EXEMPT = {
     "then moves as files, in chunks of `snapshot.chunk_bytes`",
     "node_can_stop": "reads only the status reports, as `nodes` does",
     "recover": "needs a lost majority",
+    "switchover_source switchover_target step_source step_target": "they need a standby, and read or write "
+    "one small record in each shard",
     "mirror promote": "a cluster can be a standby only once; a step is one body of `batch_bytes_max`, and an "
     "op drains 8 MiB at most",
 }

@@ -51,7 +51,7 @@ def test_parameters_are_left_out_when_none_and_encoded_when_bytes() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(1.5, "1500ms"), (0.0001, "1ms"), (30, "30000ms")])
-def test_durations_are_whole_milliseconds_and_never_nothing(seconds: float, text: str) -> None:
+def test_durationsare_whole_milliseconds_and_never_nothing(seconds: float, text: str) -> None:
     assert codec.milliseconds(seconds) == text
 
 

@@ -22,6 +22,7 @@ from kvstore.base.config import Limits
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.backup import messages
+from kvstore.core.backup.switchover import SourceStep, TargetStep
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.quotas.record import Quota
 from kvstore.node.watch import Interest
@@ -195,6 +196,14 @@ CASES: dict[str, Case] = {
     "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
     "standbys.claim": Case("admin", lambda s, c: s.standbys.claim(c, MirrorClaim("5f", "paris", "pid 1"))),
     "standbys.feed": Case("admin", lambda s, c: s.standbys.feed(c, MirrorFeed(b"id", 1, 1))),
+    "switchovers.source": Case("admin", lambda s, c: s.switchovers.source(c)),
+    "switchovers.target": Case("admin", lambda s, c: s.switchovers.target(c)),
+    "switchovers.step_source": Case(
+        "admin", lambda s, c: s.switchovers.step_source(c, SourceStep("5f", "6f", 1, "close", "lyon"))
+    ),
+    "switchovers.step_target": Case(
+        "admin", lambda s, c: s.switchovers.step_target(c, TargetStep("5f", "6f", 1, "cancel"))
+    ),
     "standbys.promote": Case("admin", lambda s, c: s.standbys.promote(c)),
     "restores.run": Case("admin", lambda s, c: s.restores.run(c, Restore("begin", b"backup"))),
     "accounts.own_grants": Case(ANY_USER, lambda s, c: s.accounts.own_grants(c)),

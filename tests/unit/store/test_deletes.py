@@ -22,7 +22,7 @@ NEVER_HELD = """
 Adopt Ask BeginRecovery BeginTimeline Claim Commit CompactHistory Decide EndRecovery EndRestore EndStandby
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinFollower
 PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
-Fail TakeInTurn
+Fail TakeInTurn SetBarrier LiftBarrier DecideSwitchover
 """
 
 

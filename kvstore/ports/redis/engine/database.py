@@ -14,7 +14,9 @@ from kvstore.ports.redis.engine.records import Record, Records, Row
 from kvstore.ports.redis.engine.replies import CommandError, TooLarge
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
-READ_ONLY: Final = "READONLY You can't write against a read only replica: this cluster is a standby"
+READ_ONLY: Final = (
+    "READONLY You can't write against a read only replica: this cluster is a standby, or switches over to one"
+)
 
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """The longest hash field or set member. It is limited because it becomes part of a record's key."""
@@ -105,8 +107,8 @@ class Database:
         """True while a command that was blocked runs again."""
         self.has_run_script = False
         """True once the current MULTI has run a script."""
-        self.is_standby = False
-        """True on a standby (read-only replica) cluster, where expired keys are hidden but not deleted."""
+        self.is_read_only = False
+        """True on a standby and behind a write barrier, where expired keys are hidden but not deleted."""
         self.keeps_scripts = True
         """True only for database 0, which stores the loaded scripts."""
         self.attached_scripts: dict[bytes, bytes] = {}
@@ -157,7 +159,7 @@ class Database:
         self.abandon(value)
 
     def drop_expired(self, name: bytes, value: bytes) -> None:
-        if not self.is_standby:
+        if not self.is_read_only:
             self.drop(layout.key_of(name), value)
             self.expired.append(name)
 

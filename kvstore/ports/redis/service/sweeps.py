@@ -61,7 +61,7 @@ class RedisSweeps:
         self._look_at = now + LOOK_EVERY_S
         for prefix in PREFIXES:
             replica = self._host.replicas.get(self._router.shard_of(prefix))
-            if replica is None or replica.led_term is None or replica.machine.is_standby:
+            if replica is None or replica.led_term is None or replica.machine.is_read_only:
                 self._sweeps.pop(prefix, None)
             elif self._clean_at.get(prefix) != (replica.shard, replica.machine.revision):
                 running = self._sweeps.get(prefix)

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.core.backup.switchover import is_last_cut
 from kvstore.service import standby as service
 from kvstore.store.kv.ops import Put
 from kvstore.store.ops import Runs
@@ -110,4 +111,43 @@ def holds_keep_the_old_clock() -> Iterator[None]:
 )
 def standby_skips_batches() -> Iterator[None]:
     with patch.object(apply, "continues", lambda own, mark: mark > own.fed):
+        yield
+
+
+SWITCHOVERS = "tests/sim/stories/backup/test_switchover.py::"
+
+
+@planted(
+    0,
+    "a switchover takes any cut with the source's revisions for the last",
+    shown_by=SWITCHOVERS + "test_the_last_writes_arrive_also_if_they_change_no_revision",
+    sign="an acknowledged write is lost",
+)
+def last_cut_by_revisions() -> Iterator[None]:
+    def by_revisions(position, ends):
+        return is_last_cut(position, [(shard, revision, 0) for shard, revision, _ in ends])
+
+    with patch("kvstore.service.switchover.is_last_cut", by_revisions):
+        yield
+
+
+@planted(
+    0,
+    "a switchover does not wait for prepared transactions",
+    shown_by=SWITCHOVERS + "test_the_last_cut_waits_for_a_prepared_transaction",
+    sign="a committed transaction is lost",
+)
+def switchover_skips_prepared() -> Iterator[None]:
+    with patch("kvstore.store.switchover.ops.is_settled", lambda batch: True):
+        yield
+
+
+@planted(
+    0,
+    "a standby commits a switchover that it has cancelled",
+    shown_by=SWITCHOVERS + "test_late_steps_of_a_cancelled_switchover_do_nothing",
+    sign="two writable sites",
+)
+def cancelled_switchover_commits() -> Iterator[None]:
+    with patch("kvstore.store.switchover.ops.is_open", lambda decision, number: True):
         yield

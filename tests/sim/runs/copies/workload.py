@@ -24,6 +24,7 @@ NOT_BY_CLIENTS = {
     "txn.Pause": "backups propose it",
     "stream.": "followers propose them",
     "standby.": "mirrors and promotions propose them",
+    "switchover.": "they change nothing that is copied",
     "splits.": "the scenario's splits propose them",
     "txn.Ask": "the faults cause it, when they kill a coordinator",
     "majority_loss.": "a recovery ends all streams, and the next copy is that of an ordinary cluster",

@@ -153,7 +153,7 @@ def cuts_under_faults(seed: int, cut_count: int = 50) -> Follower:
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.soak if seed else pytest.mark.slow) for seed in range(20)]
 )
-def test_fifty_cuts_under_transfers_kills_and_a_split_are_whole(seed: int) -> None:
+def test_fifty_cuts_under_transfers_kills_and_a_splitare_whole(seed: int) -> None:
     follower = cuts_under_faults(seed)
     assert any(shard.ahead for cut, _ in follower.cuts for shard in cut.position.shards), "no cut was hard"
     receipts = [row[0] for item in follower.items if isinstance(item, Keys) for row in item.rows]
@@ -161,7 +161,7 @@ def test_fifty_cuts_under_transfers_kills_and_a_split_are_whole(seed: int) -> No
 
 
 @pytest.mark.slow
-def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
+def test_cuts_between_overlapping_transfersare_whole_and_repeat_nothing() -> None:
     script = started(shards=4)
     with patch.object(reader, "CUT_S", 0.0):
         follower, transfers = followed(script), Transfers(script, 1, clients=16)

@@ -77,6 +77,16 @@ ADMIN_ROUTES = {
     "retire_follower": ("/v1/followers/a", None),
     "restore": ("/v1/restore", None),
     "mirror": ("/v1/mirror", None),
+    "switchover_source": ("/v1/switchover/source", None),
+    "switchover_target": ("/v1/switchover/target", None),
+    "step_source": (
+        "/v1/switchover/source",
+        {"step": "close", "source_id": "5f", "target_id": "6f", "number": 1, "target": "lyon"},
+    ),
+    "step_target": (
+        "/v1/switchover/target",
+        {"step": "cancel", "source_id": "5f", "target_id": "6f", "number": 1},
+    ),
     "promote": ("/v1/cluster/promote", None),
     "debug": ("/v1/debug", None),
     "auth": ("/v1/auth", None),

@@ -226,8 +226,8 @@ class Executor:
                 pipeline.database != NATIVE_DB
                 and overlay.snapshot.get(overlay.stored_key(FLUSHING)) is not None
             )
-            if is_flushing and overlay.snapshot.machine.is_standby:
-                # Only the mirror can end this flush, and it may be gone.
+            if is_flushing and overlay.snapshot.machine.is_read_only:
+                # This cluster cannot end the flush by itself.
                 overlay.hide_keys()
                 is_flushing = False
             self._is_flushing[pipeline.database] = is_flushing
@@ -250,7 +250,7 @@ class Executor:
                 database = Database(overlay, self._limits, pipeline.protocol)
             database.keeps_scripts = pipeline.database == 0
         database.number = pipeline.database
-        database.is_standby = overlay.snapshot.machine.is_standby
+        database.is_read_only = overlay.snapshot.machine.is_read_only
         return database
 
     def _read_event_flags(self, database: int) -> None:
@@ -261,7 +261,7 @@ class Executor:
         if (
             record
             and self._limits.feature_level >= LEVEL
-            and not snapshot.machine.is_standby
+            and not snapshot.machine.is_read_only
             and (flags := unpack_events(record[0])[1])
         ):
             self._event_flags[database] = flags

@@ -1,0 +1,159 @@
+"""Switches from a cluster to its standby without losing a write, or cancels that. It keeps no state of its
+own, so either can be repeated after any interruption. `docs/internals/standby.md` explains the steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from kvstore.backup.errors import CheckFailed
+from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
+
+LOOK_S: Final = 0.1
+SOURCE: Final = "/v1/switchover/source"
+TARGET: Final = "/v1/switchover/target"
+_CHECK_MIRROR: Final = "check that `kvctl mirror` runs"
+_CHOOSE: Final = "keep clients away from one of the two clusters"
+
+Site = Callable[[str, str, Any], Any]
+"""Sends a method, a target and a JSON body to one cluster, and returns the answer. Raises: KvError."""
+
+
+class Clock(Protocol):
+    def monotonic(self) -> float: ...
+    def sleep(self, seconds: float, /) -> None: ...
+
+
+class Switchover:
+    def __init__(self, source: Site, target: Site, clock: Clock, say: Callable[[str], None]) -> None:
+        self._source = source
+        self._target = target
+        self._clock = clock
+        self._say = say
+        self.may_be_closed = False
+        """Whether the source may refuse writes by now. The operator must hear of that after a failure."""
+
+    def run(self, wait_s: float) -> tuple[SourceState, TargetState]:
+        """Returns when the standby takes writes. Each of the three waits may last `wait_s`."""
+        source, target = self._states()
+        if not target.committed:
+            _check_unpromoted(target)
+            if source.target_id and source.number <= target.cancelled:
+                self._say("completing a cancellation that was interrupted")
+                source = self._reopen(source)
+            self._wait_for_mirror(target, wait_s)
+            self._close_and_commit(source, target, wait_s)
+        elif not source.target_id:
+            raise TooLate(
+                f"{source.name} was reopened after a switchover had promoted {target.name}", _CHOOSE
+            )
+        self._say(f"promoting {target.name}")
+        promote(self._target)
+        return source, target
+
+    def cancel(self) -> bool:
+        """Makes the source writable again. Returns False if no switchover had closed it."""
+        source, target = self._states()
+        if source.target_id:
+            step = TargetStep(source.id, target.id, source.number, "cancel")
+            target = self._ask_target(step)
+        _check_unpromoted(target)
+        if source.target_id:
+            assert target.cancelled >= source.number, "a standby that is not promoted cancels"
+            self._reopen(source)
+        return bool(source.target_id)
+
+    def cancel_alone(self) -> bool:
+        """Like `cancel`, without asking the standby. It must never take a write again."""
+        source = self._ask_source()
+        if source.target_id:
+            self._reopen(source)
+        return bool(source.target_id)
+
+    def _states(self) -> tuple[SourceState, TargetState]:
+        source = self._ask_source()
+        target = self._ask_target()
+        if target.source_id != source.id:
+            raise CheckFailed(
+                f"the target, {target.name}, is no standby of this cluster, {source.name}",
+                "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
+            )
+        if source.target_id not in ("", target.id):
+            raise CheckFailed(
+                f"a switchover to another standby has begun: {source.target}, with the id {source.target_id}",
+                "name that standby with --to",
+            )
+        return source, target
+
+    def _wait_for_mirror(self, target: TargetState, wait_s: float) -> None:
+        """Two new cuts show that the mirror runs and has caught up, so that writes stop only briefly."""
+        self._say("waiting for the mirror to catch up")
+        cuts = {target.cut_ms}
+        for _ in self._looks(wait_s, "the standby gets no new cuts", _CHECK_MIRROR):
+            cuts.add(self._ask_target().cut_ms)
+            if len(cuts) > 2:
+                return
+
+    def _close_and_commit(self, source: SourceState, target: TargetState, wait_s: float) -> None:
+        self._say(f"closing {source.name} to writes")
+        self.may_be_closed = True
+        for _ in self._looks(wait_s, "transactions or ends of leases are unfinished", "run `kvctl doctor`"):
+            source = self._ask_source(SourceStep(source.id, target.id, source.number, "close", target.name))
+            if source.ends:
+                break
+        self._say("waiting for the last cut")
+        step = TargetStep(source.id, target.id, source.number, "commit", source.ends)
+        for _ in self._looks(wait_s, "the standby has not got the last cut", _CHECK_MIRROR):
+            target = self._ask_target(step)
+            if target.committed:
+                return
+            _check_unpromoted(target)
+            if target.cancelled >= step.number:
+                raise CheckFailed("this switchover was cancelled meanwhile")
+
+    def _reopen(self, source: SourceState) -> SourceState:
+        step = SourceStep(source.id, source.target_id, source.number, "reopen", source.target)
+        return self._ask_source(step)
+
+    def _looks(self, wait_s: float, problem: str, next_step: str) -> Iterator[None]:
+        """Yields now and then. Raises CheckFailed after `wait_s`."""
+        until = self._clock.monotonic() + wait_s
+        while True:
+            yield
+            if self._clock.monotonic() >= until:
+                raise CheckFailed(f"after {wait_s:g} s, {problem}", next_step)
+            self._clock.sleep(LOOK_S)
+
+    def _ask_source(self, step: SourceStep | None = None) -> SourceState:
+        answer = self._source("POST" if step else "GET", SOURCE, msgspec.to_builtins(step))
+        source = msgspec.convert(answer, SourceState)
+        self.may_be_closed = bool(source.target_id)
+        return source
+
+    def _ask_target(self, step: TargetStep | None = None) -> TargetState:
+        answer = self._target("POST" if step else "GET", TARGET, msgspec.to_builtins(step))
+        return msgspec.convert(answer, TargetState)
+
+
+class TooLate(CheckFailed):
+    """The standby is promoted, so the switchover can be neither cancelled nor carried out."""
+
+
+def _check_unpromoted(target: TargetState) -> None:
+    if target.committed:
+        step = "repeat it without --cancel; to go back, see 'Survive the loss of a site' in the manual"
+        raise TooLate(f"too late: the switchover has promoted {target.name}", step)
+    if target.promoted:
+        detail = f"{target.name} was promoted by `kvctl cluster promote`, and may lack the last writes"
+        raise TooLate(detail, _CHOOSE)
+
+
+def promote(standby: Site) -> dict[str, Any]:
+    """Makes a standby writable at its last whole cut, and returns the last answer."""
+    found: dict[str, Any] = {"done": False, "after": ""}
+    while not found["done"]:
+        query = f"?after={found['after']}" if found["after"] else ""
+        found = standby("POST", f"/v1/cluster/promote{query}", None)
+    return found

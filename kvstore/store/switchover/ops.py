@@ -1,0 +1,107 @@
+"""The ops and the query of a switchover. Each op names its switchover by a number that only grows, so a late
+or repeated op does no harm."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format import keys
+from kvstore.store.format.records import Meta
+from kvstore.store.ops import BaseOp, Key, Packed, Positive, Runs, Spec, applies, apply_op
+from kvstore.store.queries import Query, since_level
+from kvstore.store.results import OK, Fields, Ok, Result
+from kvstore.store.slices import Steps
+from kvstore.store.standby.ops import PROMOTE, Label
+from kvstore.store.standby.state import ledger_of, pack
+from kvstore.store.switchover.state import Barrier, Decision, decision_of
+from kvstore.store.write_batch import WriteBatch
+
+SET_BARRIER: Final = 120
+LIFT_BARRIER: Final = 121
+DECIDE_SWITCHOVER: Final = 122
+
+
+class BarrierResult(Ok):
+    is_set: bool
+    """False if another switchover has the shard, or this one was cancelled."""
+    is_settled: bool
+    """The shard has no prepared transaction, and no ended lease whose keys are still to be deleted."""
+    revision: int
+    index: int
+    """That of the op's log entry."""
+
+
+class SetBarrier(BaseOp[BarrierResult], frozen=True, tag=SET_BARRIER):
+    """Makes the shard refuse writes and stop its expiry. The fields are those of `Barrier`."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK | Runs.BEHIND_BARRIER)
+    number: Positive
+    target_id: Label
+    target: Label
+    only: list[Key]
+
+
+@applies(SetBarrier)
+def _apply_set(batch: WriteBatch, op: SetBarrier) -> Result:
+    own, wanted = batch.restoring.barrier, Barrier(op.number, op.target_id, op.target, tuple(op.only))
+    if own.number < op.number and own.target_id in ("", op.target_id):
+        batch.restoring.write_barrier(batch, own := wanted)
+    is_set = (own.number, own.target_id) == (op.number, op.target_id)
+    return BarrierResult(OK, is_set, is_settled(batch), batch.revision, batch.index).as_list()
+
+
+def is_settled(batch: WriteBatch) -> bool:
+    return not batch.intents.prepared_count and not batch.ends.open_count
+
+
+class LiftBarrier(BaseOp[Ok], frozen=True, tag=LIFT_BARRIER):
+    """Ends the barriers up to `number`, also those that arrive later. The standby must have cancelled it."""
+
+    SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
+    number: Positive
+    target_id: Label
+
+
+@applies(LiftBarrier)
+def _apply_lift(batch: WriteBatch, op: LiftBarrier) -> Result:
+    own = batch.restoring.barrier
+    if own.number <= op.number and own.target_id in ("", op.target_id):
+        batch.restoring.write_barrier(batch, Barrier(op.number))
+    return [OK]
+
+
+class DecideSwitchover(BaseOp[Ok], frozen=True, tag=DECIDE_SWITCHOVER):
+    """In the shard of a standby's ledger: promotes the standby or cancels the switchover. The first wins."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
+    number: Positive
+    commit: bool
+
+
+@applies(DecideSwitchover)
+def _apply_decide(batch: WriteBatch, op: DecideSwitchover) -> Steps[Result]:
+    ledger, decision = ledger_of(batch.get(keys.LEDGER)), decision_of(batch.get(keys.SWITCHOVER))
+    if ledger is not None and not ledger.is_promoted and is_open(decision, op.number):
+        if not op.commit:
+            batch.writes[keys.SWITCHOVER] = pack(Decision(op.number))
+        elif ledger.cut is not None:
+            batch.writes[keys.SWITCHOVER] = pack(Decision(decision.cancelled, is_committed=True))
+            yield from apply_op(batch, [PROMOTE])
+    return [OK]
+
+
+def is_open(decision: Decision, number: int) -> bool:
+    return number > decision.cancelled
+
+
+class SwitchoverAnswer(Fields):
+    barrier: bytes | None
+    decision: bytes | None
+    ledger: bytes | None
+
+
+@since_level(4)
+class FindSwitchover(Query[SwitchoverAnswer], frozen=True, tag="switchover"):
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        return [*engine.get_many([keys.BARRIER, keys.SWITCHOVER, keys.LEDGER])]

@@ -1,0 +1,237 @@
+"""A switchover loses no acknowledged write, wherever it is interrupted, and leaves one writable site."""
+
+from contextlib import suppress
+
+import msgspec
+import pytest
+
+from kvstore.backup.errors import CheckFailed
+from kvstore.backup.switchover import SOURCE, TARGET, TooLate
+from kvstore.core.wire import peer
+from kvstore.store.txn.ops import ASK, DECIDE
+from tests.sim.stages.bank import JSON, incr, put
+from tests.sim.stages.copied_standby import NAMES, etcd
+from tests.sim.stages.redis_stages import OK, bulk
+from tests.sim.stages.script import N1, N2, N3
+from tests.sim.stages.two_sites import Interrupted, TwoSites
+
+WAIT_S = 30.0
+STEPS = ("close", "commit", "promote", "cancel", "reopen")
+VICTIMS = ("kvctl", "node", "site", "mirror")
+
+
+def repeated(sites, command):
+    for _ in range(10):
+        with suppress(Interrupted):
+            return command(sites.switchover())
+    raise AssertionError("the command never ends")
+
+
+def run(switchover):
+    return switchover.run(WAIT_S)
+
+
+def closed(sites):
+    """Begins a switchover whose mirror dies when the source closes."""
+    sites.on_request = lambda site, node, step: step == "close" and sites.mirror.kill()
+    with pytest.raises(CheckFailed):
+        sites.switchover().run(4.0)
+    sites.on_request = lambda site, node, step: None
+
+
+def kill_at(sites, fatal_step, victim):
+    """Returns a list that gets the step when the kill has happened."""
+    kills = []
+
+    def on_request(site, node, step):
+        if step != fatal_step or kills:
+            return
+        kills.append(step)
+        site.run(sites.rng.uniform(0, 0.03))
+        if victim == "kvctl":
+            raise Interrupted
+        if victim == "mirror":
+            sites.mirror.restart()
+            return
+        nodes = [node] if victim == "node" else sorted(site.cluster.processes)
+        site.cut_power(*nodes)
+        site.start(*nodes)
+
+    sites.on_request = on_request
+    return kills
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.slow if seed < 20 else pytest.mark.sim_long)
+        for seed in range(200)
+    ],
+)
+def test_a_kill_at_any_step_loses_no_transfer(seed):
+    """Twenty seeds in a row have every pair of step and victim."""
+    sites, step = TwoSites(seed, nodes=3), STEPS[seed % len(STEPS)]
+    sites.is_loaded = True
+    if step in ("cancel", "reopen"):
+        closed(sites)
+        sites.mirror.restart()
+    kills = kill_at(sites, step, VICTIMS[seed % len(VICTIMS)])
+    with suppress(Interrupted):
+        sites.switchover().cancel() if step in ("cancel", "reopen") else run(sites.switchover())
+    assert kills
+    if sites.rng.random() < 0.5:
+        sites.sleep(0.2)
+        with suppress(TooLate):
+            repeated(sites, lambda switchover: switchover.cancel())
+            sites.check_transfers(sites.source)
+            sites.is_loaded = True
+    sites.replay_steps()
+    repeated(sites, run)
+    sites.replay_steps()
+    sites.check_transfers(sites.standby)
+    assert sites.is_writable(sites.standby)
+    sites.source.check()
+    sites.standby.check()
+
+
+def test_the_last_writes_arrive_also_if_they_change_no_revision():
+    sites = TwoSites()
+
+    def write_last(site, node, step):
+        if step == "target" and sites.is_writable(sites.source):
+            late.append(f"l{len(late)}")
+            assert "lease" in sites.source.json("POST", "/v1/leases", {"id": late[-1], "ttl": "1h"})
+            quota = {"prefix": "q/", "max_keys": len(late)}
+            assert "code" not in sites.source.json("PUT", "/v1/quotas/q", quota)
+
+    late, sites.on_request = [], write_last
+    run(sites.switchover())
+    leases = {each["lease"] for each in sites.standby.json("GET", "/v1/leases")["leases"]}
+    assert leases == {*late}, "an acknowledged write is lost"
+    assert sites.standby.json("GET", "/v1/quotas")["quotas"][0]["max_keys"] == len(late)
+    assert sites.standby.put(N1, "k", "v").status == 201
+    run(sites.switchover())
+    with pytest.raises(TooLate):
+        sites.switchover().cancel()
+    assert sites.source.put(N1, "k", "v").status == 409
+
+
+def test_the_last_cut_waits_for_a_prepared_transaction():
+    sites = TwoSites(nodes=3)
+    source = sites.source
+    source.lead(N1, 0)
+    source.lead(N2, 1)
+    source.hold(
+        lambda _, __, message: (
+            isinstance(message, peer.ForwardWrite)
+            and msgspec.msgpack.decode(message.command)[1][0] in (DECIDE, ASK)
+        )
+    )
+    sites.send(source, N3, "POST", "/v1/txn", {"then": [put(name, "v") for name in NAMES]})
+    with suppress(CheckFailed):
+        sites.switchover().run(4.0)
+    assert source.replica(N1).machine.intents.prepared_count
+    source.mend()
+    run(sites.switchover())
+    assert source.listed() == dict.fromkeys(NAMES, "v")
+    assert sites.standby.listed() == source.listed(), "a committed transaction is lost"
+
+
+def test_a_closed_source_refuses_writes_and_expires_nothing_until_it_is_reopened():
+    sites = TwoSites()
+    source = sites.source
+    assert source.say(N1, "SET r v") == OK
+    source.json("POST", "/v1/leases", {"id": "l", "ttl": "5s"})
+    source.ask(N1, "PUT", "/v1/kv/timed?ttl=5s", b"v")
+    closed(sites)
+    source.split(4)
+    source.cut_power(N1)
+    source.start(N1)
+    sites.sleep(6.0)
+    for method, target, content in (
+        ("PUT", "/v1/kv/k", "2"),
+        ("DELETE", "/v1/kv/timed", None),
+        ("POST", "/v1/txn", {"then": [put(name, "2") for name in NAMES]}),
+        ("PUT", "/v1/leases/l/keepalive", None),
+        ("POST", "/v1/locks/a", {"ttl": "10s"}),
+        ("POST", "/v1/queues/q/items", "job"),
+        ("PUT", "/v1/quotas/q", {"prefix": "q/", "max_keys": 1}),
+    ):
+        assert "a switchover to" in source.json(method, target, content).get("detail", ""), "not refused"
+    assert "a switchover to" in etcd(source, "Put", key=b"a").failure.text
+    assert source.say(N1, "SET r 2").startswith(b"-READONLY ")
+    assert (source.say(N1, "GET r"), source.listed()) == (bulk("v"), {"timed": "v"})
+    assert "switchover" in [each["name"] for each in source.json("GET", "/v1/cluster")["troubles"]]
+    assert (
+        source.ask(N1, "GET", "/readyz").status == source.ask(N1, "POST", "/v1/backup?format=3").status == 200
+    )
+    assert (sites.switchover().cancel(), sites.switchover().cancel()) == (True, False)
+    sites.sleep(1.0)
+    assert (source.say(N1, "SET r 2"), source.listed()) == (OK, {})
+    assert source.json("GET", "/v1/cluster")["troubles"] == []
+
+
+def test_the_retry_of_an_applied_write_gets_its_result_from_a_closed_source():
+    sites = TwoSites()
+
+    def add(names):
+        body = msgspec.json.encode({"then": [incr(name, 1) for name in names]})
+        response = sites.source.ask(N1, "POST", "/v1/txn", body, JSON | {"Idempotency-Key": f"k{len(names)}"})
+        return response.status, msgspec.json.decode(response.body).get("results")
+
+    first = [add(NAMES[:1]), add(NAMES)]
+    closed(sites)
+    assert [add(NAMES[:1]), add(NAMES), add(NAMES[:2])] == [*first, (409, None)]
+
+
+def test_late_steps_of_a_cancelled_switchover_do_nothing():
+    sites = TwoSites()
+    closed(sites)
+    sites.switchover().cancel()
+    sites.mirror.restart()
+    sites.sleep(4.0)
+    for site, method, target, body in sites.requests:
+        if body and body["step"] in ("close", "commit"):
+            site.json(method, target, body)
+    assert not sites.standby.json("GET", TARGET)["promoted"], "two writable sites"
+    assert sites.source.put(N1, "k", "v").status == 201
+
+
+def test_a_split_during_the_wait_does_not_hide_the_last_cut():
+    sites = TwoSites()
+    sites.is_loaded = True
+
+    def split(site, node, step):
+        if step == "commit":
+            sites.on_request = lambda site, node, step: None
+            sites.mirror.kill()
+            sites.source.split(4)
+            sites.mirror.restart()
+
+    sites.on_request = split
+    run(sites.switchover())
+    sites.check_transfers(sites.standby)
+
+
+def test_the_source_stays_open_if_the_switchover_cannot_succeed():
+    sites = TwoSites()
+    sites.mirror.kill()
+    with pytest.raises(CheckFailed, match="no new cuts"):
+        sites.switchover().run(3.0)
+    step = {"step": "close", "source_id": "5f", "target_id": "6f", "number": 1, "target": "lyon"}
+    assert sites.source.json("POST", SOURCE, step)["reason"] == "other-cluster"
+    sites.standby.promote()
+    sites.is_writable = lambda site: False
+    with pytest.raises(TooLate, match="may lack"):
+        run(sites.switchover())
+    assert sites.source.put(N1, "k", "v").status == 201
+
+
+def test_a_source_that_was_reopened_without_its_standby_is_not_reported_as_switched():
+    sites = TwoSites()
+    run(sites.switchover())
+    sites.is_writable = lambda site: False
+    assert sites.switchover().cancel_alone()
+    with pytest.raises(TooLate, match="reopened"):
+        run(sites.switchover())
+    assert sites.source.put(N1, "k", "v").status == 201
