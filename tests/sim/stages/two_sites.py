@@ -77,8 +77,8 @@ class TwoSites:
     def send(site, node, method, target, body):
         return site.send(node, method, target, b"" if body is None else msgspec.json.encode(body), JSON)
 
-    def switchover(self):
-        return Switchover(self._site(self.source), self._site(self.standby), self, lambda text: None)
+    def switchover(self, say=lambda text: None):
+        return Switchover(self._site(self.source), self._site(self.standby), self, say)
 
     def _site(self, site):
         def ask(method, target, body):

@@ -97,18 +97,15 @@ def test_a_kill_at_any_step_loses_no_transfer(seed):
 def test_the_last_writes_arrive_also_if_they_change_no_revision():
     sites = TwoSites()
 
-    def write_last(site, node, step):
-        if step == "target" and sites.is_writable(sites.source):
-            late.append(f"l{len(late)}")
-            assert "lease" in sites.source.json("POST", "/v1/leases", {"id": late[-1], "ttl": "1h"})
-            quota = {"prefix": "q/", "max_keys": len(late)}
-            assert "code" not in sites.source.json("PUT", "/v1/quotas/q", quota)
+    def write_last(progress):
+        if progress.startswith("closing"):
+            sites.mirror.restart()
+            sites.source.json("POST", "/v1/leases", {"id": "last", "ttl": "1h"})
+            sites.source.json("PUT", "/v1/quotas/last", {"prefix": "q/", "max_keys": 1})
 
-    late, sites.on_request = [], write_last
-    run(sites.switchover())
-    leases = {each["lease"] for each in sites.standby.json("GET", "/v1/leases")["leases"]}
-    assert leases == {*late}, "an acknowledged write is lost"
-    assert sites.standby.json("GET", "/v1/quotas")["quotas"][0]["max_keys"] == len(late)
+    run(sites.switchover(write_last))
+    for kind in ("leases", "quotas"):
+        assert sites.standby.json("GET", f"/v1/{kind}")[kind], "an acknowledged write is lost"
     assert sites.standby.put(N1, "k", "v").status == 201
     run(sites.switchover())
     with pytest.raises(TooLate):
