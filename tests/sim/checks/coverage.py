@@ -76,6 +76,8 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.server.measures",
         "kvstore.base.runtime.stacks",
         "kvstore.server.process",
+        "kvstore.server.start_report",
+        "kvstore.base.runtime.systemd",
         "kvstore.node.disk.watchdog",
     ),
     "tests.support.sim_files (disk)": ("kvstore.files.OsFiles",),

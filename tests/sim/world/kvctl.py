@@ -166,7 +166,7 @@ def _stand_ins(world: World) -> dict[int, object]:
         like(secrets, token_hex=lambda count: rng.randbytes(count).hex()),
         like(socket, gethostname=lambda: "operator"),
         like(os, getpid=lambda: 1),
-        (output.say, lambda text: this_program().say(text)),
+        (output.say, lambda text, *_: this_program().say(text)),
         (random, rng),
         (datetime, Datetime),
         (ThreadPoolExecutor, threads.ThreadPoolExecutor),
