@@ -241,6 +241,21 @@ def before_the_comparison(monkeypatch, ask, *commands):
     monkeypatch.setattr(Comparer, "run", interrupted)
 
 
+def test_a_replica_without_its_master_cannot_prune(cluster, new):
+    new("SET", "kept", "1")
+    with listening_redis() as replica:
+        Peer(replica.peer)("REPLICAOF", "127.0.0.1", replica.port)  # A link to itself never comes up.
+        assert "without a link" in import_(cluster, replica.url, "--prune", "--yes", exit_code=1).stderr
+        assert "without a link" in import_(cluster, replica.url).stderr
+    assert new("EXISTS", "kept")
+
+
+def test_an_export_that_misses_a_key_suggests_eviction(cluster, server, old, new, monkeypatch):
+    new("SET", "evicted", "1")
+    before_the_comparison(monkeypatch, old, "DEL evicted")
+    assert "maxmemory" in export(cluster, server.url, exit_code=1).stderr
+
+
 def test_every_kind_of_difference_fails_the_copy_and_prevents_pruning(cluster, server, old, new, monkeypatch):
     changes = {
         "added": ("DEL K", "SET K 1"),

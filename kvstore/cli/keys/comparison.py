@@ -11,7 +11,7 @@ from typing import NamedTuple
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.failures import Failure, Quiet
+from kvstore.cli.failures import Failure
 
 NAMED_MAX = 20
 """Keys of each kind that are named. The preview of `--prune` names all that it would delete."""
@@ -71,11 +71,12 @@ class Differences:
             self._pruned_count += delete(some)
         output.say(f"kvctl: deleted {self._pruned_count:,} key(s)")
 
-    def require_none_missed(self) -> None:
+    def require_none_missed(self, *, may_evict: bool = False) -> None:
         if self._missed_count:
+            check = "check that the target's `maxmemory` evicts no keys, " if may_evict else ""
             raise Failure(
                 f"{self._missed_count:,} key(s) of the source are not in the target, or differ there",
-                next_step="stop the programs that write to either side, and repeat the command",
+                next_step=f"{check}stop the programs that write to either side, and repeat the command",
             )
 
     def _surplus_names(self) -> Iterator[bytes]:
@@ -89,4 +90,4 @@ def _confirm(what: str) -> None:
             f"the copy has ended, and --prune would delete {what}", exit_codes.USAGE, "repeat with --yes"
         )
     if not click.confirm(f"Delete {what}?", err=True):
-        raise Quiet(exit_codes.FAILURE)
+        raise Failure(f"the copy has ended, and kept {what}")

@@ -43,6 +43,8 @@ class Dump(msgspec.Struct, frozen=True):
     """The keys, in the order of their last changes."""
     is_cut_short: bool
     """The last answer says that `--limit` has left keys out."""
+    may_have_gaps: bool
+    """Any answer says so. The next one may be its next page, or belong to another prefix."""
     revision: int
     """The highest revision that the input names."""
 
@@ -85,7 +87,8 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
     found = [each for answer in answers for each in answer.kvs or ()]
     found.sort(key=lambda each: each.mod_revision)
     revisions = [each.header.revision for each in answers if each.header]
-    return Dump(found, answers[-1].more, max([0, *revisions, *(each.mod_revision for each in found[-1:])]))
+    revision = max([0, *revisions, *(each.mod_revision for each in found[-1:])])
+    return Dump(found, answers[-1].more, any(each.more for each in answers), revision)
 
 
 def _answers(text: str) -> Iterator[_Answer]:

@@ -32,9 +32,11 @@ NAMED_MAX = 5
 
 
 def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> None:
-    if pruning.is_wanted and dump.is_cut_short:
+    if pruning.is_wanted and dump.may_have_gaps:
         raise click.UsageError("--prune needs all of etcd's keys, but the input was made with --limit")
     with closing(settings.driver(timeout_s, is_long=True)) as driver, closing(Differences()) as differences:
+        if pruning.is_wanted:
+            _require_deletes(driver)
         _pass_revision(dump.revision, driver)
         with Progress("imported", is_quiet=settings.is_quiet) as progress:
             refused = _store(dump, driver, progress)
@@ -52,6 +54,16 @@ def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> N
         raise Failure(f"{len(refused)} key(s) were refused")
 
 
+def _require_deletes(driver: Driver) -> None:
+    try:
+        _post(driver, items=[], deletes=[])
+    except InvalidArgument as error:
+        raise Failure(
+            "--prune needs nodes of release 0.5 or later; nothing was imported",
+            next_step="upgrade the cluster, or import without --prune",
+        ) from error
+
+
 def _pass_revision(revision: int, driver: Driver) -> None:
     """An older cluster, and a user with the grant for a prefix, can still import keys."""
     try:
@@ -59,9 +71,10 @@ def _pass_revision(revision: int, driver: Driver) -> None:
     except TooLarge as error:
         raise Failure(f"{error.detail}; nothing was imported") from error
     except (Denied, InvalidArgument, Unsupported) as error:
+        reason = "the node is older than release 0.5" if "unknown field" in error.detail else error.detail
         output.warn(
             f"revisions may stay below the source's {revision:,}, so fences can fall. Raising them needs "
-            f"feature level 4 and `etcd-write` for all keys: {error.detail}"
+            f"feature level 4 and `etcd-write` for all keys: {reason}"
         )
 
 

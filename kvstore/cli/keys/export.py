@@ -51,6 +51,7 @@ DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, 
 experiments, rate limit policies), which cannot be written with an ordinary put."""
 _FROM_REDIS = "start a redis-server with it, and run `kvctl import redis://HOST:PORT/0`"
 _UNREADABLE = (
+    (rb"\x1f\x8b", "compressed with gzip", "run `gunzip -c FILE | kvctl import`"),
     (rb"REDIS\d{4}|VALKEY\d{3}", "an RDB file of Redis", _FROM_REDIS),
     (rb"\*\d+\r\n\$\d+\r\n", "an append-only file of Redis", _FROM_REDIS),
     (
@@ -60,7 +61,7 @@ _UNREADABLE = (
         "`etcdctl get --prefix '' -w json`",
     ),
 )
-"""The first bytes of other stores' files, their format, and the way to import their keys."""
+"""The first bytes of foreign files, their format, and the way to import their keys."""
 
 _PRUNE = click.option(
     "--prune", is_flag=True, help="List the keys that only the target has, ask, and delete them."

@@ -420,7 +420,9 @@ def imports(http):
         http("restore", body=step | {"step": "keys", "rows": rows})
     http("restore", body=step | {"step": "end"})
     for values in ([VALUE] * IN_A_BODY, [b""] * words):
-        http("etcd_import", body={"items": [[b"%d" % number, value] for number, value in enumerate(values)]})
+        items = [[b"%d" % number, value] for number, value in enumerate(values)]
+        http("etcd_import", body={"items": items, "source_revision": 1 << 40})
+        http("etcd_import", body={"items": [], "deletes": [key for key, _ in items]})
 
 
 @CASES.add("undo", "etcd_undo", "etcd_lease", "redis_undo")

@@ -38,7 +38,7 @@ def import_from(
     named = None if port_url is None else urls.parse(port_url, "--to", settings.token() or "")
     database = _database_of(server, named, database)
     with closing(Source(server, timeout_s)) as source:
-        source.prepare()
+        source.prepare(must_be_current=pruning.is_wanted)
         count = source.key_count()
         with closing(_port(settings, named, database, timeout_s, "--to")) as target:
             target.retrying(_check_different, source, target)
@@ -152,7 +152,7 @@ def _copy(settings: Settings, source: Readable, target: Database, pruning: Pruni
         differences.settle(pruning, comparer.prune)
     counts = {f"{verb}ed": copied.keys, "vanished": copier.vanished_count, "refused": copier.left_out_count}
     settings.show_on_request({**counts, "missed": 0, "left_out": copier.left_out, **differences.counts()})
-    differences.require_none_missed()
+    differences.require_none_missed(may_evict=verb == "export")
     if copier.left_out_count:
         raise Failure(f"{copier.left_out_count} key(s) were left out, and {copied.keys:,} {verb}ed")
     settings.tell(f"compared {compared.keys:,} key(s): the target has all, with their values and deadlines")

@@ -43,7 +43,7 @@ class Source:
     def close(self) -> None:
         self._connection.close()
 
-    def prepare(self) -> None:
+    def prepare(self, *, must_be_current: bool) -> None:
         """Checks what kind of server this is, and selects the database."""
         # Every user may send HELLO, but not INFO.
         hello, replication = self.exchange([[b"HELLO", b"2"], [b"INFO", b"replication"]])
@@ -53,7 +53,10 @@ class Source:
         if facts.get(b"mode") == b"sentinel":
             raise Failure("the source is a Sentinel: name the Redis that it watches", exit_codes.USAGE)
         if isinstance(replication, bytes) and b"master_link_status:down" in replication:
-            output.warn("the source is a replica without a link to its master: its keys may be old")
+            problem = "the source is a replica without a link to its master: its keys may be old"
+            if must_be_current:
+                raise Failure(problem, next_step="wait for the link, name the master, or leave out --prune")
+            output.warn(problem)
         if self.database:
             _require(self, [b"SELECT", b"%d" % self.database])
 

@@ -124,6 +124,7 @@ def test_another_output_of_etcdctl_is_told_the_right_one(run, cluster):
 
 def test_the_files_of_other_stores_get_one_message(run, cluster):
     starts = {
+        b"\x1f\x8b\x08": "gzip",
         b"REDIS0010\xfa": "an RDB file",
         b"*2\r\n$6\r\nSELECT\r\n": "an append-only file",
         bytes(8) + b"\x04" + bytes(7) + b"\xed\xda\x0c\xed": "a snapshot of etcd",
@@ -151,6 +152,25 @@ def test_keys_that_the_source_no_longer_has_are_named_and_deleted_on_request(run
         done = run("import", *options, stdin=TEXT.encode())
         assert (done.exit_code, done.stderr.count("key job/")) == (exit_code, named_count), done.stderr
     assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
+
+
+def test_a_limit_in_any_output_forbids_pruning(run, cluster):
+    text = json.dumps(answer(KVS[0], more=True, count=2)) + json.dumps(answer(KVS[1]))
+    done = run("import", "--prune", "--yes", stdin=text.encode())
+    assert (done.exit_code, "--limit" in done.stderr, stored(cluster)) == (2, True, [])
+
+
+def test_a_node_that_knows_only_items_is_named_as_too_old(run, cluster, monkeypatch):
+    post = etcd_import._post
+
+    def post_to_old_node(driver, items, **newer):
+        post(driver, items=items, **{f"unknown_{name}": value for name, value in newer.items()})
+
+    monkeypatch.setattr(etcd_import, "_post", post_to_old_node)
+    for options, exit_code, stored_count in ((["--prune", "--yes"], 1, 0), ([], 0, 2)):
+        done = run("import", *options, stdin=TEXT.encode())
+        assert (done.exit_code, len(stored(cluster))) == (exit_code, stored_count)
+        assert "release 0.5" in done.stderr
 
 
 def test_a_key_that_is_missing_or_wrong_at_the_end_fails_the_import(run, cluster, monkeypatch):
