@@ -56,7 +56,9 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     runs = commands.add_parser("run", help="break a cluster under load")
     runs.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed")
-    runs.add_argument("--port", choices=("http", "etcd", "redis"), default="http", help="of the clients")
+    runs.add_argument(
+        "--port", choices=("http", "etcd", "redis", "sentinel"), default="http", help="of the clients"
+    )
     runs.add_argument("--nemesis", default="kill-leader,pause", help="separated by commas, or all, or none")
     runs.add_argument("--minutes", type=float, default=1.0, help="of faults")
     runs.add_argument("--target", type=_targets, default=("local",), help="separated by commas, or all")
@@ -171,7 +173,7 @@ def _misuse_of_port(options: argparse.Namespace) -> str | None:
     port, workload = options.port, options.workload
     if port == "http":
         return f"the workload {workload} needs --port redis" if workload in ("queue", "group") else None
-    if workload not in (possible := {"etcd": etcd_caller, "redis": redis_caller}[port].WORKLOADS):
+    if workload not in (possible := (etcd_caller if port == "etcd" else redis_caller).WORKLOADS):
         return f"--port {port} cannot run {workload}; use --workload {' or '.join(possible)}"
     if "compose" in options.target:
         return f"the target compose has no {port} ports; use --target local or hosts"

@@ -60,7 +60,11 @@ class Target:
         cores: int | None = None,
     ) -> None:
         self.cluster: Cluster
-        options: dict[str, Any] = {"shards": shards, "etcd": port == "etcd", "redis": port == "redis"}
+        options: dict[str, Any] = {
+            "shards": shards,
+            "etcd": port == "etcd",
+            "redis": port in ("redis", "sentinel"),
+        }
         if FlipBits.kind in names:
             options["settings"] = ROT_SETTINGS
         if kind == "compose":

@@ -1,6 +1,7 @@
 """A client of the chaos runs that uses the Redis port."""
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 from chaos.callers import BACKOFF_S, Caller, End
@@ -10,6 +11,7 @@ from chaos.redis_requests import WAYS, Calls, Command, calls_of, outcome_of
 
 WORKLOADS = ("register", "counter", "queue", "group")
 """The workloads that need only the operations below."""
+ASK_S = 0.5
 
 
 class _Failed(Exception):
@@ -40,8 +42,7 @@ class RedisCaller(Caller):
         operation = self.begin(kind, key, argument)
         deadline, error = self._now() + self.timeout_s, "deadline"
         while self._now() < deadline:
-            if self._node not in self._endpoints:
-                self._node = self.choose_node()
+            await self._find_node()
             node, calls = self._node, calls_of(kind, key, argument, self.rng.choice(WAYS))
             try:
                 outcome, result = await self._attempt(node, calls, deadline)
@@ -54,6 +55,10 @@ class RedisCaller(Caller):
                     return self._complete(operation, End(None, "unknown", error, node), None)
             await asyncio.sleep(self.rng.uniform(*BACKOFF_S))
         return self._complete(operation, End(None, "refused", error, self._node), None)
+
+    async def _find_node(self) -> None:
+        if self._node not in self._endpoints:
+            self._node = self.choose_node()
 
     async def _attempt(self, node: str, calls: Calls, deadline: float) -> tuple[Outcome, Any]:
         try:
@@ -84,6 +89,25 @@ class RedisCaller(Caller):
         if outcome is None:
             self.unexpected[f"{commands[-1][0]} {errors[0]}"] += 1
         raise _Failed(outcome or "unknown", errors[0])
+
+
+class SentinelCaller(RedisCaller):
+    """Asks for the master whenever it must connect. It stays at the node that it asked if that names none."""
+
+    async def _find_node(self) -> None:
+        await super()._find_node()
+        connection, errors = self._connected(self._node), list[str]()
+        if connection.is_open:
+            return
+        with suppress(NotSent, Lost):
+            masters = await connection.exchange(
+                b"SENTINEL MASTERS\r\n", lambda reader: _read_reply(reader, errors), ASK_S
+            )
+            connection.close()
+            if not errors:
+                fields = dict(zip(masters[0][::2], masters[0][1::2], strict=True))
+                names = {address: name for name, address in self._endpoints.items()}
+                self._node = names.get(f"{fields['ip']}:{fields['port']}", self._node)
 
 
 def _packed(command: Command) -> bytes:

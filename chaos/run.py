@@ -23,7 +23,7 @@ from chaos.faults.machine import FullDisk, Power
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.faults.processes import heal
 from chaos.history import History, Operation
-from chaos.redis_caller import RedisCaller
+from chaos.redis_caller import RedisCaller, SentinelCaller
 from chaos.targets.cluster import Cluster, TargetError
 from chaos.targets.local import LocalCluster
 from chaos.workloads import WORKLOADS
@@ -47,7 +47,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     clients: int = 16
     port: str = "http"
-    """`http`, or `etcd` or `redis` for a cluster with such ports."""
+    """`http`, or `etcd`, `redis` or `sentinel` for a cluster with such ports."""
     quiet_s: float = 5.0
     """Length of the phases before and after the faults. It grows up to tenfold if the machine is too busy to
     complete enough operations."""
@@ -126,6 +126,7 @@ class _Run:
             "http": (Caller, cluster.client),
             "etcd": (EtcdCaller, cluster.etcd),
             "redis": (RedisCaller, cluster.redis),
+            "sentinel": (SentinelCaller, cluster.redis),
         }[plan.port]
         self._callers = [self._caller(number) for number in range(plan.clients)]
         # Clients that also write get stuck at a node that cannot commit. To catch stale reads there, each

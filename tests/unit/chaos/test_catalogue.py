@@ -75,6 +75,7 @@ def test_a_target_that_is_not_here_is_reported_as_not_done(
         ("etcd --workload bank", "cannot run bank"),
         ("etcd --workload cas --target compose", "has no etcd ports"),
         ("redis --workload cas", "cannot run cas"),
+        ("sentinel --workload bank", "--port sentinel cannot run bank"),
         ("http --workload queue", "needs --port redis"),
     ],
 )
