@@ -85,10 +85,10 @@ class RedisPort:
             if connection.is_serving or connection.subscriber.count:
                 connection.end()
 
-    def _send_clients_away(self) -> None:
-        """Close all connections but Sentinel's. Clients look for another node after a close, but not
-        after an error."""
-        for connection in list(self.connections.values()):
+    def _send_clients_away(self, since_s: float) -> None:
+        """Close the connections that were opened since then, except Sentinel's. Clients look for another node
+        after a close, but not after an error."""
+        for connection in [each for each in self.connections.values() if each.opened_s >= since_s]:
             subscriber = connection.subscriber
             asks_sentinel = subscriber.count or connection.last_command.startswith("sentinel|")
             if connection.pipeline.used_databases or not (asks_sentinel and subscriber.has_only_local):

@@ -73,8 +73,8 @@ def announce(port: RedisPort, old: NodeId, new: NodeId) -> None:
         for text in texts if subscriber.count else ():
             if SWITCH in subscriber.names[Kind.CHANNEL]:
                 subscriber.on_message(encode(Push([b"message", SWITCH, text]), connection.protocol))
-            # Lettuce listens with this pattern.
-            if b"*" in subscriber.names[Kind.PATTERN]:
+            # Lettuce listens with this pattern. Other programs expect only their own messages from it.
+            if b"*" in subscriber.names[Kind.PATTERN] and b"Lettuce" in connection.labels["lib-name"]:
                 subscriber.on_message(encode(Push([b"pmessage", b"*", SWITCH, text]), connection.protocol))
 
 

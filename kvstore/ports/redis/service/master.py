@@ -58,7 +58,9 @@ class Master:
         self._unready_checks = self._patience_checks
         self._check_count = self._cut_off_checks = 0
         self._own = Fitness.CUT_OFF
-        self._is_wanted = False
+        self._is_wanted = self._was_master = False
+        self._sent_here_from_s = -math.inf
+        """No connection that is older came through Sentinel. Such clients may know no other node."""
         self.addresses: dict[NodeId, str] = {}
         """The Redis address of each machine. It outlives a removal, because a switch names the old one."""
         self.fitness: dict[NodeId, Fitness] = {}
@@ -66,8 +68,8 @@ class Master:
         self._named: NodeId | None = None
         """The choice, or a guess at its successor while this node is cut off."""
         self.on_switch: Callable[[NodeId, NodeId], None] = lambda old, new: None
-        self.on_stranded: Callable[[], None] = lambda: None
-        """Called when this node's clients should go to another node, or may have gone."""
+        self.on_stranded: Callable[[float], None] = lambda since_s: None
+        """Called when the clients that have connected since then should go elsewhere, or may have gone."""
 
     def want(self) -> None:
         """Has a master chosen, if there is none yet."""
@@ -87,7 +89,7 @@ class Master:
         they ran here too, they would overwrite its later writes, or pop jobs that no worker gets."""
         if now_s > self._replaced_at:
             self._replaced_at = math.inf
-            self.on_stranded()
+            self.on_stranded(self._sent_here_from_s)
 
     def is_down(self, machine: NodeId) -> bool:
         return self.fitness.get(machine, Fitness.SILENT) <= Fitness.SILENT
@@ -117,13 +119,18 @@ class Master:
             self._told.clear()
         self._own = self._measure(node)
         self._decide()
+        if not self._was_master and self._own is not Fitness.CUT_OFF:
+            # The others may have chosen this node during a silence that it has not noticed yet.
+            self._sent_here_from_s = now_s - self._patience_checks * CHECK_S
         self._cut_off_checks = self._cut_off_checks + 1 if self._own is Fitness.CUT_OFF else 0
         if self._cut_off_checks > self._patience_checks:
             self._cut_off_checks = 0
             # Silence may also mean that the majority is down, and a client with one address does best to wait
-            # here. So it counts only if clients use Sentinel.
-            if self._chosen or self._backend.view.loses_data:
-                self.on_stranded()
+            # here. So it counts only for clients that may use Sentinel.
+            if self._backend.view.loses_data:
+                self.on_stranded(-math.inf)
+            elif self._chosen:
+                self.on_stranded(self._sent_here_from_s)
 
     def _measure(self, node: Node) -> Fitness:
         is_ready = all(check.is_ok for check in node.health.readiness())
@@ -181,6 +188,7 @@ class Master:
         if new not in self.addresses:
             return  # This node has not read the record of that machine yet.
         old, self._named = self._named, new
+        self._was_master |= new == machine_of(self._me)
         if old and new and old != new:
             log.info("Sentinel's clients are sent to another node: old=%s new=%s", old, new)
             self.on_switch(old, new)

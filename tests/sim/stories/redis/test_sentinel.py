@@ -42,10 +42,14 @@ def with_master_n1():
 )
 def test_the_others_announce_one_successor_and_nothing_switches_back(fail, mark_s):
     script = with_master_n1()
-    listeners = [subscriber(script, N2, "SUBSCRIBE +switch-master"), subscriber(script, N3, "PSUBSCRIBE *")]
+    plain, lettuce = subscriber(script, N3, "PSUBSCRIBE *"), Client(script, N3)
+    lettuce("CLIENT SETINFO lib-name Lettuce")
+    lettuce("PSUBSCRIBE *")
+    listeners = [subscriber(script, N2, "SUBSCRIBE +switch-master"), lettuce]
     fail(script, N1)
     script.run(mark_s)
     assert [each.messages(0) for each in listeners] == [["+switch-master sim n1 6379 n2 6379"]] * 2
+    assert plain.messages(0) == []
     script.mend()
     if fail is stop:
         script.kill(N1)
@@ -67,10 +71,29 @@ def test_a_node_that_is_cut_off_names_another_and_sends_its_clients_away():
     assert listener("UNSUBSCRIBE") == ["unsubscribe", "+switch-master", 0]
 
 
+@pytest.mark.parametrize(
+    "fail",
+    [lambda script, name: script.freeze(name, 3.0), pytest.param(RedisScript.part, marks=pytest.mark.slow)],
+    ids=["hangs", "is cut off"],
+)
+def test_a_node_keeps_the_clients_that_sentinel_cannot_have_sent(fail):
+    script = with_master_n1()
+    plain = Client(script, N3)
+    assert plain("SET k 1") == "OK"
+    script.run(4.0)
+    recent = Client(script, N3)
+    assert recent("SET k 2") == "OK"
+    fail(script, N3)
+    script.run_until(lambda: not recent.link.is_open, 10.0, "the recent client leaves")
+    script.mend()
+    assert plain("GET k") == "2"
+
+
 def test_what_a_client_sent_to_a_frozen_node_does_not_overwrite_its_later_writes():
     script = with_master_n1()
     left = Client(script, N1)
     assert left("SET k 0") == "OK"
+    script.run(4.0)
     script.freeze(N1, 5.0)
     left.link.send(("SET", "k", 1))
     moved = Client(script, N2)
