@@ -1,4 +1,4 @@
-"""The socket of the etcd port. A connection that begins with HTTP/2's preface is gRPC, any other HTTP/1.1.
+"""The socket of the etcd port. A connection that does not begin with HTTP/2's preface is HTTP/1.1.
 
 Importing this module needs the extra `etcd`.
 """
@@ -22,7 +22,7 @@ from kvstore.ports.protocol import export_connections
 
 
 class EtcdListener(HttpServer):
-    """An HTTP server for the JSON API, which passes gRPC connections on to `_GrpcSocket`."""
+    """An HTTP server for the JSON API, which passes HTTP/2 connections on to `_GrpcSocket`."""
 
     def __init__(self, service: Etcd, beside: HttpServer) -> None:
         self.port = EtcdPort(service)

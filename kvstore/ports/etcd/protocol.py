@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 class EtcdProtocol:
     setting: ClassVar[str] = "etcd"
     clients: ClassVar[str] = "etcd's clients"
-    tls_protocols: ClassVar[tuple[str, ...]] = ("http/1.1", "h2")
-    """gRPC clients do not connect without `h2`. If it came first, curl would send its JSON over HTTP/2."""
+    tls_protocols: ClassVar[tuple[str, ...]] = ("h2", "http/1.1")
+    """`h2` comes first, because a proxy that offers both sends gRPC too by the one that the port picks."""
     plain_paths: ClassVar[frozenset[str]] = PROBE_PATHS | {"/health"}
     required_from_level: ClassVar[int] = 0
 

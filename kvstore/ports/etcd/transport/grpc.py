@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from struct import Struct
@@ -31,6 +32,8 @@ from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.transport.header_blocks import encode
 from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Http2, Limits, Socket, Stream
+from kvstore.ports.etcd.transport.json_api import JsonApi
+from kvstore.ports.etcd.transport.json_streams import JsonStream
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 
 TEXT_CHARS_MAX: Final = 1000
@@ -44,6 +47,7 @@ _UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _PREFIX: Final = Struct(">BI")
 """Precedes each message: whether it is compressed, and its length."""
 _PREFIX_BYTES: Final = _PREFIX.size
+_GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 
 
 class GrpcConnection:
@@ -60,6 +64,14 @@ class GrpcConnection:
         self.http2 = Http2(socket, self.runtime, limits, port.held, self._on_stream)
 
     def _on_stream(self, stream: Stream, headers: dict[bytes, bytes], size: int) -> None:
+        is_grpc = headers.get(b":path") in _BY_PATH or _media_type(headers).startswith(_CONTENT_TYPES)
+        if not is_grpc:
+            receiver = stream.receiver = JsonStream(JsonApi(self.port), self.runtime, stream)
+            if size > self._header_bytes_max:
+                receiver.refuse(431)
+            else:
+                receiver.open(headers, self.address, self.client_name)
+            return
         channel = stream.receiver = _Channel(self, stream)
         if size > self._header_bytes_max:
             detail = f"the metadata has {size} bytes, limits.header_bytes_max is {self._header_bytes_max}"
@@ -71,7 +83,7 @@ class GrpcConnection:
 class _Channel:
     """Implements `call.Channel`, `call.PieceChannel` and `http2.Receiver`."""
 
-    __slots__ = ("_call", "_connection", "_head", "_is_started", "_stream")
+    __slots__ = ("_call", "_connection", "_head", "_is_gzip", "_is_started", "_stream")
 
     def __init__(self, connection: GrpcConnection, stream: Stream) -> None:
         self._connection = connection
@@ -80,13 +92,13 @@ class _Channel:
         """The response headers, or None once they are sent."""
         self._call: EtcdCall | None = None
         """None if the stream is refused, or has ended."""
-        self._is_started = False
+        self._is_started = self._is_gzip = False
 
     def open(self, headers: dict[bytes, bytes]) -> None:
         connection = self._connection
         path = headers.get(b":path", b"")
         try:
-            if headers.get(b"content-type") not in _CONTENT_TYPES or headers.get(b":method") != b"POST":
+            if _media_type(headers) not in _CONTENT_TYPES or headers.get(b":method") != b"POST":
                 self._head = _NOT_GRPC
                 raise Status(INVALID_ARGUMENT, "kvstore: expected a POST of application/grpc over HTTP/2")
             method = _BY_PATH.get(path)
@@ -96,6 +108,7 @@ class _Channel:
         except Status as refusal:
             self.finish(None, refusal)
             return
+        self._is_gzip = headers.get(b"grpc-encoding") == b"gzip"
         token = headers.get(b"token") or headers.get(b"authorization")
         credentials = credentials_of(
             token.decode("latin-1") if token else None, connection.client_name, connection.address
@@ -137,11 +150,13 @@ class _Channel:
             raise Status(INTERNAL, f"grpc: {call.method.name} takes exactly one whole message")
         if stream.is_input_ended:
             stream.waits_since_s, call.request_bytes = None, size
+            if stream.inbox[0]:
+                call.request_bytes = max(size, self._inflated_size(memoryview(stream.inbox[-4:])))
             self._start(call)
         else:
             stream.ask_for_more()
 
-    def on_drain(self) -> None:
+    def on_writable(self) -> None:
         if self._call is not None:
             self._call.wake()
 
@@ -180,7 +195,7 @@ class _Channel:
         call, stream = self._call, self._stream
         if call is None or self._is_over:
             return None
-        size = call.request_bytes or self._next_size(call)
+        size = self._next_size(call)
         if len(stream.inbox) >= size:
             return self._parse(call, size)
         if stream.inbox and stream.is_input_ended:
@@ -258,18 +273,40 @@ class _Channel:
         if len(inbox) < _PREFIX_BYTES:
             return _PREFIX_BYTES
         is_compressed, length = _PREFIX.unpack_from(inbox)
-        if is_compressed:
-            raise Status(UNIMPLEMENTED, "kvstore: compression is not supported: turn it off in the client")
+        if is_compressed and not self._is_gzip:
+            raise Status(UNIMPLEMENTED, "kvstore: this compression is not supported: use gzip, or none")
         if length > self._connection.port.request_bytes_max:
             raise request_too_large()
         return _PREFIX_BYTES + int(length)
 
     def _parse(self, call: EtcdCall, size: int) -> Message:
         self._stream.waits_since_s = None
+        taken = self._stream.take(size)
+        content = memoryview(taken)[_PREFIX_BYTES:]
         try:
-            return call.method.request.FromString(memoryview(self._stream.take(size))[_PREFIX_BYTES:])
+            return call.method.request.FromString(self._inflate(content) if taken[0] else content)
         except (DecodeError, UnicodeDecodeError) as error:
             raise Status(INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+
+    def _inflated_size(self, packed: memoryview) -> int:
+        """gzip ends with the size of its content, so limits apply before any work is done. Raises: Status."""
+        size = int.from_bytes(packed[-4:], "little")
+        if size > self._connection.port.request_bytes_max:
+            raise request_too_large()
+        return size
+
+    def _inflate(self, packed: memoryview) -> bytes:
+        inflater = zlib.decompressobj(_GZIP_FORMAT)
+        with suppress(zlib.error):
+            content = inflater.decompress(packed, self._inflated_size(packed) + 1)
+            if inflater.eof and not inflater.unused_data:
+                self._stream.keep(len(content))
+                return content
+        raise Status(INTERNAL, "grpc: failed to decompress the message: expected one whole gzip member")
+
+
+def _media_type(headers: dict[bytes, bytes]) -> bytes:
+    return headers.get(b"content-type", b"").partition(b";")[0].rstrip()
 
 
 def _framed(message: Message) -> bytes:

@@ -7,8 +7,8 @@ that has met it, because the others may keep leases alive.
 A stream is open while it is in `streams`. Otherwise it is closed if the peer has used its id or a higher one,
 and else idle. All output waits for `_flush` in a later turn of the loop, so that answers share a write.
 
-A gRPC client silently repeats a call whose stream was refused, or is above the last id of a GOAWAY. So no
-stream is ever refused, and every GOAWAY covers all streams that have been opened.
+A gRPC client silently repeats a call whose stream was refused, or is above the last id of a GOAWAY. So a
+stream is refused only before its call begins, and every GOAWAY covers all streams that have been opened.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ FLUSH_BYTES_MAX: Final = 1 << 19
 HEADER_EXCESS: Final = 2
 """Headers must be decoded even if their call is refused, because they change the connection's table. Beyond
 this multiple of their limit, the connection is closed instead."""
+NO_TRAILERS: Final = b""
+"""As the `tail` of a stream, this ends it with an empty DATA frame."""
 _frame_head = frames.HEAD.pack
 
 
@@ -73,12 +75,12 @@ class Receiver(Protocol):
     def on_input(self) -> None:
         """`inbox` has grown, or `is_input_ended` has become true."""
 
-    def on_drain(self) -> None: ...
+    def on_writable(self) -> None: ...
 
     def on_gone(self) -> None: ...
 
     def on_limit(self, reason: str) -> None:
-        """The stream exceeded a limit and lost its buffers. Send the trailers at once, and nothing else."""
+        """The stream exceeded a limit and lost its buffers. End it, and send no more content."""
 
 
 class Stream:
@@ -146,6 +148,16 @@ class Stream:
             self._connection.hold(-self.kept_bytes)
         self.kept_bytes = count
         return taken
+
+    def keep(self, count: int) -> None:
+        """Correct the size of the message that was taken last. More bytes may end any stream."""
+        added, self.kept_bytes = count - self.kept_bytes, count
+        self._connection.hold(added)
+
+    def abort(self) -> None:
+        """Reset the stream, so that the peer sees that the response is incomplete."""
+        if self.receiver is not None:
+            self._connection.reset(self.id, frames.INTERNAL_ERROR)
 
     def make_lasting(self) -> None:
         """Mark the stream as long-lived. Call this before anything is sent."""
@@ -273,7 +285,8 @@ class Http2:
             return
         self._last_id = number
         if len(self.streams) >= self._streams_max:
-            raise Violation(frames.ENHANCE_YOUR_CALM, f"more than {self._streams_max} streams")
+            self.reset(number, frames.REFUSED_STREAM)
+            return
         stream = Stream(self, number)
         if b"content-length" in headers:
             stream.declared_bytes = _length_of(headers[b"content-length"])
@@ -293,7 +306,7 @@ class Http2:
                 code = frames.STREAM_CLOSED if number == self._last_id else frames.PROTOCOL_ERROR
                 raise Violation(code, f"stream {number} cannot begin after stream {self._last_id}")
         elif stream.is_input_ended:
-            self._reset(number, frames.STREAM_CLOSED)
+            self.reset(number, frames.STREAM_CLOSED)
         elif flags & END_STREAM:
             self._on_input(stream, b"", is_last=True)
         else:
@@ -305,7 +318,7 @@ class Http2:
             raise Violation(frames.FLOW_CONTROL_ERROR, "more data than the connection's window allows")
         stream = self.streams.get(number) or self._stream_of(number)
         if stream is None or stream.is_input_ended:
-            self._reset(number, frames.STREAM_CLOSED)
+            self.reset(number, frames.STREAM_CLOSED)
             return
         stream.owed_bytes += length
         if stream.owed_bytes > STREAM_WINDOW_BYTES:
@@ -336,7 +349,7 @@ class Http2:
         elif stream := self._stream_of(number):
             stream.window_change += increment
             if self._initial_window + stream.window_change > frames.LARGEST:
-                self._reset(number, frames.FLOW_CONTROL_ERROR)
+                self.reset(number, frames.FLOW_CONTROL_ERROR)
             elif stream in self._blocked:
                 self._due[stream] = self._blocked.pop(stream)
 
@@ -475,7 +488,7 @@ class Http2:
         self._write()
         for stream in drained:
             if stream.receiver is not None:
-                stream.receiver.on_drain()
+                stream.receiver.on_writable()
         if self._next_queue():
             self._schedule_flush()
         elif self._ends_when_idle and not self.streams:
@@ -515,10 +528,13 @@ class Http2:
         if outbox.size:
             (self._due if sent or self._send_window <= 0 else self._blocked)[stream] = None
         elif stream.tail is not None:
-            self._send_headers(number, stream.tail, END_HEADERS | END_STREAM)
+            if stream.tail == NO_TRAILERS:
+                self._output += frame(DATA, END_STREAM, number)
+            else:
+                self._send_headers(number, stream.tail, END_HEADERS | END_STREAM)
             self._forget(stream)
             if not stream.is_input_ended:
-                self._reset(number, frames.NO_ERROR)
+                self.reset(number, frames.NO_ERROR)
         if stream.tail is None and not stream.is_input_ended:
             self._open_window(stream)
         return sent
@@ -535,7 +551,7 @@ class Http2:
             self._output += frame(frames.WINDOW_UPDATE, 0, stream.id, increment.to_bytes(4))
             stream.owed_bytes -= increment
 
-    def _reset(self, number: int, code: int) -> None:
+    def reset(self, number: int, code: int) -> None:
         if number in self._reset_ids:
             return
         self._output += frame(frames.RST_STREAM, 0, number, code.to_bytes(4))

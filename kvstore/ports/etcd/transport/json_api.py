@@ -1,4 +1,4 @@
-"""etcd's API as JSON over HTTP/1.1: `POST /v3/...`, `GET /version`, and the routes for monitoring.
+"""etcd's API as JSON over HTTP: `POST /v3/...`, `GET /version`, and the routes for monitoring.
 
 The body of a streaming method holds all its requests, one object after the other. Each response is one chunk,
 with `{"result": ...}` and a newline. A large answer of any other method is sent in chunks too.
@@ -51,9 +51,7 @@ class JsonApi:
         self._port = port
 
     def handle(self, request: Request) -> None:
-        path = request.target.partition("?")[0].encode(errors="replace").decode()
-        if path.startswith("/v3beta/"):
-            path = path.replace("beta", "", 1)
+        path = _path_of(request.target)
         method = _BY_PATH.get(path)
         try:
             if method is not None and request.method == "POST":
@@ -291,6 +289,16 @@ class _LargeAnswer:
             self._held.change(-self.held_bytes)
             self.held_bytes = 0
             self._call_soon(self._drained.resolve, None)
+
+
+def is_open_ended(target: str) -> bool:
+    method = _BY_PATH.get(_path_of(target))
+    return method is not None and method.is_open_ended
+
+
+def _path_of(target: str) -> str:
+    path = target.partition("?")[0].encode(errors="replace").decode()
+    return path.replace("beta", "", 1) if path.startswith("/v3beta/") else path
 
 
 def _respond(request: Request, response: Response | None, error: BaseException | None) -> None:

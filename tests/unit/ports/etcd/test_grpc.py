@@ -1,6 +1,8 @@
 """gRPC and HTTP/2 without a socket: calls, flow control, stopping, and peers that misbehave."""
 
 import gc
+import gzip
+import json
 import logging
 import struct
 from collections import Counter
@@ -271,12 +273,10 @@ def test_many_frames_are_read_over_several_turns(node):
         (frame(wire.HEADERS, 4, 1, b"\x40\1a\x7f\x81\x1e" + bytes(3968) + b"\xbe" * 20), "header"),
         (frame(wire.HEADERS, 4, 1, b"\xff\xff"), "header"),
         (frame(wire.DATA), "not allowed on stream 0"),
-        (b"".join(headers(stream, "Put") for stream in range(1, 20, 2)), "more than 8 streams"),
     ],
-    ids=["huge frame", "huge headers", "continuations", "bomb", "bad headers", "no stream", "streams"],
+    ids=["huge frame", "huge headers", "continuations", "bomb", "bad headers", "no stream"],
 )
-def test_bad_frames_end_the_connection(node, monkeypatch, sent, text):
-    monkeypatch.setattr(http2, "STREAMS_MAX", 8)
+def test_bad_frames_end_the_connection(node, sent, text):
     peer = Peer(node)
     peer.send(sent)
     assert peer.is_closed
@@ -572,6 +572,68 @@ def test_calls_go_on_after_the_clients_goaway(node):
     assert [peer.status(each) for each in (1, 3, 5)] == [(0, "")] * 3
     assert peer.messages(1, pb.LeaseKeepAliveResponse)[0].ID == 7
     assert (peer.goaways, peer.is_closed) == ([], False)
+
+
+# ---- behind proxies ------------------------------------------------------------------------------
+
+
+def test_a_surplus_stream_is_refused_alone_and_does_not_run(node, monkeypatch):
+    monkeypatch.setattr(http2, "STREAMS_MAX", 1)
+    peer = Peer(node)
+    peer.send(headers(1, "Range", content_type="application/grpc; charset=utf-8") + unary(3, "Put", PUT))
+    peer.send(data(1, prefixed(GET), ends=True))
+    assert peer.of_kind(wire.RST_STREAM) == [(3, (7).to_bytes(4))]
+    assert peer.messages(1, pb.RangeResponse)[0].count == 0
+    assert_usable(peer)
+
+
+@pytest.mark.parametrize("method", ["Put", "LeaseKeepAlive"])
+def test_gzip_is_taken_within_the_size_limit(node, method):
+    peer, good, large = Peer(node), gzip.compress(PUT.SerializeToString()), gzip.compress(bytes(2 << 20))
+    for stream, packed, code in (
+        (1, good, 0),
+        (3, large, 3),
+        (5, large[:-4] + bytes(4), 13),
+        (7, good * 2, 13),
+    ):
+        content = struct.pack(">BI", 1, len(packed)) + packed
+        peer.send(headers(stream, method, grpc_encoding="gzip") + data(stream, content, ends=True))
+        assert (peer.status(stream)[0], peer.held.total) == (code, 0)
+
+
+def as_json(stream, path, body=b'{"key": "YQ=="}', **more):
+    return headers(stream, path, content_type="application/json", **more) + data(stream, body, ends=True)
+
+
+@pytest.mark.parametrize("size", [3, 900_000])
+def test_json_is_served_beside_grpc(node, size):
+    node.call("Put", key=b"a", value=bytes(size))
+    peer = Peer(node, window=10)
+    peer.send(as_json(1, "/v3/kv/range") + as_json(3, "/version", b"", **{":method": "HEAD"}))
+    peer.send(as_json(5, "/v3/kv/put", origin="http://other", **{":authority": "localhost"}))
+    peer.send(headers(7, "/v3/kv/put", content_type="", content_length="9999999") + data(7, b"{"))
+    peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 21)))
+    peer.wait(1)
+    assert [peer.fields[each][":status"] for each in (1, 3, 5, 7)] == ["200", "200", "403", "400"]
+    assert json.loads(peer.content[1])["kvs"][0]["value"] == "AAAA" * (size // 3)
+    assert (peer.content[3], peer.http2.streams, peer.held.total) == (b"", {}, 0)
+
+
+def test_slow_json_calls_end_alone_and_a_watch_lasts_until_its_reset(node):
+    peer = Peer(node, window=0)
+    peer.send(as_json(1, "/v3/watch", b'{"create_request": {"key": "YQ=="}}') + as_json(3, "/v3/kv/put"))
+    peer.send(headers(5, "/v3/kv/put", content_type=""))
+    peer.wait(1)
+    peer.wait(31)
+    assert ([each for each, _ in sorted(peer.of_kind(wire.RST_STREAM))], peer.fields[5][":status"]) == (
+        [3, 5],
+        "503",
+    )
+    node.call("Put", PUT)
+    peer.send(credit(1, 10_000))
+    assert json.loads(peer.content[1].splitlines()[-1])["result"]["events"][0]["kv"]["value"] == "MQ=="
+    peer.send(reset(1))
+    assert (peer.held.total, node.port._open_ended) == (0, {})
 
 
 # ---- ranges of any size --------------------------------------------------------------------------

@@ -68,7 +68,7 @@ class Server(wire.Received):
     def hold_input(self, is_held=None):
         pass
 
-    on_input = on_drain = on_gone = hold_input
+    on_input = on_writable = on_gone = hold_input
 
 
 def setting(name, value):

@@ -149,7 +149,7 @@ def test_tls_offers_both_protocols_and_names_the_caller_by_its_certificate(tmp_p
             return context.wrap_socket(connect(at), server_hostname="127.0.0.1")
 
         with secured(["h2", "http/1.1"]) as browser, secured(["h2"], at=cluster.client["n1"]) as other:
-            assert (browser.selected_alpn_protocol(), other.selected_alpn_protocol()) == ("http/1.1", None)
+            assert (browser.selected_alpn_protocol(), other.selected_alpn_protocol()) == ("h2", None)
         enabled = kvctl(cluster, "auth", "enable")
         assert enabled.returncode == 0, enabled.stderr
         with secured(["h2"], client) as named, secured(["h2"]) as anonymous:
