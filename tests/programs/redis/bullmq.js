@@ -75,7 +75,7 @@ async function backlog() {
   seen.moved = await queue.getJobCountByTypes("prioritized", "completed");
   await queue.obliterate();
 
-  const children = Array.from({ length: 500 }, () => ({ name: "child", queueName: "jobs" }));
+  const children = Array.from({ length: 1000 }, () => ({ name: "child", queueName: "jobs" }));
   await new FlowProducer(options).add({ name: "parent", queueName: "jobs", children });
   seen.children = await queue.getJobCountByTypes("waiting");
   return seen;

@@ -73,7 +73,7 @@ def test_bullmq_loses_no_job_through_five_kills(empty_nodes):
 def test_bullmq_moves_2000_jobs_that_are_due_at_once_and_adds_a_large_flow(empty_nodes):
     """A database other than 0 does not have the scripts' sources, so they travel with the flow."""
     with node(BULLMQ, "bullmq.js", "backlog", empty_nodes.follower(), "2") as program:
-        assert json.loads(*program.lines(1)) == {"listed": 2000, "moved": 2000, "children": 500}
+        assert json.loads(*program.lines(1)) == {"listed": 2000, "moved": 2000, "children": 1000}
 
 
 def test_bull_runs_delays_retries_and_priorities(server):

@@ -92,9 +92,9 @@ class Scripts:
 class _Timed:
     """Wraps an interpreter, and kills it when its script runs too long or when it has been idle for long.
 
-    With `counts_commands`, the limit is on elapsed time, which includes the script's Redis commands.
-    Otherwise it is on Lua's processor time. Lua reports that time only with each answer, so the elapsed time
-    stands in for it while an answer is awaited."""
+    With `counts_commands`, the limit is on elapsed time, which includes the script's Redis commands, and the
+    scripts of a MULTI share it. Otherwise it is on each script's processor time in Lua. Lua reports that time
+    only with each answer, so the elapsed time stands in for it while an answer is awaited."""
 
     def __init__(
         self, runtime: Runtime, interpreter: Interpreter, ms_max: int, counts_commands: bool
@@ -104,6 +104,7 @@ class _Timed:
         """The answer to the last request."""
         self._runtime = runtime
         self._head_start = HeadStart(interpreter.ask)
+        self._counts_commands = counts_commands
         self._limit_s = ms_max / 1000
         self._too_long = f"the script ran longer than redis.script_ms_max, {ms_max} ms"
         self._clock: Callable[[], float] = runtime.now if counts_commands else lambda: interpreter.worked_s
@@ -114,7 +115,8 @@ class _Timed:
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
         self._asked_s, now_s = self._runtime.now(), self._clock()
-        if self._deadline_s == math.inf or not (isinstance(request, Resume) or request.shares_time):
+        keeps_deadline = isinstance(request, Resume) or (request.shares_time and self._counts_commands)
+        if self._deadline_s == math.inf or not keeps_deadline:
             self._deadline_s = now_s + self._limit_s
         elif now_s >= self._deadline_s:
             self._on_deadline()

@@ -82,6 +82,29 @@ def test_clients_behind_a_long_script_are_answered_late_and_the_log_warns_once(s
     assert "timeouts.request_s" in call.args[-1]
 
 
+@pytest.mark.parametrize(
+    ("script", "count", "each_s", "expected"),
+    [
+        (DEFAULTS, 6, 0.3, b"*7"),
+        (DEFAULTS, 200, 0.03, b"timeouts.request_s"),
+        (DEFAULTS, 30, 0.3, b"-ERR"),
+        ({"script_ms_max": 1000}, 6, 0.3, b"script_ms_max"),
+    ],
+    indirect=["script"],
+)
+def test_the_scripts_of_a_multi_share_only_a_limit_that_is_set(script, count, each_s, expected) -> None:
+    script.cluster.lua_delay_s = lambda: each_s
+    assert expected in script.say(N1, multi("SET a 1", *["EVAL return(1) 0"] * count))
+    script.run(5)
+    assert script.say(N1, "EXISTS a") == b":%d\r\n" % (expected == b"*7")
+
+
+def test_a_script_may_select_only_its_own_database(script) -> None:
+    select = "EVAL return(redis.call('select',ARGV[1])) 0"
+    assert script.say(N1, f"{select} 0") == b"+OK\r\n"
+    assert b"not allowed from script" in script.say(N1, f"{select} 1")
+
+
 def test_the_stretches_that_a_script_computes_add_up(script) -> None:
     script.cluster.lua_delay_s = lambda: 0.3
     assert script.say(N1, [b"EVAL", b"redis.call('PING') redis.call('PING') return 1", b"0"]) == b":1\r\n"

@@ -124,6 +124,8 @@ def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
             reply: Reply = _refusal(answer.words, is_read_only)
             if reply is None:
                 reply = cast("Reply", (yield from call(database, answer.words)))
+            elif len(answer.words) == 2 and answer.words[0].lower() == b"select":
+                reply = OK if answer.words[1] == b"%d" % database.number else reply
             answer = yield Resume((yield from encode_paced(database, reply, 0)))
     finally:
         database.is_atomic, database.is_in_script, database.protocol = was_atomic, False, run.protocol
@@ -175,7 +177,7 @@ def _shebang_flags(source: bytes) -> set[bytes] | None:
 
 
 def _shares_time(database: Database) -> bool:
-    """Returns True if an earlier script ran in this MULTI, because they all share one time limit."""
+    """Returns True if an earlier script ran in this MULTI, whose time limit this one may share."""
     has_run, database.has_run_script = database.has_run_script, True
     return has_run and database.is_atomic
 

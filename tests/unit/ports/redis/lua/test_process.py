@@ -135,8 +135,8 @@ async def test_a_script_is_killed_at_its_time_limit_while_the_loop_turns(leader_
 
 
 @pytest.mark.slow
-async def test_the_scripts_of_a_multi_have_one_time_limit(leader_with):
-    leader = leader_with(script_ms_max=100)
+async def test_the_scripts_of_a_multi_share_a_time_limit_that_is_set(leader_with):
+    leader = leader_with(script_ms_max=100, has_script_ms_max=True)
     script = as_words(["EVAL", "redis.call('SET', 'a', 1) for i = 1, 1e6 do end", 0])
     reply = await leader.drive(run_multi(leader.redis.database, [script] * 10_000))
     assert reply.startswith(b"-ERR the script ran longer than")
