@@ -87,6 +87,10 @@ class Restores:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
+    def check_undo(self, context: Context) -> None:
+        """Only an administrator may announce a restore into the live cluster in the audit log."""
+        context.caller.use(ADMIN)
+
     async def run(self, context: Context, step: Restore) -> RestoreProgress:
         context.caller.use(ADMIN)
         check_fields(step)

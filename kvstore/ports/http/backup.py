@@ -13,7 +13,6 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.shards import parse_shard
-from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backup import PIN_MS, BackupPage, Cut
 from kvstore.service.restore import RestoreProgress
 from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
@@ -136,7 +135,7 @@ async def restore(exchange: Exchange) -> None:
 )
 def undo(exchange: Exchange) -> None:
     """Note in the audit log that the caller begins to restore keys into the live cluster."""
-    exchange.caller.use(ADMIN)
+    exchange.service.restores.check_undo(exchange)
     exchange.act.note(**{name: exchange.query.get(name) for name in ("space", "prefix", "moment")})
     exchange.reply({})
 

@@ -23,6 +23,7 @@ from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed, NewNode,
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.backup import messages
 from kvstore.core.backup.switchover import SourceStep, TargetStep
+from kvstore.core.backup.undo import EtcdChange
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.quotas.record import Quota
 from kvstore.node.watch import Interest
@@ -265,6 +266,10 @@ CASES: dict[str, Case] = {
     ),
     "etcd.keys.compact": Case("etcd-write", lambda s, c: s.etcd.keys.compact(c, 1)),
     "etcd.imports.write": Case("etcd-write app/", lambda s, c: s.etcd.imports.write(c, [(KEY, b"v")], [], 0)),
+    "restores.check_undo": Case("admin", lambda s, c: s.restores.check_undo(c)),
+    "redis_undo.run": Case("admin", lambda s, c: s.redis_undo.run(c, 0, [])),
+    "etcd.undo.run": Case("admin", lambda s, c: s.etcd.undo.run(c, [EtcdChange(KEY, value=b"v")])),
+    "etcd.undo.is_alive": Case("admin", lambda s, c: s.etcd.undo.is_alive(c, 7)),
     "etcd.cluster.shard_state": Case(ANY_USER, lambda s, c: s.etcd.cluster.shard_state(c)),
     "etcd.cluster.alarms": Case(ANY_USER, lambda s, c: s.etcd.cluster.alarms(c)),
     "etcd.cluster.defragment": Case("admin", lambda s, c: s.etcd.cluster.defragment(c)),
@@ -288,6 +293,7 @@ def services_of(node: ApiNode) -> Any:
         "etcd": node.etcd.service,
         "redis": node.redis.service,
         "redis_browser": node.redis.browser,
+        "redis_undo": node.redis.service.undo,
     }
     return SimpleNamespace(**dict(inspect.getmembers(node.api.service)) | of_protocols)
 
