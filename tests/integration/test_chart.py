@@ -229,6 +229,7 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("store.shards=many", "shards"),
         ("mirror.enabled=true", "mirror.source: expected addresses"),
         (r"store.podLabels.app\.kubernetes\.io/name=x", "podLabels: expected another label"),
+        ("mirror.enabled=true,mirror.source={a:7401},mirror.sourceCaSecret=ca", "expected https://"),
         ("store.cores=17", "cores"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),

@@ -7,6 +7,11 @@
 {{- if not .source }}
 {{- fail "mirror.source: expected addresses of the cluster to copy, like [paris-1:7401, paris-2:7401]" }}
 {{- end }}
+{{- range .source }}
+{{- if and $.Values.mirror.sourceCaSecret (not (hasPrefix "https://" .)) }}
+{{- fail (printf "mirror.source: expected https://HOST:PORT with mirror.sourceCaSecret, found %q" .) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
