@@ -43,7 +43,11 @@ class Switchover:
             if source.target_id and source.number <= target.cancelled:
                 self._say("completing a cancellation that was interrupted")
                 source = self._reopen(source)
-            self._wait_for_mirror(target, wait_s)
+            if not source.target_id:
+                self._wait_for_mirror(target, wait_s)
+                # Another operator may have begun or finished meanwhile.
+                source, target = self._states()
+        if not target.committed:
             self._close_and_commit(source, target, wait_s)
         elif not source.target_id:
             raise TooLate(
@@ -92,7 +96,11 @@ class Switchover:
         self._say("waiting for the mirror to catch up")
         cuts = {target.cut_ms}
         for _ in self._looks(wait_s, "the standby gets no new cuts", _CHECK_MIRROR):
-            cuts.add(self._ask_target().cut_ms)
+            target = self._ask_target()
+            if target.committed:
+                return
+            _check_unpromoted(target)
+            cuts.add(target.cut_ms)
             if len(cuts) > 2:
                 return
 
@@ -111,6 +119,7 @@ class Switchover:
                 return
             _check_unpromoted(target)
             if target.cancelled >= step.number:
+                self._reopen(source)
                 raise CheckFailed("this switchover was cancelled meanwhile")
 
     def _reopen(self, source: SourceState) -> SourceState:

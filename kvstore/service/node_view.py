@@ -310,6 +310,10 @@ class NodeView:
         """Return the cluster's standby state as this node's own replicas know it."""
         return self._standby(last_cut(self._host.replicas.values()))
 
+    def switches_to(self) -> str:
+        """Return the target of the switchover that has closed this node's replicas, or ""."""
+        return self._node.health.switches_to()
+
     def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
         if found is None:
             return None

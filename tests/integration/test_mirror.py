@@ -163,8 +163,11 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
         with Client(standby.client["n1"]) as stranger, pytest.raises(Unauthenticated):
             stranger.get("leased")
 
-        promote = kvctl_command(standby, "cluster", "promote")
-        subprocess.run(promote, cwd=PROJECT, env=environment, check=True, timeout=120)
+        switch = kvctl_command(source, "cluster", "switchover", "--to", standby.client["n1"])
+        subprocess.run(
+            switch, cwd=PROJECT, env=environment | {"KVCTL_TO_TOKEN": own}, check=True, timeout=120
+        )
+        assert (db.info("replication")["role"], db.role()[0]) == ("slave", b"slave")
         assert running.wait(120) == 7
         assert db_copy.lpop("list") == b"0"
         assert roles() == ("master", b"master", b"master")

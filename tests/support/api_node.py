@@ -410,6 +410,9 @@ class StubCluster:
     def usage(self) -> None:
         return None
 
+    def switches_to(self) -> str:
+        return ""
+
     def standby(self) -> None:
         return None
 

@@ -14,6 +14,7 @@ from kvstore.cli import output
 from kvstore.cli.backup.standby_options import of_target, standby_options, standby_settings
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.global_settings import DURATION, Settings
+from kvstore.cli.processes.child import graceful_termination
 from kvstore.client import api_calls
 from kvstore.errors import KvError, NotFound
 
@@ -38,7 +39,7 @@ def switchover(
     closed: repeat the command, or add --cancel, which works until the promotion.
 
     The options and tokens are those of `kvctl mirror`. The exit code is 7 if the target is refused, if a wait
-    has ended, or if it is too late to cancel.
+    has ended, or if it is too late to cancel. Each request may take --timeout, by default 30s here.
 
     \b
     Examples:
@@ -50,7 +51,7 @@ def switchover(
     if cancel:
         warn_unused("with --cancel", "wait_s")
     target_settings = settings if standby_is_lost else standby_settings(settings, **standby)
-    with ExitStack() as stack:
+    with graceful_termination(), ExitStack() as stack:
         sites = _site(settings, stack, "source"), _site(target_settings, stack, "target")
         switch = Switchover(*sites, time, settings.tell)
         try:

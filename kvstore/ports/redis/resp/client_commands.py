@@ -50,7 +50,8 @@ async def hello(connection: Connection, arguments: Arguments) -> Reply:
     if name is not None:
         connection.labels["name"] = name
     connection.protocol = protocol
-    role = b"replica" if connection.port.backend.view.standby() else b"master"
+    view = connection.port.backend.view
+    role = b"replica" if view.standby() or view.switches_to() else b"master"
     return Map([
         b"server", b"redis", b"version", REDIS_VERSION.encode(), b"proto", protocol, b"id", connection.id,
         b"mode", b"standalone", b"role", role, b"modules", [],

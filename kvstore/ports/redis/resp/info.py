@@ -124,18 +124,19 @@ def _command_stats(port: RedisPort) -> Fields:
 
 
 def _replication(port: RedisPort) -> Fields:
-    """Returns INFO's replication fields. A standby cluster reports itself as a replica, without an offset."""
-    if not (standby := port.backend.view.standby()):
+    """Returns INFO's replication fields. A standby cluster reports itself as a replica, without an offset.
+    So does a source that a switchover has closed, because load balancers send writes to any master."""
+    standby, target = port.backend.view.standby(), port.backend.view.switches_to()
+    if not standby and not target:
         return {"role": "master"}
+    lag_s = standby.lag_s if standby else None
     return {
         "role": "slave",
-        "master_host": standby.source,
+        "master_host": standby.source if standby else target,
         "master_port": 0,
-        "master_link_status": "up"
-        if standby.lag_s is not None and standby.lag_s <= LINK_DOWN_AFTER_S
-        else "down",
-        "master_last_io_seconds_ago": -1 if standby.lag_s is None else int(standby.lag_s),
-        "master_sync_in_progress": int(standby.lag_s is None),
+        "master_link_status": "up" if lag_s is not None and lag_s <= LINK_DOWN_AFTER_S else "down",
+        "master_last_io_seconds_ago": -1 if lag_s is None else int(lag_s),
+        "master_sync_in_progress": int(standby is not None and lag_s is None),
         "slave_repl_offset": 0,
         "slave_read_only": 1,
     }

@@ -232,3 +232,41 @@ def test_a_source_that_was_reopened_without_its_standby_is_not_reported_as_switc
     with pytest.raises(TooLate, match="reopened"):
         run(sites.switchover())
     assert sites.source.put(N1, "k", "v").status == 201
+
+
+def test_a_closed_source_refuses_the_pops_that_already_wait():
+    sites = TwoSites(nodes=3)
+    source = sites.source
+    assert source.say(N1, "XGROUP CREATE s g $ MKSTREAM") == OK
+    pops = [source.block(node, "BLPOP jobs 0") for node in (N1, N2, N3)]
+    pops.append(source.block(N2, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"))
+    reader = source.block(N2, "XREAD BLOCK 0 STREAMS s $")
+    closed(sites)
+    assert all(source.replies(each, 5.0)[0].startswith(b"-READONLY ") for each in pops)
+    sites.switchover().cancel()
+    source.say(N1, "XADD s * field later")
+    assert bulk("later") in source.replies(reader)[0]
+
+
+def test_a_switchover_that_another_operator_overtakes_succeeds_too():
+    sites = TwoSites()
+    run(sites.switchover(lambda progress: "mirror" in progress and run(sites.switchover())))
+    assert sites.standby.put(N1, "k", "v").status == 201
+
+
+def test_a_switchover_that_another_operator_cancels_leaves_the_source_open():
+    sites = TwoSites()
+    switchover = sites.switchover(lambda progress: "last cut" in progress and sites.switchover().cancel())
+    with pytest.raises(CheckFailed, match="cancelled meanwhile"):
+        run(switchover)
+    assert not switchover.may_be_closed
+    assert sites.source.put(N1, "k", "v").status == 201
+
+
+def test_a_repeated_switchover_keeps_writes_waiting_only_for_the_last_cut():
+    sites, progress = TwoSites(), []
+    closed(sites)
+    sites.mirror.restart()
+    run(sites.switchover(progress.append))
+    assert progress[0].startswith("closing")
+    assert sites.standby.put(N1, "k", "v").status == 201

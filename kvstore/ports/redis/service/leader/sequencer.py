@@ -31,6 +31,7 @@ from kvstore.errors import (
 from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer, pinned_call
 from kvstore.node.replication.forwarding import WAIT_SLICE_S
 from kvstore.node.replication.replica import Replica
+from kvstore.ports.redis.engine.table import lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import FULL_RECORDS, Executor
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
@@ -352,6 +353,10 @@ class Sequencer:
             self._drop(pending)
         elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
             self._enqueue(pending)
+        elif self._replica.machine.is_read_only and "write" in lookup(wait.command).flags:
+            # A switchover has closed the shard. Once forgotten, the resent command runs anew and is refused.
+            self._drop(pending)
+            pending.answer(pack(Waiting(wait.command)), self._replica.known_clock_ms)
         else:
             self._answer_waiting(pending)
 
