@@ -35,8 +35,8 @@ class Switchover:
         self.may_be_closed = False
         """Whether the source may refuse writes by now. The operator must hear of that after a failure."""
 
-    def run(self, wait_s: float) -> tuple[SourceState, TargetState]:
-        """Returns when the standby takes writes. Each of the three waits may last `wait_s`."""
+    def run(self, wait_s: float, *, ignores_locks: bool = False) -> tuple[SourceState, TargetState]:
+        """Returns when the standby takes writes. Each wait may last `wait_s`."""
         source, target = self._states()
         if not target.committed:
             _check_unpromoted(target)
@@ -45,10 +45,15 @@ class Switchover:
                 source = self._reopen(source)
             if not source.target_id:
                 self._wait_for_mirror(target, wait_s)
+                if not ignores_locks:
+                    self._locks_s(wait_s)
                 # Another operator may have begun or finished meanwhile.
                 source, target = self._states()
         if not target.committed:
-            self._close_and_commit(source, target, wait_s)
+            source = self._close(source, target, wait_s)
+            if not ignores_locks:
+                self._wait_for_locks(source, wait_s)
+            self._commit(source, target, wait_s)
         elif not source.target_id:
             raise TooLate(
                 f"{source.name} was reopened after a switchover had promoted {target.name}", _CHOOSE
@@ -104,13 +109,33 @@ class Switchover:
             if len(cuts) > 2:
                 return
 
-    def _close_and_commit(self, source: SourceState, target: TargetState, wait_s: float) -> None:
+    def _close(self, source: SourceState, target: TargetState, wait_s: float) -> SourceState:
         self._say(f"closing {source.name} to writes")
         self.may_be_closed = True
         for _ in self._looks(wait_s, "transactions or ends of leases are unfinished", "run `kvctl doctor`"):
             source = self._ask_source(SourceStep(source.id, target.id, source.number, "close", target.name))
             if source.ends:
                 break
+        return source
+
+    def _wait_for_locks(self, closed: SourceState, wait_s: float) -> None:
+        """Locks are free at the new site, so their holders must have lost them. They cannot renew them."""
+        while (left_s := self._locks_s(wait_s)) and self._ask_source().number == closed.number:
+            if left_s >= 1:
+                self._say(f"waiting {left_s:.0f} s until the held locks have run out")
+            self._clock.sleep(left_s + LOOK_S)
+
+    def _locks_s(self, wait_s: float) -> float:
+        """Returns for how long locks are still held. Raises CheckFailed if that is longer than `wait_s`."""
+        left_s = msgspec.convert(self._source("GET", f"{SOURCE}?locks=1", None), SourceState).locks_ms / 1000
+        if left_s > wait_s:
+            raise CheckFailed(
+                f"a lock or election is held for another {left_s:.0f} s, and would be free at the new site",
+                "stop its holder before the switchover, raise --wait, or add --ignore-locks",
+            )
+        return left_s
+
+    def _commit(self, source: SourceState, target: TargetState, wait_s: float) -> None:
         self._say("waiting for the last cut")
         step = TargetStep(source.id, target.id, source.number, "commit", source.ends)
         for _ in self._looks(wait_s, "the standby has not got the last cut", _CHECK_MIRROR):

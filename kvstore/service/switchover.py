@@ -16,6 +16,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.standby import are_whole
+from kvstore.store.locks.queries import LastHold
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.standby.queries import FindStandby
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
@@ -37,7 +38,7 @@ class Switchovers:
 
     # ---- at the source ---------------------------------------------------------------------------
 
-    async def source(self, context: Context) -> SourceState:
+    async def source(self, context: Context, *, with_locks: bool = False) -> SourceState:
         """The meta shard speaks for all shards: its barrier is set first, and lifted last."""
         own_id, name = self._checked(context)
         found = await self._router.read(META_SHARD, FindSwitchover(), "linearizable", context.deadline)
@@ -45,7 +46,22 @@ class Switchovers:
         # With the time, numbers also grow if the meta shard has lost entries with its majority.
         unused = max(barrier.number + 1, int(self._backend.runtime.wall_s() * 1000))
         number = barrier.number if barrier.target_id else unused
-        return SourceState(own_id, name, number, barrier.target_id, barrier.target)
+        locks_ms = await self._locks_ms(context.deadline) if with_locks else 0
+        return SourceState(own_id, name, number, barrier.target_id, barrier.target, locks_ms=locks_ms)
+
+    async def _locks_ms(self, deadline: float) -> int:
+        async def left_in(shard: ShardId, _is_doubtful: bool) -> int:
+            left_ms = 0
+            start: bytes | None = b""
+            while start is not None:
+                page = await self._router.read(shard, LastHold(start), "linearizable", deadline)
+                # A resting replica answers with the clock of its last tick.
+                clock_ms = max(page.clock_ms, self._router.clock_of(shard) or 0)
+                left_ms, start = max(left_ms, page.value.due_ms - clock_ms), page.value.next
+                await self._backend.turns.next()
+            return left_ms
+
+        return max((await ask_shards(self._router, self._router.shards(), left_in)).values())
 
     async def step_source(self, context: Context, step: SourceStep) -> SourceState:
         """Raises: StandbyRefused."""

@@ -34,7 +34,7 @@ from kvstore.store.leases.queries import (
     LeaseShards,
     LeaseUses,
 )
-from kvstore.store.locks.queries import FindClaim, FindHolder
+from kvstore.store.locks.queries import FindClaim, FindHolder, LastHold
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
@@ -96,6 +96,7 @@ SENT = [
     (Written(1), ("written", 1)),
     (Commits(None), ("commits", None)),
     (FindTimeline(7), ("timeline", 7)),
+    (LastHold(b"a"), ("last_hold", b"a")),
     (FindSwitchover(), ("switchover",)),
     (ChangedLeases(None, b"l"), ("lease_changes", None, b"l")),
     (LeasesAt(None, b"l", 1), ("leases_at", None, b"l", 1)),

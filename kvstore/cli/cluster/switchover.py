@@ -25,12 +25,19 @@ _CLOSED = "the source may refuse writes until you repeat this command, with or w
 @click.command(cls=Command)
 @standby_options
 @click.option("--wait", "wait_s", type=DURATION, default="60s", show_default=True,
-              help="How long each step may wait for the mirror, or for open transactions.")  # fmt: skip
+              help="How long each step may wait for the mirror, open transactions or locks.")  # fmt: skip
+@click.option("--ignore-locks", is_flag=True,
+              help="Do not wait until held locks have run out. Each may then have two holders.")  # fmt: skip
 @click.option("--cancel", is_flag=True, help="Call off an unfinished switchover, and reopen this cluster.")
 @click.option("--standby-is-lost", is_flag=True,
               help="With --cancel: do not ask the standby. You must keep it from ever serving.")  # fmt: skip
 def switchover(
-    settings: Settings, wait_s: float, cancel: bool, standby_is_lost: bool, **standby: str | None
+    settings: Settings,
+    wait_s: float,
+    ignore_locks: bool,
+    cancel: bool,
+    standby_is_lost: bool,
+    **standby: str | None,
 ) -> None:
     """Switch to the standby without losing a write: close this cluster to writes for good, wait until the
     running `kvctl mirror` has delivered all of them, and promote the standby. Then move the clients.
@@ -49,7 +56,7 @@ def switchover(
     if standby_is_lost and (not cancel or any(standby.values())):
         raise click.UsageError("--standby-is-lost needs --cancel, and takes none of the --to options")
     if cancel:
-        warn_unused("with --cancel", "wait_s")
+        warn_unused("with --cancel", "wait_s", "ignore_locks")
     target_settings = settings if standby_is_lost else standby_settings(settings, **standby)
     with graceful_termination(), ExitStack() as stack:
         sites = _site(settings, stack, "source"), _site(target_settings, stack, "target")
@@ -61,7 +68,7 @@ def switchover(
                     settings.tell("no switchover has closed this cluster")
                 settings.show({"cancelled": was_closed})
             else:
-                source, target = switch.run(wait_s)
+                source, target = switch.run(wait_s, ignores_locks=ignore_locks)
                 settings.tell(f"{source.name} stays read-only: send the clients to {target.name}")
                 settings.show({"switched": True, "source": source.name, "target": target.name})
         except (KvError, KeyboardInterrupt) as error:

@@ -46,6 +46,8 @@ class SourceState(msgspec.Struct, frozen=True):
     """Both are empty unless a switchover has begun to close the cluster."""
     ends: Ends = []
     """Only in the answer to `close`, once the writes that had begun have ended."""
+    locks_ms: int = 0
+    """Only on request: the time until the last holder of a lock, semaphore or election has lost it."""
 
 
 class TargetState(msgspec.Struct, frozen=True):

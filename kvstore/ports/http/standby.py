@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.base.encoding import bodies
+from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
 from kvstore.errors import InvalidArgument
@@ -58,10 +58,17 @@ async def promote(exchange: Exchange) -> None:
     exchange.reply(await exchange.service.standbys.promote(exchange, after))
 
 
-@routes.add("GET", "/v1/switchover/source", answers={200: ("", SourceState)}, errors=_ERRORS[1:])
+@routes.add(
+    "GET",
+    "/v1/switchover/source",
+    parameters=(Parameter("locks", "boolean", "Also find out for how long locks are still held."),),
+    answers={200: ("", SourceState)},
+    errors=_ERRORS[1:],
+)
 async def switchover_source(exchange: Exchange) -> None:
     """Show whether a switchover has closed this cluster to writes."""
-    exchange.reply(await exchange.service.switchovers.source(exchange))
+    with_locks = api.flag_of(exchange.query, "locks")
+    exchange.reply(await exchange.service.switchovers.source(exchange, with_locks=with_locks))
 
 
 @routes.add(

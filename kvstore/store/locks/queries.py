@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -9,6 +11,9 @@ from kvstore.store.locks.queue import decode_claim, decode_entry, decode_head
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, WaitingQuery, since_level
 from kvstore.store.results import Fields
+
+PAGE_RECORDS: Final = 1000
+PAGE_BYTES: Final = 1 << 20
 
 
 class ClaimAnswer(Fields):
@@ -65,3 +70,27 @@ class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
         oldest, *others = [(entry.value, entry.fence, entry.due_ms) for entry in entries]
         answer = HolderAnswer(*oldest, head.count - 1 - len(others), head.permits, others).as_list()
         return answer[:-2] if head.permits == 1 else answer
+
+
+class LastHoldAnswer(Fields):
+    due_ms: int
+    """0 if the page has no holder."""
+    next: bytes | None
+
+
+@since_level(4)
+class LastHold(Query[LastHoldAnswer], frozen=True, tag="last_hold"):
+    """Answers with the latest deadline of a holder, in one page of the shard's locks."""
+
+    start: bytes
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        due_ms = byte_count = 0
+        for count, (key, record) in enumerate(engine.scan(keys.QUEUE + self.start, keys.QUEUE_END)):
+            if count == PAGE_RECORDS or byte_count >= PAGE_BYTES:
+                return LastHoldAnswer(due_ms, key[1:]).as_list()
+            byte_count += len(record)
+            _, order = keys.queue_subject_parts(key[1:])
+            if order and (entry := decode_entry(record)).fence:
+                due_ms = max(due_ms, entry.due_ms)
+        return LastHoldAnswer(due_ms, None).as_list()

@@ -1,6 +1,7 @@
 """A switchover loses no acknowledged write, wherever it is interrupted, and leaves one writable site."""
 
 from contextlib import suppress
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -270,3 +271,25 @@ def test_a_repeated_switchover_keeps_writes_waiting_only_for_the_last_cut():
     run(sites.switchover(progress.append))
     assert progress[0].startswith("closing")
     assert sites.standby.put(N1, "k", "v").status == 201
+
+
+def test_the_new_site_opens_only_when_the_old_holders_have_lost_their_locks():
+    sites = TwoSites()
+    until = sites.monotonic() + 12.0
+    for name in NAMES:
+        assert "fence" in sites.source.json(
+            "POST", f"/v1/locks/{name}", {"ttl": "12s" if name == "k9" else "3s"}
+        )
+    with patch("kvstore.store.locks.queries.PAGE_RECORDS", 3):
+        with pytest.raises(CheckFailed, match="a lock or election is held"):
+            sites.switchover().run(5.0)
+        assert sites.source.put(N1, "k", "v").status == 201
+        run(sites.switchover())
+    assert until <= sites.monotonic() < until + 2.0
+
+
+def test_held_locks_can_be_ignored():
+    sites = TwoSites()
+    old = sites.source.json("POST", "/v1/locks/job", {"ttl": "60s"})
+    sites.switchover().run(5.0, ignores_locks=True)
+    assert sites.standby.json("POST", "/v1/locks/job", {"ttl": "60s"})["fence"] > old["fence"]
