@@ -38,6 +38,7 @@ from kvstore.store.deadlines import Deadlines
 from kvstore.store.engine.head_cache import HeadCache, HeadCacheBudget
 from kvstore.store.engine.interface import Engine, Engines
 from kvstore.store.etcd.queries import read_plain_keys
+from kvstore.store.fleeting_keys import FleetingKeys
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta, SealRecord
@@ -111,6 +112,7 @@ class Machine:
         )
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
+        self.fleeting = FleetingKeys(self._meta.revision)
         self._journal = Journal(self._meta)
         self.configuration = Configuration() if members is None else _decode_configuration(members)
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
@@ -279,7 +281,7 @@ class Machine:
         caches = (self._deadlines, self._intents, self._sessions, self._restoring, self._ends)
         batch = WriteBatch(self._engine, self._meta, self.limits, *caches, self._heads, work)
         batch.configuration, batch.seal = self.configuration, self.seal
-        batch.compaction = self._compaction
+        batch.compaction, batch.fleeting = self._compaction, self.fleeting
         results: list[list[CommandResult]] = []
         return _Run(entries, batch, self._apply_entries(batch, entries, results, wants_results), results)
 

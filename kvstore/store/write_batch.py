@@ -40,6 +40,7 @@ from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
+    from kvstore.store.fleeting_keys import FleetingKeys
     from kvstore.store.kv.compaction import Compaction
     from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
@@ -82,6 +83,7 @@ class WriteBatch:
         "ends",
         "engine",
         "events",
+        "fleeting",
         "has_refused",
         "hashes",
         "heads",
@@ -107,7 +109,8 @@ class WriteBatch:
     )
 
     compaction: Compaction
-    """Set by the machine."""
+    fleeting: FleetingKeys
+    """The machine sets these two."""
 
     def __init__(
         self,

@@ -187,6 +187,7 @@ store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
+store.fleeting_keys: KEYS_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
 store.standby.apply: RECORDS_MAX BYTES_MAX

@@ -34,7 +34,7 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
     if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
         return [OK, batch.revision, True]
     batch.share_revision(True)
-    keeps = set(op.keeps)
+    keeps, fleeting = set(op.keeps), []
     record_keys = [keys.HEAD + key for key in op.writes]
     yield from batch.fetch_heads(record_keys)
     for (key, record), record_key in zip(op.writes.items(), record_keys, strict=True):
@@ -50,9 +50,13 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
         elif is_named_key(key):
             # The key was created and deleted within this log entry. Record the deletion for WATCH to see.
             mvcc.log_deletion(batch, key)
+        elif database_of(key) is None:
+            fleeting.append(key)
         if batch.spend():
             yield
     batch.share_revision(False)
+    for key in fleeting:
+        batch.fleeting.add(key, batch.revision)
     for identity, packed in replies:
         batch.sessions.keep_decided(batch, identity, [OK, packed])
     return [OK, batch.revision, False]

@@ -29,6 +29,17 @@ def script():
     script.check()
 
 
+@pytest.mark.parametrize(("keys_max", "other_reply"), [(1, b"*1\r\n:1\r\n"), (0, b"*-1\r\n")])
+def test_a_new_leader_knows_of_a_watched_key_that_came_and_went(script, monkeypatch, keys_max, other_reply):
+    monkeypatch.setattr("kvstore.store.fleeting_keys.KEYS_MAX", keys_max)
+    revision = script.watch(N2)
+    script.say(N3, multi("INCR draft", "RENAME draft final"), NATIVE_DB)
+    script.kill(N1)
+    assert script.say(N2, multi("INCR n", draft=revision), NATIVE_DB) == b"*-1\r\n"
+    assert script.say(N2, multi("INCR n", other=revision), NATIVE_DB) == other_reply
+    assert script.say(N2, multi("INCR m", draft=script.watch(N2)), NATIVE_DB) == b"*1\r\n:1\r\n"
+
+
 def test_an_append_whose_answer_is_lost_happens_once(script) -> None:
     script.hold(lambda source, target, message: (source, target) == (N1, N2))
     sent = script.begin(N2, "APPEND k x", database=NATIVE_DB)

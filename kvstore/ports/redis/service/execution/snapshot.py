@@ -20,6 +20,7 @@ from kvstore.node.replication.router import Router
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import BLANK_KEY, HEAD_BYTES, unpack_head
 from kvstore.store.redis.ops import Record
+from kvstore.store.redis.space import database_of
 
 
 class Snapshot:
@@ -97,6 +98,8 @@ class Snapshot:
         if head is not None:
             return revision_of(head) > since
         if not self.machine.compacted - 1 <= since <= self.revision:
+            return True
+        if database_of(key) is None and self.machine.fleeting.may_have_existed(key, since):
             return True
         # The key is absent now. The key's history has a deletion marker for each revision that deleted it, so
         # look for one after `since`.

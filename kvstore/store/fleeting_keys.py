@@ -1,0 +1,26 @@
+"""Remembers for Redis' WATCH the HTTP API's keys that one log entry both created and deleted.
+
+The history has no trace of them, because an HTTP watch must not see the deletion of a key that never existed.
+This record is only in memory, so applying an op must never depend on it.
+"""
+
+from typing import Final
+
+KEYS_MAX: Final = 1000
+
+
+class FleetingKeys:
+    def __init__(self, revision: int) -> None:
+        self._known_after = revision
+        self._revisions: dict[bytes, int] = {}
+        """The oldest comes first."""
+
+    def add(self, key: bytes, revision: int) -> None:
+        self._revisions.pop(key, None)
+        self._revisions[key] = revision
+        if len(self._revisions) > KEYS_MAX:
+            self._known_after = self._revisions.pop(next(iter(self._revisions)))
+
+    def may_have_existed(self, key: bytes, since: int) -> bool:
+        """Whether the key came and went after the revision `since`. True if that is not known."""
+        return self._revisions.get(key, self._known_after) > since
