@@ -154,6 +154,11 @@ class Stream:
         added, self.kept_bytes = count - self.kept_bytes, count
         self._connection.hold(added)
 
+    def inform(self, head: bytes) -> None:
+        """Send an interim response. Call this before `send`."""
+        if self.receiver is not None:
+            self._connection.inform(self.id, head)
+
     def abort(self) -> None:
         """Reset the stream, so that the peer sees that the response is incomplete."""
         if self.receiver is not None:
@@ -451,6 +456,10 @@ class Http2:
         self._forget(stream)
         self._schedule_flush()
         return True
+
+    def inform(self, number: int, head: bytes) -> None:
+        self._send_headers(number, head, END_HEADERS)
+        self._schedule_flush()
 
     def schedule(self, stream: Stream) -> None:
         (self._due if stream.outbox.size else self._bare)[stream] = None

@@ -23,7 +23,7 @@ class JsonStream:
         self._stream = stream
         self._request: Request | None = None
         """None once the response is complete or has been given up."""
-        self._has_head = False
+        self._has_head = self._is_too_large = False
         self._on_drain: Callable[[], None] | None = None
 
     def open(self, fields: dict[bytes, bytes], address: str, client_name: str) -> None:
@@ -38,6 +38,8 @@ class JsonStream:
         self._stream.waits_since_s = self._runtime.now()
         if is_open_ended(target):
             self._stream.make_lasting()
+        if headers.get("expect", "").lower() == "100-continue":
+            self._stream.inform(encode((b":status", b"100")))
 
     # ---- from the stream -------------------------------------------------------------------------
 
@@ -46,15 +48,20 @@ class JsonStream:
         if request is None:
             return
         setting, bytes_max = self._api.body_limit(request.method, request.target)
-        if len(stream.inbox) + (stream.declared_bytes or 0) > bytes_max:
+        self._is_too_large |= len(stream.inbox) + (stream.declared_bytes or 0) > bytes_max
+        if self._is_too_large:
+            # curl and HAProxy lose an answer that comes while they send. The body's timeout still applies.
+            stream.take(len(stream.inbox))
+            stream.keep(0)
+        if not stream.is_input_ended:
+            stream.ask_for_more()
+        elif self._is_too_large:
             request.respond(self._api.refusal(TooLarge(setting), request.headers))
-        elif stream.is_input_ended:
+        else:
             stream.waits_since_s = None
             request.body = bytes(stream.take(len(stream.inbox)))
             stream.keep(0)  # `JsonApi` accounts for the body from here on.
             self._api.handle(request)
-        else:
-            stream.ask_for_more()
 
     def on_writable(self) -> None:
         callback, self._on_drain = self._on_drain, None

@@ -611,12 +611,22 @@ def test_json_is_served_beside_grpc(node, size):
     peer = Peer(node, window=10)
     peer.send(as_json(1, "/v3/kv/range") + as_json(3, "/version", b"", **{":method": "HEAD"}))
     peer.send(as_json(5, "/v3/kv/put", origin="http://other", **{":authority": "localhost"}))
-    peer.send(headers(7, "/v3/kv/put", content_type="", content_length="9999999") + data(7, b"{"))
     peer.send(frame(wire.SETTINGS, content=struct.pack(">HI", 4, 1 << 21)))
     peer.wait(1)
-    assert [peer.fields[each][":status"] for each in (1, 3, 5, 7)] == ["200", "200", "403", "400"]
+    assert [peer.fields[each][":status"] for each in (1, 3, 5)] == ["200", "200", "403"]
     assert json.loads(peer.content[1])["kvs"][0]["value"] == "AAAA" * (size // 3)
     assert (peer.content[3], peer.http2.streams, peer.held.total) == (b"", {}, 0)
+
+
+def test_a_json_body_is_asked_for_and_if_too_large_is_dropped_and_then_refused(node, monkeypatch):
+    monkeypatch.setattr(grpc.JsonApi, "body_limit", lambda *_: ("etcd.request_bytes_max", 100))
+    peer = Peer(node)
+    peer.send(headers(1, "/v3/kv/put", content_type="", expect="100-Continue"))
+    held_bytes = peer.held.total
+    peer.send(data(1, bytes(101)))
+    assert (peer.fields[1][":status"], peer.held.total) == ("100", held_bytes)
+    peer.send(data(1, b'{"key": "YQ=="}', ends=True))
+    assert (peer.fields[1][":status"], peer.of_kind(wire.RST_STREAM), peer.held.total) == ("400", [], 0)
 
 
 def test_slow_json_calls_end_alone_and_a_watch_lasts_until_its_reset(node):
