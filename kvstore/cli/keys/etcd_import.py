@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -43,8 +43,8 @@ def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> N
         wanted = {each.key: None if each.lease else each.value or b"" for each in dump.keys}
         wanted.update(dict.fromkeys(refused))
         with settings.client(is_long=True) as client:
-            _compare_readable(client, wanted, differences, pruning, timeout_s)
-        differences.settle(pruning, partial(_delete, driver))
+            revision = _compare_readable(client, wanted, differences, pruning, timeout_s)
+        differences.settle(pruning, partial(_delete, driver, revision))
     leased = sum(bool(each.lease) for each in dump.keys)
     counts = {"imported": progress.keys, "refused": len(refused), "leased": leased}
     settings.show_on_request(counts | differences.counts())
@@ -86,6 +86,9 @@ def _store(dump: Dump, driver: Driver, progress: Progress) -> list[bytes]:
             f"kvctl: left out {len(leased)} key(s) with a lease, which their programs must put again: "
             + ", ".join(leased[:NAMED_MAX] + ["..."] * (len(leased) > NAMED_MAX))
         )
+    if progress.keys and all(each.value is None for each in dump.keys):
+        # For a single key, the output of --keys-only is the same as that for an empty value.
+        progress.say("kvctl: stored only empty values; if the input was made with --keys-only, leave it out")
     if dump.is_cut_short:
         progress.say("kvctl: etcd has more keys than the input, which was made with --limit")
     return refused
@@ -128,8 +131,10 @@ def _compare_readable(
     differences: Differences,
     pruning: Pruning,
     timeout_s: float,
-) -> None:
-    """Compares all keys, or else the prefix of the wanted ones. A key that is left out has the value None."""
+) -> int:
+    """Compares all keys, or else the prefix of the wanted ones. A key that is left out has the value None.
+    Returns the highest revision of a surplus key."""
+    revision = 0
     for prefix in (b"", os.path.commonprefix(list(wanted)) or b""):
         try:
             for item in client.scan(prefix=ETCD_KEYS + prefix, timeout=timeout_s):
@@ -139,25 +144,37 @@ def _compare_readable(
                         differences.add_missed(key, "its value differs")
                 elif item.lease is None:  # A key with a lease belongs to a program that runs here.
                     differences.add_surplus(key)
+                    revision = max(revision, item.revision)
             break
         except Denied:
             if pruning.is_wanted:
                 raise
     else:
         output.warn("the stored keys were not compared with the input, which needs the grant `etcd-read`")
-        return
+        return revision
     for key, value in wanted.items():
         if value is not None:
             differences.add_missed(key, "the target lacks it")
+    return revision
 
 
-def _delete(driver: Driver, keys: list[bytes]) -> int:
-    _post(driver, items=[], deletes=keys)
+def _delete(driver: Driver, revision: int, keys: list[bytes]) -> int:
+    try:
+        answer = _post(driver, items=[], deletes=keys, keep_above=revision)
+    except TooLarge:
+        if half := len(keys) // 2:
+            return _delete(driver, revision, keys[:half]) + _delete(driver, revision, keys[half:])
+        raise
+    if answer.get("kept"):
+        raise Failure(
+            f"a listed key was written meanwhile, so --prune kept {printable(keys[0])} and the keys after it",
+            next_step="stop the programs that write to the target, and repeat the command",
+        )
     return len(keys)
 
 
-def _post(driver: Driver, **fields: object) -> None:
+def _post(driver: Driver, **fields: object) -> Any:
     body, headers = codec.pack(fields), (("Content-Type", codec.MSGPACK),)
-    driver.call(
+    return driver.call(
         ApiCall(Kind.REPEATABLE, "POST", "/v1/etcd/import", codec.content, body=body, headers=headers), None
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, TypedDict
+from typing import TYPE_CHECKING, Annotated, NotRequired, TypedDict
 
 import msgspec
 
@@ -19,12 +19,15 @@ class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
     """Each is a key, as etcd's clients see it, and its value."""
     deletes: list[bytes] = []
     """Keys to delete after the puts."""
+    keep_above: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)] = 0
+    """Unless this is 0, none of them is deleted if one has a higher revision."""
     source_revision: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The puts and all later writes get revisions above this one."""
 
 
 class Imported(TypedDict):
     imported: int
+    kept: NotRequired[bool]
 
 
 routes = Routes()
@@ -44,10 +47,13 @@ async def etcd_import(imports: Callable[[], Imports], exchange: Exchange) -> Non
     """Put keys into the key space of the etcd port, in order. In JSON, bytes are base64."""
     body = exchange.body(EtcdKeys, 'an object like {"items": [[KEY, VALUE]]}')
     pairs = [(key, value) for key, value in body.items]
-    await imports().write(exchange, pairs, body.deletes, body.source_revision)
+    is_whole = await imports().write(exchange, pairs, body.deletes, body.source_revision, body.keep_above)
+    answer = Imported(imported=len(body.items))
     exchange.act.totals["keys"] = len(body.items)
-    if body.deletes:
+    if not is_whole:
+        answer["kept"] = True
+    elif body.deletes:
         exchange.act.totals["deleted"] = len(body.deletes)
     if body.source_revision:
         exchange.act.note(source_revision=body.source_revision)
-    exchange.reply(Imported(imported=len(body.items)))
+    exchange.reply(answer)

@@ -13,7 +13,7 @@ from kvstore.service.context import Context
 from kvstore.service.standby import REVISIONS_PER_S
 from kvstore.store import commands
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdAdvance, EtcdLargeShrink, EtcdTxn
+from kvstore.store.etcd.ops import EtcdAdvance, EtcdLargeShrink, EtcdTxn, TreeResult
 from kvstore.store.etcd.space import PREFIX, TO_THE_END
 from kvstore.store.results import require_ok
 
@@ -29,9 +29,11 @@ class Imports:
         puts: Sequence[tuple[bytes, bytes]],
         deletes: Sequence[bytes],
         source_revision: int,
-    ) -> None:
+        keep_above: int = 0,
+    ) -> bool:
         """Puts keys in order, each at a revision of its own above `source_revision`, and then deletes others.
-        If a key is refused, none is written."""
+        If a key is refused, none is written. If one of `deletes` has changed after the revision `keep_above`,
+        none is deleted, and the result is False."""
         self._check_keys(context, [*puts, *((key, b"") for key in deletes)])
         ops: list[commands.Op] = []
         if source_revision:
@@ -41,14 +43,21 @@ class Imports:
         if deletes:
             # One op, whose limits bound the bytes that it moves into the history.
             self._backend.guard.check_level(EtcdLargeShrink.SPEC.level, "deleting keys")
-            ops.append(EtcdLargeShrink(tree.Txn([], [tree.Delete(key) for key in deletes], [])))
+            guarded = deletes if keep_above else ()
+            unchanged = [tree.Compare(key, b"", tree.MOD, tree.LESS, keep_above + 1) for key in guarded]
+            ops.append(EtcdLargeShrink(tree.Txn(unchanged, [tree.Delete(key) for key in deletes], [])))
         if not ops:
-            return
+            return True
         await self._space.open(context.deadline)
         command = commands.encode(None, ops)
         answer = await self._backend.router.write(self._space.shard, command, False, context.deadline, PREFIX)
         for result in answer.result.results:
             require_ok(result)
+        if not deletes:
+            return True
+        [response] = TreeResult(*answer.result.results[-1]).boxed
+        assert response is not None, "only a session drops a response"
+        return tree.TxnResponse(*response).succeeded
 
     def _check_keys(self, context: Context, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         backend, guard = self._backend, self._backend.guard

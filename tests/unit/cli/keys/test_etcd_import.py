@@ -154,6 +154,30 @@ def test_keys_that_the_source_no_longer_has_are_named_and_deleted_on_request(run
     assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
 
 
+def test_a_key_that_is_written_during_the_prompt_is_not_pruned(run, cluster, monkeypatch):
+    def write(_what):
+        cluster.ask("POST", "/v1/etcd/import", {"items": [["am9i", "dg=="]]})
+
+    write("")
+    monkeypatch.setattr("kvstore.cli.keys.comparison._confirm", write)
+    done = run("import", "--prune", stdin=TEXT.encode())
+    assert (done.exit_code, "written meanwhile" in done.stderr) == (1, True), done.stderr
+    assert (b"job", b"v") in stored(cluster)
+
+
+def test_large_values_are_pruned_in_parts(run, cluster, monkeypatch):
+    run("import", stdin=json.dumps(answer(*(dumped(b"%d" % n, bytes(400), n) for n in range(3)))).encode())
+    monkeypatch.setattr("kvstore.store.etcd.evaluation.VISITED_BYTES_MAX", 1000)
+    done = run("import", "--prune", "--yes", stdin=TEXT.encode())
+    assert (done.exit_code, len(stored(cluster))) == (0, 2), done.stderr
+
+
+def test_a_single_key_without_a_value_gets_a_warning(run, cluster):
+    for key, is_doubtful in ((KVS[0], False), (KVS[1], True)):
+        done = run("import", stdin=json.dumps(answer(key)).encode())
+        assert (done.exit_code, "--keys-only" in done.stderr) == (0, is_doubtful)
+
+
 def test_a_limit_in_any_output_forbids_pruning(run, cluster):
     text = json.dumps(answer(KVS[0], more=True, count=2)) + json.dumps(answer(KVS[1]))
     done = run("import", "--prune", "--yes", stdin=text.encode())
