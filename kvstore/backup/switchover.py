@@ -120,10 +120,14 @@ class Switchover:
 
     def _wait_for_locks(self, closed: SourceState, wait_s: float) -> None:
         """Locks are free at the new site, so their holders must have lost them. They cannot renew them."""
-        while (left_s := self._locks_s(wait_s)) and self._ask_source().number == closed.number:
+        while left_s := self._locks_s(wait_s):
             if left_s >= 1:
                 self._say(f"waiting {left_s:.0f} s until the held locks have run out")
-            self._clock.sleep(left_s + LOOK_S)
+            until = self._clock.monotonic() + left_s
+            while self._clock.monotonic() <= until:
+                self._clock.sleep(LOOK_S)
+                if self._ask_source().number != closed.number:
+                    raise CheckFailed("this switchover was cancelled meanwhile, or another has begun")
 
     def _locks_s(self, wait_s: float) -> float:
         """Returns for how long locks are still held. Raises CheckFailed if that is longer than `wait_s`."""

@@ -293,3 +293,22 @@ def test_held_locks_can_be_ignored():
     old = sites.source.json("POST", "/v1/locks/job", {"ttl": "60s"})
     sites.switchover().run(5.0, ignores_locks=True)
     assert sites.standby.json("POST", "/v1/locks/job", {"ttl": "60s"})["fence"] > old["fence"]
+
+
+@pytest.mark.parametrize("other", ["cancel", "cancel_alone", "close"])
+def test_a_switchover_that_loses_its_barrier_while_it_waits_for_locks_ends_without_promoting(other):
+    sites = TwoSites()
+    until = sites.monotonic() + 20.0
+    assert "fence" in sites.source.json("POST", "/v1/locks/job", {"ttl": "20s"})
+
+    def interfere():
+        if other == "close":
+            step = next(body for *_, body in sites.requests if body)
+            assert sites.source.json("POST", SOURCE, {**step, "number": step["number"] + 1})["ends"]
+        else:
+            assert getattr(sites.switchover(), other)()
+
+    with pytest.raises(CheckFailed, match="cancelled meanwhile, or another has begun"):
+        run(sites.switchover(lambda progress: "held locks" in progress and interfere()))
+    assert sites.monotonic() < until - 10.0
+    assert sites.standby.put(N1, "k", "v").status == 409
