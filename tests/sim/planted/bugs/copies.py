@@ -8,8 +8,10 @@ from unittest.mock import patch
 
 from kvstore.backup.full import restoring
 from kvstore.node.telemetry.audit import Act, AuditLog
+from kvstore.ports.redis.service import undo
 from kvstore.ports.redis.service.execution.executor import NotRun, Stopped
 from kvstore.ports.redis.service.execution.overlay import Overlay
+from kvstore.ports.redis.service.wire import Multi
 from kvstore.rules.access.directory import Directory
 from kvstore.service.backup import Backups
 from kvstore.store.journal import Journal
@@ -111,4 +113,15 @@ def audit_time_follows_the_act() -> Iterator[None]:
         add(self, act)
 
     with patch.object(AuditLog, "add", add_late):
+        yield
+
+
+@planted(
+    0,
+    "an undo checks only that a Redis key still exists, and so overwrites a write made after its preview",
+    shown_by="tests/sim/stories/backup/test_undo.py::test_a_new_leader_spares_a_key_written_after_the_preview",
+    sign="an acknowledged write is lost",
+)
+def undo_watches_no_key() -> Iterator[None]:
+    with patch.object(undo, "Multi", lambda commands, watches: Multi(commands, [])):
         yield
