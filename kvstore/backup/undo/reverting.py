@@ -26,7 +26,7 @@ from kvstore.backup.undo.http_keys import HttpKeys
 from kvstore.backup.undo.redis_keys import RedisKeys
 from kvstore.backup.undo.space import Saved, Space, Write
 from kvstore.client.blocking.client import Client
-from kvstore.core.backup.undo import CHANGES_MAX
+from kvstore.core.backup.undo import CHANGES_MAX, TTL_MS_MAX
 from kvstore.reserved import ETCD_KEYS
 from kvstore.store.redis.space import prefix_of
 
@@ -89,6 +89,8 @@ class _Live(NamedTuple):
     def is_due_like(self, then: Saved) -> bool:
         if self.deadline_s is None or then.deadline_s is None:
             return self.deadline_s == then.deadline_s
+        if min(self.deadline_s, then.deadline_s) > TTL_MS_MAX / 1000:
+            return True  # A write cuts the time to live to this, so they would differ in every run.
         return abs(self.deadline_s - then.deadline_s) <= DEADLINE_SLACK_S
 
 
@@ -113,6 +115,8 @@ class Reverter:
         self._choices = choices
         self.planned = Tally()
         self.done = Tally()
+        self.outliving = Tally()
+        """The keys whose old state has ended, and which therefore stay as they were written since."""
         self._space: Space
         if choices.database is not None:
             self._space = RedisKeys(client, choices.prefix, timeout_s, choices.database, tables)
@@ -134,6 +138,8 @@ class Reverter:
             then, now = found.get(Saved), found.get(_Live)
             kind = self._kind_of(then, now)
             self.planned.add(kind, key)
+            if now is not None and kind in ("expired", "lease_ended"):
+                self.outliving.add(kind, key)
             if kind in WRITES:
                 self._tables.execute("INSERT INTO plan VALUES (?, ?, ?)", (key, kind, now and now.revision))
 

@@ -37,6 +37,10 @@ KINDS: Final = {
     "too_large": "not restored: above this cluster's limits",
     "over_quota": "not restored: a quota is full",
 }
+_OUTLIVING: Final = {
+    "expired": "key(s) would have expired, but were written since, and stay as they are",
+    "lease_ended": "key(s) would have ended with their lease, but were written since, and stay as they are",
+}
 _OF_PORTS: Final = "give --etcd or --redis N, and the prefix as that port's clients see it"
 _DONE: Final = {"create": "created", "overwrite": "overwritten", "delete": "deleted"}
 
@@ -89,6 +93,8 @@ def revert(
             output.say(
                 "\n".join([f"The keys {where}, compared with {manifest.created}:", *_lines(planned, KINDS)])
             )
+        for line in _lines(reverter.outliving, _OUTLIVING):
+            output.warn(" ".join(line.split(maxsplit=1)))
         write_count = sum(planned.counts[kind] for kind in WRITES)
         if not is_confirmed:
             _confirm(write_count)
@@ -152,6 +158,6 @@ def _confirm(count: int) -> None:
 
 def _lines(tally: Tally, words: dict[str, str]) -> Iterator[str]:
     for kind in filter(tally.counts.get, words):
-        named = [output.printable(key) for key in tally.named.get(kind, ())]
+        named = [output.printable(key) or '""' for key in tally.named.get(kind, ())]
         more = ", …" if tally.counts[kind] > len(named) else ""
         yield f"{tally.counts[kind]:>9,}  {words[kind]}" + (f": {', '.join(named)}{more}" if named else "")

@@ -119,6 +119,25 @@ def test_parts_may_be_repeated_but_not_lost(redis, save, undo, monkeypatch, is_f
     assert (len(members), count) == ((0, 0) if is_flushed else (len(WORDS), 1))
 
 
+@pytest.mark.slow
+def test_the_farthest_deadline_is_restored_once(redis, save, undo):
+    redis(f"SET far v PXAT {(1 << 63) - 1}")
+    save()
+    redis("DEL far")
+    assert [undo("--redis", "0", "--yes") for _ in range(2)] == [{"created": 1}, {"same": 1}]
+    assert redis("PTTL far")[0] > 1 << 61
+
+
+def test_a_key_that_outlives_its_old_deadline_is_warned_of(run, redis, save, tmp_path, monkeypatch):
+    redis("SET gone v EX 5000", "SET session v EX 5000")
+    save()
+    redis("DEL gone", "PERSIST session")
+    monkeypatch.setattr(reverting, "_now_s", lambda: time.time() + 9000)
+    said = run("backup", "restore", str(tmp_path), "--redis", "0", "--delete-new", "--yes", "--quiet").stderr
+    assert "1 key(s) would have expired, but were written since, and stay as they are: session" in said
+    assert redis("TTL session") == [-1]
+
+
 def test_records_that_await_their_deletion_are_not_brought_back():
     with scratch.database("") as tables:
         records, id_ = redis_keys._Records(tables, "records", b""), bytes(8)
